@@ -21,6 +21,26 @@ def prefix_range(prefix: bytes) -> KeyRange:
     return prefix, prefix_end(prefix)
 
 
+def without_prefixes(whole: KeyRange, prefixes: Iterable[bytes]) -> Iterator[KeyRange]:
+    """The parts of `whole` whose keys begin with none of `prefixes`, ascending.
+
+    >>> list(without_prefixes((b"a", None), [b"c", b"b/", b"cd"]))
+    [(b'a', b'b/'), (b'b0', b'c'), (b'd', None)]
+    """
+    start, end = whole
+    for gap_start, gap_end in map(prefix_range, sorted(prefixes)):
+        if end is not None and gap_start >= end:
+            break
+        if start < gap_start:
+            yield start, gap_start
+        if gap_end is None:
+            return
+        start = max(start, gap_end)
+
+    if end is None or start < end:
+        yield start, end
+
+
 def first_key(part: bytes | KeyRange) -> bytes:
     """The lowest possible key of one part of a footprint.
 

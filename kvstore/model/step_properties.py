@@ -126,6 +126,16 @@ _ROWS: Final = (
         returns_elements=False,
     ),
     StepProperties(
+        steps.MarkDeleted,
+        well_formed=_always,
+        permission=_forbidden,
+        within_limits=lambda step: max(len(step.start), len(step.end or b"")) <= KEY_BYTES_MAX,
+        frees_room=_always,
+        quota_role=QuotaRole.EXEMPT,
+        feature_level=lambda _: features.DELETE_MARKS,
+        returns_elements=False,
+    ),
+    StepProperties(
         steps.Expire,
         well_formed=_always,
         permission=lambda step: on_key(WRITE, step.name),

@@ -131,6 +131,15 @@ class Delete(_OnOneName, frozen=True, tag=1):
 
 
 @final
+class MarkDeleted(Tagged, frozen=True, tag=26):
+    """Supersedes older writes at level ONE to the absent keys of a range. It deletes no existing key. Value: 0."""
+
+    names: tuple[()]
+    start: bytes
+    end: bytes | None
+
+
+@final
 class Expire(_OnOneName, frozen=True, tag=2):
     """Sets a time to live; 0 for none. Value: 1 if it was set."""
 
@@ -339,6 +348,7 @@ Step = (
     Put
     | Replace
     | Delete
+    | MarkDeleted
     | Expire
     | Rename
     | StringIncrement

@@ -25,6 +25,8 @@ DIGEST_MASK: Final = (1 << 64) - 1
 RawStamp = tuple[int, int, str, int]
 """A stamp as a plain tuple, which the garbage collector stops tracking; that matters with a million records."""
 
+LOWEST_STAMP: Final[RawStamp] = (0, 0, "", 0)
+
 RECORD_TAG: Final = 1
 TOMBSTONE_TAG: Final = 2
 

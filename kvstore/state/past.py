@@ -11,9 +11,9 @@ records that it needs.
 from collections import OrderedDict
 from collections.abc import Iterator
 from heapq import merge
-from typing import Final
+from typing import Final, Protocol
 
-from sortedcontainers import SortedDict, SortedList
+from sortedcontainers import SortedList
 
 from kvstore.limits import PAST_KEYS_MAX
 from kvstore.model.results import Record
@@ -24,10 +24,20 @@ from kvstore.state.records import PackedRecord, record_of
 _CACHED_OVERLAYS_MAX: Final = 8
 _OVERLAY_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
 
-Overrides = SortedDict[bytes, Record | None]
-"""Records that override the current ones in a read; None hides a key."""
 
-NO_OVERRIDES: Final[Overrides] = SortedDict()
+class Overrides(Protocol):
+    """How the strings that a read sees differ from the current ones. It is false if they do not."""
+
+    def get(self, key: bytes, /) -> Record | None:
+        """The record that replaces the current one of `key`, if any."""
+
+    def key_count_difference(self, start: bytes, end: bytes | None) -> int:
+        """The number of keys that the read sees in the range, minus the current number."""
+
+    def visible_keys(
+        self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
+    ) -> Iterator[bytes]:
+        """The keys that the read sees in the range, given the current `records`."""
 
 
 class PastOverrides(dict[bytes, Record | None]):
@@ -56,12 +66,15 @@ class PastOverrides(dict[bytes, Record | None]):
         """The number of keys in the range at the past revision, minus the number now."""
         return count_between(self.removed, start, end) - count_between(self.created, start, end)
 
-    def past_keys(
+    def visible_keys(
         self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[bytes]:
         """The keys that were in the range at the past revision, given the current `records`."""
         kept = records.keys_except(self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse)
         return merge(kept, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse)
+
+
+NO_OVERRIDES: Final[Overrides] = PastOverrides()
 
 
 class PastRevisions:

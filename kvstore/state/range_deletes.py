@@ -27,7 +27,10 @@ def delete_part(contents: Contents, stamp: RawStamp, op: DeleteKeys) -> OpResult
     """Apply OP_DELETE_KEYS."""
     names, left = next_part(contents, op)
     result = steps.apply_batch(contents, stamp, (), [Delete((name,)) for name in names])
-    return OpResult(APPLIED, result.revision, len(names), b"%d" % left) if result.status == APPLIED else result
+    if result.status != APPLIED:
+        return result
+    contents.mark_deleted((op.start, op.end), stamp)
+    return OpResult(APPLIED, result.revision, len(names), b"%d" % left)
 
 
 def estimate_changes(contents: Contents, op: DeleteKeys) -> int:

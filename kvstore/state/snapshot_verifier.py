@@ -5,7 +5,7 @@ keeps only what the loader's checks need: counts, digests, and 16 bytes for each
 A row that occurs twice in a summary shows in its count or digest, which are compared with the snapshot's header.
 
 A table without a summary is loaded whole, so a new one is verified without a change here. At present these are users
-and roles, results of hints, hand-outs and the names of deleted collections.
+and roles, results of hints, hand-outs, delete marks and the names of deleted collections.
 """
 
 from array import array

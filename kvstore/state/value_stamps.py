@@ -2,6 +2,7 @@
 
 Every change of a record gives it a new revision and stamp, even one that only sets a time to live. But only a write of
 the value supersedes a hint (SM8 of `machine`). So the stamp of the value is kept here until the value is replaced.
+So is the stamp of a backdated hint (`hint_order`).
 
 An entry is packed and hashed as a record without a value. It counts as part of its key's size.
 """

@@ -11,6 +11,7 @@ from collections.abc import Generator
 from typing import Any, NamedTuple
 from unittest import mock
 
+import msgpack
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -36,7 +37,7 @@ from kvstore.model.results import (
 from kvstore.state import applied_hints as origins_module
 from kvstore.state import sessions as sessions_module
 from kvstore.state import snapshot as snapshot_module
-from kvstore.state.digest import raw_stamp, tombstone_hasher
+from kvstore.state.digest import hash_bytes, raw_stamp, tombstone_hasher
 from kvstore.state.records import record_packer
 from tests.support.examples import examples
 from tests.support.store import wire
@@ -86,6 +87,7 @@ class Model:
         self.floor = ZERO_STAMP
         self.records: dict[bytes, Record] = {}
         self.value_stamps: dict[bytes, tuple[Stamp, int]] = {}
+        self.marks: dict[bytes, Stamp] = {}
         self.tombstones: dict[bytes, tuple[Stamp, int]] = {}
         self.sessions: list[dict[str, Any]] = []
         self.next_session = 1
@@ -185,6 +187,7 @@ class Model:
             if old and (condition, value) == (old.mod_revision, old.value):
                 self.value_stamps[key] = kept
             return result
+        self._mark(key, stamp)
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
         return self._delete(key, stamp)
@@ -227,25 +230,39 @@ class Model:
     def _hint(self, op: WireOp, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
         kind, key, ms, counter, idempotency_token = op[0], op[1], op[-3], op[-2], op[-1]
         request: Request = (kind, key, op[2] if kind == commands.OP_PUT else b"", None)
-        for each in self.keys:
-            if idempotency_token is not None and each["key"] == idempotency_token:
-                return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         # Of those that are bounded, and so share one time, the node's own order decides.
         bound = max((wall_ms + SMALL_LIMITS["clock_drift_ms_max"], 0), (entry.ms, entry.counter))
         ms, counter = min((ms, counter), bound)
         stamp = Stamp(ms, counter, node, sequence)
+        for each in self.keys:
+            if idempotency_token is not None and each["key"] == idempotency_token:
+                if each["request"] != request:
+                    return OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
+                if each["one"] and each["result"].status == APPLIED and stamp < self.stamp_of(key):
+                    self._backdate(key, each["result"].revision, stamp)
+                return each["result"]
         self.last_stamp = max(self.last_stamp, stamp)
-        if stamp < self.stamp_of(key):
+        if stamp < self.stamp_of(key) or (key not in self.records and stamp < self.marks.get(key, stamp)):
             result = OpResult(SUPERSEDED, 0, 0)
         elif kind == commands.OP_PUT:
             result = self._write(key, op[2], stamp)
         else:
+            self._mark(key, stamp)
             result = self._delete(key, stamp)
         if idempotency_token is not None:
             self.keys.append(
                 {"key": idempotency_token, "ms": entry.ms, "request": request, "result": result, "one": True}
             )
         return result
+
+    def _backdate(self, key: bytes, revision: int, stamp: Stamp) -> None:
+        if key in self.records:
+            _, written = self.value_stamps.get(key, (None, self.records[key].mod_revision))
+            if written == revision:
+                self.value_stamps[key] = (stamp, revision)
+        elif self.tombstones[key][1] == revision and self.marks.get(key, stamp) <= self.stamp_of(key):
+            self.tombstones[key] = (stamp, revision)
+            self._mark(key, stamp)
 
     # Both
 
@@ -267,6 +284,12 @@ class Model:
             oldest = min(self.tombstones, key=lambda each: self.tombstones[each][1])
             self.floor = max(self.floor, self.tombstones.pop(oldest)[0])
         return OpResult(APPLIED, self.revision, 0)
+
+    def _mark(self, key: bytes, stamp: Stamp) -> None:
+        self.marks.pop(key, None)
+        self.marks[key] = stamp
+        if len(self.marks) > SMALL_LIMITS["tombstones_max"]:
+            del self.marks[next(iter(self.marks))]
 
     # To look at
 
@@ -296,6 +319,8 @@ class Model:
             total += tombstone_hasher(raw_stamp(stamp))(key, revision)
         for key, (stamp, revision) in self.value_stamps.items():
             total += record_packer(raw_stamp(stamp))(key, b"", revision, revision, 1, 0)[1]
+        for mark in self.marks.items():
+            total += hash_bytes(msgpack.packb(mark))
         return total % 2**64
 
 
@@ -636,7 +661,8 @@ class IdempotencyMachine(RuleBasedStateMachine):
                 assert now_ms - self.executed[name] >= SMALL_LIMITS["idempotency_window_ms"]
             self.executed[name] = now_ms
         assert last == self.machine.revision
-        if last == revision:
+        may_have_changed_stamps = any(result.status in (APPLIED, NOT_FOUND) for result in results)
+        if last == revision and not may_have_changed_stamps:  # `matches_model` checks those
             assert self.machine.digest == digest
 
     def _request_id(self, command: Entry, op: WireOp, place: int) -> tuple[Any, ...] | None:

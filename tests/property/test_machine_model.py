@@ -14,7 +14,7 @@ from kvstore.model.commands import Command, Op, Put, delete, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.state import snapshot as snapshot_module
-from kvstore.state.digest import raw_stamp, tombstone_hasher
+from kvstore.state.digest import hash_bytes, raw_stamp, tombstone_hasher
 from kvstore.state.machine import Machine
 from kvstore.state.records import record_packer
 from tests.support.examples import examples
@@ -39,6 +39,7 @@ class Model:
     def __init__(self) -> None:
         self.records: dict[bytes, Record] = {}
         self.value_stamps: dict[bytes, tuple[Stamp, int]] = {}
+        self.marks: dict[bytes, Stamp] = {}
         self.tombstones: dict[bytes, tuple[Stamp, int]] = {}
         self.floor = ZERO_STAMP
         self.revision = 0
@@ -71,6 +72,7 @@ class Model:
             self.records[key] = Record(op.value, created, self.revision, version, 0, self.last_stamp)
             self.tombstones.pop(key, None)
             return OpResult(APPLIED, self.revision, version)
+        self._mark(key, self.last_stamp)
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
         self.revision += 1
@@ -81,6 +83,12 @@ class Model:
             self.floor = self.tombstones.pop(oldest)[0]
         return OpResult(APPLIED, self.revision, 0)
 
+    def _mark(self, key: bytes, stamp: Stamp) -> None:
+        self.marks.pop(key, None)
+        self.marks[key] = stamp
+        if len(self.marks) > TOMBSTONES_MAX:
+            del self.marks[next(iter(self.marks))]
+
     def digest(self) -> int:
         total = 0
         for key, record in self.records.items():
@@ -90,6 +98,8 @@ class Model:
             total += tombstone_hasher(raw_stamp(stamp))(key, revision)
         for key, (stamp, revision) in self.value_stamps.items():
             total += record_packer(raw_stamp(stamp))(key, b"", revision, revision, 1, 0)[1]
+        for mark in self.marks.items():
+            total += hash_bytes(msgpack.packb(mark))
         return total % 2**64
 
     def records_in_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, Record]]:

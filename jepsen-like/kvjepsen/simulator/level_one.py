@@ -1,5 +1,5 @@
 """Checks the contract of level ONE: an acknowledged write takes effect, unless a later request sets, changes or deletes
-that key's value.
+that key's value. A delete counts even if it finds nothing.
 
 1. No acknowledged write is lost.
 2. It is superseded only by a write of its key that may be later. That excludes what its node had applied, and what was
@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
+from kvstore.errors import NotFound
 
 CLOCK_DRIFT_S_MAX: Final = 1.0
 # The feature level from which nothing but a write of the value supersedes a write.
@@ -42,9 +43,12 @@ class Outcome(NamedTuple):
 
 
 class Write(NamedTuple):
-    """A write of a key's value, or a delete. Without a `revision`, it may have taken effect at any time."""
+    """A write of a key's value, or a delete. Without a `revision`, it may have taken effect at any time.
 
-    revision: int | None
+    A delete that found nothing lies half-way between two revisions.
+    """
+
+    revision: float | None
     request: RecordedOperation | None
 
 
@@ -57,13 +61,18 @@ class Evidence:
         self.outcomes: dict[RecordedOperation, Outcome | None] = {}
         self.writes: defaultdict[bytes, list[Write]] = defaultdict(list)
 
-    def writes_between(self, key: bytes, after: int, until: float) -> list[Write]:
-        """The writes of `key` that may have a revision above `after`, up to `until`."""
-        return [each for each in self.writes[key] if each.revision is None or after < each.revision <= until]
+    def writes_between(self, key: bytes, after: float, until: float) -> list[Write]:
+        """The writes of `key` that may follow the revision `after`, and precede the one after `until`."""
+        return [each for each in self.writes[key] if each.revision is None or after < each.revision < until + 1]
 
-    def may_have_dropped_tombstone(self, key: bytes, since: int, until: int) -> bool:
-        """Whether `key` may have been removed at the revision `since` or later, and had no tombstone by `until`."""
+    def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
+        """Whether `key` may have been deleted at the revision `since` or later, and that was forgotten by `until`."""
         return self.faults.tombstones_max < math.inf
+
+    def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
+        """Whether a write of `key` between these revisions may have taken effect through a later one of its copies."""
+        requests = (each.request for each in self.writes_between(key, after, before - 1))
+        return any(each is not None and each.level == "one" and len(each.sent) > 1 for each in requests)
 
     def may_have_stepped(self, since: int, until: int) -> bool:
         """Whether log time may have stepped between these revisions."""
@@ -89,9 +98,14 @@ def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
         if (outcome := evidence.outcomes.get(write)) is not None:
             if outcome.revision is not None:
                 evidence.writes[write.key].append(Write(outcome.revision, write))
-        elif write.outcome != "not_applied":
+        elif write.outcome != "not_applied" or _may_have_deleted_nothing(write):
             evidence.writes[write.key].append(Write(None if write.before_log_loss else write.revision or None, write))
     return evidence
+
+
+def _may_have_deleted_nothing(write: RecordedOperation) -> bool:
+    # Only the error of the last attempt is known.
+    return write.kind == "delete" and (write.error == NotFound.code or len(write.sent) > 1)
 
 
 def next_revision_at_all(history: History, write: RecordedOperation) -> float:
@@ -162,6 +176,9 @@ def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) 
             continue
         if Excuse.NO_TOMBSTONE.covers(evidence.may_have_dropped_tombstone(write.key, undone_at, revision), write):
             continue
+        # Then that copy has undone it, and this write has only replaced the copy.
+        if Excuse.LATE_COPY.covers(evidence.may_have_applied_late_copy(write.key, undone_at, revision), write):
+            continue
         if not _excuse_reversal(evidence, write, undone):
             raise Violation(f"it has undone the later write of revision {undone_at}: {write}")
 
@@ -191,6 +208,9 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
             return
         # It was losing when it was read, and has won nevertheless.
         if Excuse.WRONG_CLOCKS.covers(evidence.may_have_stepped(read.revision, outcome.revision), write):
+            return
+        was_hidden = evidence.may_have_applied_late_copy(key, outcome.node_revision, read.revision + 1)
+        if Excuse.LATE_COPY.covers(was_hidden, write):
             return
         dropped = evidence.may_have_dropped_tombstone(key, outcome.node_revision, outcome.revision)
         if Excuse.NO_TOMBSTONE.covers(dropped, write):

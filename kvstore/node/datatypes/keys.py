@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterator, MutableMapping
 from functools import partial
-from heapq import merge, nlargest
+from heapq import nlargest
 from typing import Any, Final, NamedTuple, cast
 
 from kvstore import limits
@@ -16,12 +16,12 @@ from kvstore.model.footprints import first_key, prefix_range
 from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
 from kvstore.node.admission.protection import unprotected
+from kvstore.node.local.overlay import PendingOverrides
 from kvstore.node.queries import Query, State
 from kvstore.state import dumps, inventory
 from kvstore.state.dumps import Copies, Copy, Cursor
 from kvstore.state.inventory import Counts, Position
 from kvstore.state.machine import Machine
-from kvstore.state.past import Overrides
 
 # The copies of large keys that are being dumped: how many are kept, and for how long.
 DUMP_COPIES_MAX: Final = 16
@@ -78,30 +78,26 @@ class DumpCopyCache(MutableMapping[_CopyId, Copy]):
 class _MachineWithPendingWrites:
     """A view of the state machine that includes this node's unapplied writes at level ONE."""
 
-    def __init__(self, machine: Machine, pending: Overrides) -> None:
+    def __init__(self, machine: Machine, pending: PendingOverrides) -> None:
         self._machine = machine
         self._pending = pending
         self.range = partial(machine.range, overrides=pending)
+        self.string_names = partial(machine.string_names, overrides=pending)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
 
     def get(self, key: bytes) -> Record | None:
-        return self._pending[key] if key in self._pending else self._machine.get(key)
+        return self._pending.get(key) if key in self._pending else self._machine.get(key)
 
     def remaining_ms(self, name: bytes, now_ms: int | None, *, stream: bool) -> int | None:
         return None if name in self._pending and not stream else self._machine.remaining_ms(name, now_ms, stream=stream)
 
-    def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        pending = self._pending
-        written = (key for key in pending.irange(start, end, inclusive=(True, False)) if pending[key] is not None)
-        return merge(written, (key for key in self._machine.string_names(start, end) if key not in pending))
 
-
-def _state_with_pending_writes(state: State, start: bytes, end: bytes | None) -> Machine:
+def _state_with_pending_writes(state: State) -> Machine:
     if not state.overlay:
         return state.machine
-    return cast(Machine, _MachineWithPendingWrites(state.machine, state.overlay.overrides(state.machine, start, end)))
+    return cast(Machine, _MachineWithPendingWrites(state.machine, state.overlay.overrides(state.machine)))
 
 
 def listing(
@@ -113,7 +109,7 @@ def listing(
     """
 
     def run(state: State) -> tuple[list[KeyInfo], Position | None, Counts]:
-        machine = _state_with_pending_writes(state, start, end)
+        machine = _state_with_pending_writes(state)
         page, following = inventory.page(machine, first, end, limit, state.clock_ms)
         if skip_protected:
             names = set(unprotected(machine, (info.key for info in page)))
@@ -136,7 +132,7 @@ def dump(
 
     def run(state: State) -> tuple[list[KeyPart], Cursor | None]:
         try:
-            return dumps.page(_state_with_pending_writes(state, start, end), cursor, end, limit, copies, state.clock_ms)
+            return dumps.page(_state_with_pending_writes(state), cursor, end, limit, copies, state.clock_ms)
         except dumps.KeyChanged:
             name = permissions.key_for_message(cursor.position.name)
             detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"

@@ -3,7 +3,7 @@
 Databases share the store's keyspace (`database_prefix`). Database 0 is everything that belongs to no other.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, TypeVar
@@ -12,7 +12,8 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ
-from kvstore.model.footprints import prefix_range
+from kvstore.model.features import DELETE_MARKS
+from kvstore.model.footprints import prefix_range, without_prefixes
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.admission.protection import unprotected
@@ -25,6 +26,7 @@ from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_lar
 from kvstore.redis.wire.replies import OK, Error, Reply
 from kvstore.state import work
 from kvstore.state.databases import database_of
+from kvstore.state.eviction.protected_prefixes import protected_prefixes
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 
@@ -213,9 +215,9 @@ async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
     def count(state: queries.State) -> int:
         total = count_keys(state.machine, client.session.database)
         if state.overlay is not None:  # at level ONE, pending writes count too
-            for key, record in state.overlay.overrides(state.machine, prefix, end).items():
-                if _is_visible(key, prefix):
-                    total += (record is not None) - (state.machine.get(key) is not None)
+            pending = state.overlay.overrides(state.machine)
+            for part in without_prefixes((prefix, end), () if prefix else DATABASE_PREFIXES):
+                total += pending.key_count_difference(*part)
         return total
 
     need = permissions.on_prefix(READ, prefix)
@@ -228,7 +230,7 @@ def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
     machine = client.services.store.machine
     prefix = view.context.prefix
     client.permit(permissions.on_prefix(READ, prefix))
-    changed = sorted(view.read_range(prefix, start=prefix))
+    changed = list(view.read_range(prefix, start=prefix))
     view.charge(len(changed) + len(machine.streams), work.CHANGE_COST)
     count = count_keys(machine, database_of(prefix))
     for name in changed:
@@ -254,8 +256,10 @@ def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
     view.charge(len(names), work.CHANGE_COST)
     if len(names) > _QUEUED_FLUSH_KEYS_MAX:
         raise too_large(f"a transaction can flush at most {_QUEUED_FLUSH_KEYS_MAX:,} keys; send it outside MULTI")
-    deletable = unprotected(client.services.store.machine, names)
-    return _delete_entirely(view, [b"DEL", *deletable]) if deletable else OK
+
+    machine = client.services.store.machine
+    flush_steps = [*_mark_steps(machine, prefix, everything), *_delete_steps(unprotected(machine, names))]
+    return view.defer(flush_steps, lambda *_: OK) if flush_steps else OK
 
 
 async def flush(client: Client, arguments: list[bytes]) -> Reply:
@@ -266,7 +270,16 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     need = permissions.on_prefix(DELETE, prefix)
     client.permit(need)
     start, end = prefix_range(prefix)
-    await client.services.executor.wait_until_fresh(client.session.write_level, [(start, end)])
+    wait_until_fresh = partial(client.services.executor.wait_until_fresh, client.session.write_level, [(start, end)])
+    await wait_until_fresh()
+
+    # The marks come first. An older write at level ONE then either arrives in time to be listed, or is superseded.
+    if marks := _mark_steps(store.machine, prefix, everything):
+        reply = await _commit_flush_steps(client, marks, need)
+        if type(reply) is Error:
+            return reply
+        await wait_until_fresh()
+
     while names := list(islice(store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
         selected = list(dict.fromkeys(names))  # a string and a stream can share a name
@@ -274,25 +287,35 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
             selected = [name for name in selected if _is_visible(name, prefix)]
         deletable = unprotected(store.machine, selected)
         await slices.take(len(names))
-        reply = await _flush_names(client, deletable, need)
+        reply = await _commit_flush_steps(client, _delete_steps(deletable), need)
         if type(reply) is Error:
             return reply
     return OK
 
 
-async def _flush_names(client: Client, names: list[bytes], need: permissions.Need) -> Reply:
-    """Delete one part of a database atomically. `need` is the permission for the whole database."""
-    call = client.call(client.services.commands["DEL"], [b"DEL", *names])
-    call = call._replace(function=_delete_entirely)
-    if call.check is not None:  # the refusal of DEL would name a key that the client never knew
+async def _commit_flush_steps(client: Client, flush_steps: Sequence[steps.Step], need: permissions.Need) -> Reply:
+    """Apply one part of a flush atomically. `need` is the permission for the whole database."""
+    call = client.call(client.services.commands["DEL"], [b"DEL"])
+    call = call._replace(function=lambda view, _: view.defer(flush_steps, lambda *_: OK))
+    if call.check is not None:
         call = call._replace(check=partial(client.permit, need))
     (reply,) = await client.services.executor.commit([call], client.session.write_level, {})
     return reply
 
 
-def _delete_entirely(view: View, arguments: list[bytes]) -> Reply:
-    """Like DEL, but deletes each name twice, because a string can share its name with a stream."""
-    return view.defer([steps.Delete((name,)) for name in arguments[1:] * 2], lambda *_: OK)
+def _delete_steps(names: list[bytes]) -> list[steps.Step]:
+    """Each name is deleted twice, because a string can share its name with a stream."""
+    return [steps.Delete((name,)) for name in names * 2]
+
+
+def _mark_steps(machine: Machine, prefix: bytes, everything: bool) -> list[steps.Step]:
+    """The steps that make a flush supersede the pending writes of other nodes, except for the keys that it spares."""
+    if machine.feature_level < DELETE_MARKS:
+        return []
+    spared = protected_prefixes(machine)
+    if not (prefix or everything):
+        spared += DATABASE_PREFIXES  # they lie within database 0
+    return [steps.MarkDeleted((), *part) for part in without_prefixes(prefix_range(prefix), spared)]
 
 
 _NOT_AT_ALL: Final = "Not at level `all`."

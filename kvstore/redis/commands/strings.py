@@ -85,7 +85,7 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
         return old
     if not parsed.expired:
         view.put(key, value, parsed.ttl)
-    elif view.has(key):
+    elif view.upgraded or view.has(key):  # another node may hold a pending write of an absent key
         view.delete(key)
     return old if parsed.returns_old else OK
 

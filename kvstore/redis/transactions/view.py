@@ -14,7 +14,7 @@ of several clients on one key. A command that reads a name after a step has touc
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, groupby, islice, tee
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from msgspec.structs import astuple
@@ -327,24 +327,26 @@ class View:
     def names(self, prefix: bytes, start: bytes | None = None) -> Iterator[bytes]:
         """The names with `prefix` from `start` on, ascending. No guard covers the result; see `maybe_stale`."""
         start = max(prefix, start or b"")
-        changed = self.read_range(prefix, start)
-        stored = self._machine.names(start, prefix_end(prefix))
-        for name, _ in groupby(merge(sorted(changed), stored)):
-            if name not in changed or self.has(name):
-                yield name
+        changed, lookahead = tee(self.read_range(prefix, start))
+        next_changed = next(lookahead, None)
+        for name, _ in groupby(merge(changed, self._machine.names(start, prefix_end(prefix)))):
+            if name == next_changed:
+                next_changed = next(lookahead, None)
+                if not self.has(name):
+                    continue
+            yield name
 
-    def read_range(self, prefix: bytes, start: bytes) -> set[bytes]:
+    def read_range(self, prefix: bytes, start: bytes) -> Iterator[bytes]:
         """Add the names with `prefix` from `start` on to the footprint.
 
-        Returns those of them for which this view may differ from the applied state.
+        Returns those of them for which this view may differ from the applied state, ascending.
         """
         end = prefix_end(prefix)
         self.maybe_stale = True
         self.ranges.append((start, end))
-        changed = {name for name in self.changed_names if name >= start and name.startswith(prefix)}
-        if self._pending_keys is not None:
-            changed.update(self._pending_keys(start, end))
-        return changed
+        changed = sorted(name for name in self.changed_names if name >= start and name.startswith(prefix))
+        pending = () if self._pending_keys is None else self._pending_keys(start, end)
+        return (name for name, _ in groupby(merge(changed, pending)))
 
     def seems_absent(self, name: bytes) -> bool:
         """Whether `name` is absent as far as this node knows, without making the write depend on it."""
@@ -584,7 +586,7 @@ class View:
             return reply
         for position in reply.positions:
             step = self.steps[position]
-            if type(step) is steps.Publish:
+            if not _names_of(step):
                 self._drafted[position] = (steps.NO_ERROR, 0)
             else:
                 self._drafted_state(next(iter(step.names)))

@@ -23,6 +23,7 @@ from kvstore.testing.cluster import silence_logs
 from tests.support.servers.simulated_protocols import Protocols
 from tests.support.store import key_operations
 from tests.support.store.key_operations import (
+    DELETE_UNCONDITIONALLY,
     END_THE_OLD_VALUE,
     OLD,
     ON_ALL_KEYS,
@@ -49,7 +50,7 @@ WITHOUT_A_ROW = {
     # They change no string.
     *(commands.OpenSession, commands.OpenSessionOf, commands.CloseSession, commands.ChangeAuth, commands.GrantTo),
     *(commands.Checkpoint, commands.Consume, steps.Consume, steps.Pin, steps.Touch, steps.Release, steps.Return),
-    commands.Compact,  # in ON_ALL_KEYS
+    *(commands.Compact, steps.MarkDeleted),  # in ON_ALL_KEYS
     commands.LargeTxn,  # a Txn with higher limits
     steps.Put,  # what Replace was below feature level 9
 }
@@ -86,6 +87,8 @@ class Case:
     def _has_written_the_value(self):
         if self.operation in (*END_THE_OLD_VALUE, "eviction"):
             return False
+        if self.operation in (*DELETE_UNCONDITIONALLY, "FLUSHDB", "FLUSHALL"):
+            return True
         if self.operation in SET_THE_OLD_VALUE and string(self.after):
             return True
         return string(self.before) != string(self.after) or has_collection(self.before) < has_collection(self.after)
@@ -171,6 +174,33 @@ def test_every_kind_of_operation_has_a_row_and_keeps_the_contract(protocols):
     assert violations(protocols, ON_ONE_KEY, ["lease"], [NEW]) == {}
     kinds = {*get_args(commands.PlainOp), *get_args(steps.Step)}
     assert kinds - kinds_in_the_log(protocols.cluster) - WITHOUT_A_ROW == set(), "add a row to ON_ONE_KEY"
+
+
+def test_delete_that_finds_nothing_supersedes_a_pending_put(protocols):
+    assert violations(protocols, DELETE_UNCONDITIONALLY, ["absent"], [NEW]) == {}
+
+
+@pytest.mark.parametrize("template", ["{}", "MULTI; {}; EXEC"])
+@pytest.mark.parametrize(
+    ("database", "command", "left"),
+    [
+        (0, "FLUSHDB", {b"__db1__:k", b"__db10__:k"}),
+        (1, "FLUSHDB", {b"a", b"z", b"__db10__:k"}),
+        (1, "FLUSHALL", set()),
+    ],
+)
+def test_flush_supersedes_pending_puts_except_of_keys_that_it_spares(protocols, template, database, command, left):
+    cluster = protocols.cluster
+    leader, holder, _ = leader_and_followers(cluster)
+    keys = (b"a", b"z", b"__db1__:k", b"__db10__:k", b"fleet/k")
+    isolate(cluster, holder)
+    for key in keys:
+        write_one(cluster, holder, key, b"v")
+    cluster.run_for(1.0)  # more than the clocks differ
+
+    cluster.run(Target(protocols, leader, "unused").redis(f"SELECT {database}; {template.format(command)}"))
+    heal(cluster)
+    assert {key for key in keys if value(cluster, leader, key, ALL)} == left | {b"fleet/k"}
 
 
 @pytest.mark.long

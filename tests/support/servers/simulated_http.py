@@ -33,6 +33,7 @@ class HttpHosts:
         self._token_s = token_s
         self._rng = random.Random(f"{cluster.seed} http")
         self._wire = SimLoop(cluster.time, name="wire")
+        self.wires_to: dict[str, SimLoop] = {}  # by node; pausing one delays all that clients send there
         self._servers: dict[str, HttpServer] = {}
         self._sockets: defaultdict[str, list[SimSocket]] = defaultdict(list)
         self._powered_off: set[str] = set()
@@ -96,7 +97,7 @@ class HttpHosts:
     ) -> tuple[SimSocket, asyncio.Protocol]:
         """The connection that follows a handshake."""
         server, node_loop = self._servers[host], self._cluster.processes[host].loop
-        near = SimSocket(loop, self._wire, self._rng, ("client", 1))
+        near = SimSocket(loop, self.wires_to.get(host, self._wire), self._rng, ("client", 1))
         far = _ServerSocket(node_loop, self._wire, self._rng, (host, PORT))
         near.other, far.other = far, near
         self._sockets[host].append(far)

@@ -213,6 +213,8 @@ GROWTH = {
     "tombstones": Growth(
         lambda n: [commands.put(key(n), b""), delete(n)], lambda n: commands.put(key(n), b""), table="tombstones"
     ),
+    "marks of deleted keys": Growth(delete, None, table="delete_marks"),
+    "marks of deleted ranges": Growth(lambda n: commands.delete_range(key(n), key(n + 1)), None, table="delete_marks"),
     "names of deleted collections": Growth(
         lambda n: [push(key(n), b""), delete(n)], lambda n: push(key(n), b""), table="tombstones"
     ),

@@ -202,13 +202,29 @@ END_THE_OLD_VALUE = {
 }
 """These are no deletions, although the key is gone."""
 
+DELETE_UNCONDITIONALLY = {
+    **redis_rows(
+        *("DEL K", "UNLINK K T", "SUNIONSTORE K T", "BITOP NOT K T", "SET K 6 PXAT 1", "MULTI; SET K 6; DEL K; EXEC"),
+        *("DEL K; XADD K 2-1 f 2", "MULTI; DEL K; XADD K 2-1 f 2; EXEC"),
+        """EVAL "return redis.call('del', KEYS[1])" 1 K""",
+    ),
+    "delete": http("DELETE"),
+    "delete of a range": delete_range("/v1/kv"),
+    "delete of all types": delete_range("/v1/keys"),
+    "txn: delete": transaction(None, op="delete", key="K"),
+    "etcd: delete": etcd("deleterange"),
+    "etcd: delete of a range": lambda target: etcd("deleterange", range_end=b64(target.prefix + "Z"))(target),
+}
+"""These delete the value, even if they find none."""
+
 ON_ONE_KEY = {
+    **DELETE_UNCONDITIONALLY,
     **SET_THE_OLD_VALUE,
     **END_THE_OLD_VALUE,
     **redis_rows(
         *("PING", "GET K", "TOUCH K", "GETEX K", "PUBLISH K a", "SET K 6", "SET K 6 EX 600", "SET K 6 KEEPTTL"),
         *("SET K 6 NX", "SET K 6 XX", "SET K 6 GET", "SETNX K 6", "SETEX K 600 6", "PSETEX K 600000 6"),
-        *("MSET K 6 T 6", "MSETNX K 6 T 6", "GETSET K 6", "GETDEL K", "DEL K", "UNLINK K T"),
+        *("MSET K 6 T 6", "MSETNX K 6 T 6", "GETSET K 6", "GETDEL K"),
         *("EXPIRE K 900", "PEXPIRE K 900000", f"EXPIREAT K {_SOON_MS // 1_000}", f"PEXPIREAT K {_SOON_MS}"),
         *("EXPIRE K 900 NX", "EXPIRE K 900 XX", "EXPIRE K 900 GT", "EXPIRE K 300 LT", "EXPIRE K 0", "PERSIST K"),
         *("GETEX K EX 900", "GETEX K PERSIST", "EXPIRE K 900; EXPIRE K 800", "SET K 6; EXPIRE K 900"),
@@ -225,13 +241,12 @@ ON_ONE_KEY = {
         *("LINSERT K BEFORE a b", "RPUSH T a; LMOVE T K LEFT LEFT", "RPUSH T a; RPOPLPUSH T K"),
         *("RPUSH T a; BLMOVE T K LEFT LEFT 0.1", "RPUSH T a; BRPOPLPUSH T K 0.1"),
         *("HSET K g 2", "HMSET K g 2", "HSETNX K g 2", "HDEL K f", "HINCRBY K f 1", "HINCRBYFLOAT K f 1.5"),
-        *("SADD K a", "SREM K a", "SPOP K", "SADD T a; SMOVE T K a", "SUNIONSTORE K T"),
+        *("SADD K a", "SREM K a", "SPOP K", "SADD T a; SMOVE T K a"),
         *("SADD T a; SUNIONSTORE K T", "SADD T a; SINTERSTORE K T", "SADD T a; SDIFFSTORE K T"),
         *("ZADD K 1 a", "ZINCRBY K 1 a", "ZREM K a", "ZADD T 1 a; ZINTERSTORE K 1 T"),
         *("ZREMRANGEBYRANK K 0 1", "ZREMRANGEBYSCORE K 0 1", "ZREMRANGEBYLEX K - +"),
         *("ZPOPMIN K", "ZPOPMAX K", "ZMPOP 1 K MIN", "BZPOPMIN K 0.1", "BZPOPMAX K 0.1", "BZMPOP 0.1 1 K MIN"),
         *("XADD K 2-1 f 2", "XDEL K 1-1", "XTRIM K MAXLEN 0", "XGROUP CREATE K g 0 MKSTREAM", "XACK K g 1-1"),
-        *("DEL K; XADD K 2-1 f 2", "MULTI; DEL K; XADD K 2-1 f 2; EXEC"),
         "XGROUP CREATE K g 0; XREADGROUP GROUP g c STREAMS K >; XGROUP DESTROY K g",  # its times differ in each twin
         *("XCLAIM K g c 0 1-1", "XAUTOCLAIM K g c 0 0"),
     ),
@@ -244,12 +259,8 @@ ON_ONE_KEY = {
     "compare and set": compare_and("PUT", lambda value: value + "1"),
     "compare and set the same": compare_and("PUT", lambda value: value),
     "compare and delete": compare_and("DELETE", lambda _: ""),
-    "delete": http("DELETE"),
     "delete that fails": http("DELETE", headers={"If-Match": '"999999"'}),
-    "delete of a range": delete_range("/v1/kv"),
-    "delete of all types": delete_range("/v1/keys"),
     "txn: put": transaction(None, op="put", key="K", value="6"),
-    "txn: delete": transaction(None, op="delete", key="K"),
     "txn: if present, put another": transaction(_EXISTS, op="put", key="T", value="6"),
     "txn: if old, put old": transaction(_IS_OLD, op="put", key="K", value=OLD, keep_lease=True),
     "import of a string": restore("string", ["6"]),
@@ -261,7 +272,6 @@ ON_ONE_KEY = {
     "etcd: put with ignore_lease": etcd("put", value=b64("6"), ignore_lease=True),
     "etcd: attach a lease": attach_lease,
     "etcd: detach the lease": etcd("put", ignore_value=True),
-    "etcd: delete": etcd("deleterange"),
     "etcd: if old, put": etcd_compare_and_put,
 }
 

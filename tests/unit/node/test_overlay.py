@@ -97,7 +97,7 @@ def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     assert overlay.visible_entry(machine, b"k").value is None
     apply_hints(machine, Origin("n2", 1, 0, 1), hint_delete(b"k", 9, idempotency_key=b"once"), at=20)
     assert overlay.visible_entry(machine, b"k").value == b"mine"
-    assert list(overlay.overrides(machine, b"", None)) == [b"k"]
+    assert list(machine.string_names(b"", None, overrides=overlay.overrides(machine))) == [b"k"]
     apply_hints(
         machine,
         Origin("n1", 1, 0, 1),
@@ -123,7 +123,8 @@ def test_range_shows_winning_pending_writes_in_order_within_bounds(start, end, e
     apply(machine, put(b"c", b"theirs"), at=50)
     for position, key in enumerate((b"d", b"b", b"c", b"a")):
         overlay.add(key, pending_write(position, 40))
-    assert list(overlay.overrides(machine, start, end)) == expected
+    page, _, _ = machine.range(start, end, limit=9, bytes_max=99, overrides=overlay.overrides(machine))
+    assert [key for key, record in page if record.value == b"mine"] == expected
 
 
 def test_a_pending_write_has_no_revision_yet_and_a_pending_delete_no_record() -> None:

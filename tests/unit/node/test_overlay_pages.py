@@ -30,7 +30,7 @@ def with_overlay(
     reverse: bool,
     bytes_max: int = 1 << 20,
 ) -> tuple[list[tuple[bytes, Record]], int, bytes | None]:
-    overrides = overlay.overrides(machine, start, end)
+    overrides = overlay.overrides(machine)
     return machine.range(
         start, end, limit=limit, after=after, bytes_max=bytes_max, reverse=reverse, overrides=overrides
     )

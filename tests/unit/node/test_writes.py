@@ -75,7 +75,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
         context,
         proposals,
         cast(Drains, None),
-        cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None)),
+        cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None, highest=lambda: ZERO_STAMP)),
         feature_level,
         None,
         SimpleNamespace(overlay=Overlay()),

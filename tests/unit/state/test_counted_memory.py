@@ -64,6 +64,7 @@ def measured(machine, table):
         "tombstones": [contents.tombstones, contents.collections._deleted],
         "sessions": [contents.sessions],
         "idempotency_keys": [contents.idempotency_keys],
+        "delete_marks": [contents.delete_marks],
         "hint_results": [contents.origins],
         "auth": [contents.auth],
     }

@@ -267,7 +267,8 @@ def test_per_key_digests_sum_to_the_machines_digest() -> None:
     seen = {key: machine.inspect(key) for key in (b"a", b"b", b"c", b"d", b"never")}
     assert [revision for revision, _ in seen.values()] == [4, 2, 3, 5, 0]
     assert seen[b"never"] == (0, 0)
-    assert sum(digest for _, digest in seen.values()) % 2**64 == machine.digest
+    marks = machine._contents.delete_marks.digest
+    assert (sum(digest for _, digest in seen.values()) + marks) % 2**64 == machine.digest
 
 
 class RawEntry(NamedTuple):

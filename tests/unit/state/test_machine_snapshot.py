@@ -53,7 +53,7 @@ def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
 
 def test_snapshot_header_counts_the_contents() -> None:
     header = header_of(list(filled_machine(3, deleted=2).snapshot()))
-    assert header["format"] == 6
+    assert header["format"] == 7
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
     assert [header[name] for name in ("sessions", "idempotency_keys", "origins", "runs")] == [0, 0, 0, 0]
     assert header["sessions_next"] == 1
@@ -219,7 +219,7 @@ def test_second_snapshot_iterator_over_one_map_is_refused() -> None:
 
 def test_missing_swapped_or_repeated_frame_is_refused() -> None:
     frames = list(filled_machine(1200, deleted=600).snapshot())
-    assert len(frames) == 11
+    assert len(frames) == 13
     for missing in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
             load(frames[:missing] + frames[missing + 1 :])

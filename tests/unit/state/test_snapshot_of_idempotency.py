@@ -189,7 +189,7 @@ def test_snapshot_is_unaffected_by_concurrent_changes() -> None:
 
 def test_missing_or_repeated_frame_is_refused() -> None:
     frames = list(populated_machine(3).snapshot())
-    assert [msgpack.unpackb(frame)[0] for frame in frames] == list(range(9))
+    assert [msgpack.unpackb(frame)[0] for frame in frames] == [*range(9), 22]
     for index in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
             load([*frames[:index], *frames[index + 1 :]])

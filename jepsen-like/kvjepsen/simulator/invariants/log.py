@@ -3,16 +3,18 @@
 1. An acknowledged write is in the log at the revision that it returned. A refused one is not, and none is there twice.
 2. A read returns the state at its revision. At level ONE, a pending write with a higher stamp may cover it.
 3. Each hint is applied once, before any later request at level ALL, and its receipt reports its result.
-4. The stamps of a key's values never decrease, not even across a deletion.
+4. The stamps of a key's values never decrease, not even across a deletion. A write has its earliest copy's stamp.
 5. The rules of `kvjepsen.simulator.level_one` hold for the exact revision at which each hint was decided.
 """
 
+import math
 from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.invariants.deletions import Deletions, deletes_of_nothing
 from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
 from kvjepsen.simulator.level_one import (
     ONLY_WRITES_SUPERSEDE,
@@ -23,7 +25,7 @@ from kvjepsen.simulator.level_one import (
     next_revision_at_all,
 )
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
-from kvstore.model.primitives import Stamp
+from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, WRONG_EPOCH
 from kvstore.state.machine import Machine
 
@@ -50,7 +52,9 @@ class LogInvariants(Evidence):
         self._hints: dict[str, _Hint] = {}  # by receipt
         self._first_copies: dict[bytes, tuple[str, int]] = {}  # receipt and `decided_by`, by idempotency key
         self._stamps: defaultdict[bytes, list[tuple[int, Stamp]]] = defaultdict(list)
-        self._removals: list[tuple[int, bytes]] = []
+        self._copy_stamps: defaultdict[tuple[bytes, int], list[Stamp]] = defaultdict(list)  # by key and revision
+        self._deletions = Deletions(faults.tombstones_max)
+        self._drops_tombstones_from = math.inf  # a revision
         self._old_rule_changes: list[tuple[int, bytes]] = []
         self._old_rules_until = 0
         self._clock_steps: list[int] = []
@@ -66,6 +70,7 @@ class LogInvariants(Evidence):
         for entry in entries:
             self._record_writes(entry)
             self._record_changes(entry)
+            self._record_deletions(entry)
             self._record_hints(entry)
             self._check_reads(reads.pop(self.machine.revision, []))
         for unexplained in reads.values():
@@ -75,7 +80,9 @@ class LogInvariants(Evidence):
 
     def check_hints(self) -> None:
         """Check the writes at level ONE. Call it after `check_responses`, once none is pending."""
-        requests = {each.revision: each for each in self.history.completed() if each.is_write and each.revision}
+        requests: dict[float, RecordedOperation] = {
+            each.revision: each for each in self.history.completed() if each.is_write and each.revision
+        }
         for write in self.history.acknowledged_at_level_one():
             hint = self._hints.get(write.receipt or "") or self._renumbered_hint(write)
             if hint is None:
@@ -107,14 +114,19 @@ class LogInvariants(Evidence):
         for revision, key, record, previous in entry.changes:
             # Clients never write one value twice, so a change that keeps the value is a renewal.
             has_new_value = record is not None and (previous is None or previous.value != record.value)
-            if record is None:
-                self._removals.append((revision, key))
-            elif has_new_value:
+            if record is not None and has_new_value:
                 self._stamps[key].append((revision, record.stamp))
             if has_new_value or self._written.get(revision) == (key, None):
                 self.writes[key].append(Write(revision, None))
             elif entry.feature_level_before < (_EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE):
                 self._old_rule_changes.append((revision, key))
+
+    def _record_deletions(self, entry: AppliedEntry) -> None:
+        self._deletions.record(entry)
+        for key, place in deletes_of_nothing(entry):
+            self.writes[key].append(Write(place, None))
+        if self.machine.stamp_floor != ZERO_STAMP:
+            self._drops_tombstones_from = min(self._drops_tombstones_from, entry.revision_before)
 
     def _record_hints(self, entry: AppliedEntry) -> None:
         origin = entry.command.origin
@@ -133,6 +145,9 @@ class LogInvariants(Evidence):
             value = op.value if isinstance(op, HintedPut) else None
             revision = result.revision if result.status == APPLIED else None
             self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt)
+            if revision is not None and op.idempotency_key is not None:
+                stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
+                self._copy_stamps[op.key, revision].append(stamp)
 
     def _renumbered_hint(self, write: RecordedOperation) -> _Hint | None:
         """Find `write` in the log under another receipt than its client got.
@@ -148,17 +163,26 @@ class LogInvariants(Evidence):
                 return hint
         return None
 
-    def may_have_dropped_tombstone(self, key: bytes, since: int, until: int) -> bool:
-        removals = [each for each in self._removals if since <= each[0] <= until]
-        first = next((revision for revision, removed in removals if removed == key), until + 1)
-        return len({removed for revision, removed in removals if revision >= first}) > self.faults.tombstones_max
+    def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
+        return self._deletions.may_be_forgotten(key, since, until)
+
+    def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
+        return any(
+            written == key and after < revision < before and min(stamps) < stamps[0]
+            for (written, revision), stamps in self._copy_stamps.items()
+        )
+
+    def has_lost_hint_to_old_rule(self, key: bytes) -> bool:
+        """Whether a hint of `key` was superseded at a time when the dropped tombstones of other keys counted for it."""
+        superseded = (hint for hint in self._hints.values() if hint.key == key and hint.revision is None)
+        return any(self._drops_tombstones_from <= hint.decided_by <= self._old_rules_until for hint in superseded)
 
     def may_have_stepped(self, since: int, until: int) -> bool:
         return any(since <= revision <= until for revision in self._clock_steps)
 
     def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
         # The stamp of a dropped tombstone used to count for every absent key.
-        if after < self._old_rules_until and len(self._removals) > self.faults.tombstones_max:
+        if after < self._old_rules_until and self._drops_tombstones_from <= min(until, self._old_rules_until):
             return True
         return any(changed == key and after < revision <= until for revision, changed in self._old_rule_changes)
 
@@ -195,10 +219,16 @@ class LogInvariants(Evidence):
             for key, record in read.shown.items():
                 if record is not None and not record.mod_revision:
                     applied = [each for each in self._stamps[key] if each[0] <= read.revision]
-                    if applied:
+                    if applied and not self._has_received_copy(read.node, key, applied[-1][0]):
                         self._check_stamp(key, *applied[-1], read.revision, record.stamp)
 
+    def _has_received_copy(self, node: str, key: bytes, revision: int) -> bool:
+        """Whether `node` may know an earlier stamp of the write at `revision` than the log has."""
+        received = self.history.sent_at_level_one(node, key)
+        return any(len(each.sent) > 1 and each.effect == self._written.get(revision) for each in received)
+
     def _check_stamp(self, key: bytes, since: int, previous: Stamp, revision: int, stamp: Stamp) -> None:
+        previous = min([previous, *self._copy_stamps.get((key, since), ())])
         if stamp >= previous or Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
             return
         if not Excuse.NO_TOMBSTONE.covers(self.may_have_dropped_tombstone(key, since, revision), stamp):

@@ -1,0 +1,100 @@
+"""Counts the deletions in the log, to decide which of them the store was allowed to forget.
+
+The manual promises to remember the last `tombstones_max` removals of any cause. From feature level 12 on, it also
+promises to remember as many deletes of clients, whether or not they found their key.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from kvjepsen.simulator.invariants.replay import AppliedEntry
+from kvstore.model import commands, steps, txn_steps
+from kvstore.model.results import APPLIED, NOT_FOUND
+from kvstore.model.transactions import Transaction
+
+DELETES_LEAVE_MARKS: Final = 12  # a feature level
+
+
+class _Deletion(NamedTuple):
+    """A removal of `key`, or a delete that found nothing. The latter lies half-way between two revisions."""
+
+    key: bytes
+    revision: float
+    log_index: int
+    is_removal: bool
+    is_marked: bool
+
+
+class Deletions:
+    """The deletions of a log so far."""
+
+    def __init__(self, tombstones_max: float) -> None:
+        self._tombstones_max = tombstones_max
+        self._deletions: list[_Deletion] = []
+        self._requests: list[tuple[int, int, int]] = []  # log index, revision before it, deletes of keys at most
+
+    def record(self, entry: AppliedEntry) -> None:
+        """Add the next entry."""
+        marked = set(_marked_deletes(entry, APPLIED))
+        for revision, key, record, _ in entry.changes:
+            if record is None:
+                is_marked = (key, revision) in marked
+                self._deletions.append(_Deletion(key, revision, entry.log_index, is_removal=True, is_marked=is_marked))
+        for key, place in deletes_of_nothing(entry):
+            self._deletions.append(_Deletion(key, place, entry.log_index, is_removal=False, is_marked=True))
+
+        if count := _count_deletes(entry):
+            self._requests.append((entry.log_index, entry.revision_before, count))
+
+    def may_be_forgotten(self, key: bytes, since: float, until: float) -> bool:
+        """Whether `key` was deleted at the revision `since` or later, and enough deletions had followed by `until`."""
+        return any(
+            not self._has_tombstone(each, until) and not self._has_mark(each, until)
+            for each in self._deletions
+            if each.key == key and since <= each.revision < until
+        )
+
+    def _has_tombstone(self, deletion: _Deletion, until: float) -> bool:
+        later = (each for each in self._deletions if each.is_removal and deletion.revision <= each.revision <= until)
+        return deletion.is_removal and len({each.key for each in later}) <= self._tombstones_max
+
+    def _has_mark(self, deletion: _Deletion, until: float) -> bool:
+        later = (count for index, before, count in self._requests if index >= deletion.log_index and before <= until)
+        return deletion.is_marked and sum(later) <= self._tombstones_max
+
+
+def _marked_deletes(entry: AppliedEntry, status: int) -> Iterator[tuple[bytes, int]]:
+    """The key and the revision of each plain delete in `entry` that had `status`, if such deletes left marks."""
+    if entry.feature_level_before < DELETES_LEAVE_MARKS:
+        return
+    ops = (*map(commands.plain, entry.command.ops), *entry.command.hints)
+    for op, result in zip(ops, entry.results, strict=True):
+        if isinstance(op, commands.Delete | commands.HintedDelete) and result.status == status:
+            yield op.key, result.revision
+
+
+def deletes_of_nothing(entry: AppliedEntry) -> list[tuple[bytes, float]]:
+    """The key of each delete that counts as a write although it found nothing, and its place between two revisions."""
+    return [(key, revision + 0.5) for key, revision in _marked_deletes(entry, NOT_FOUND)]
+
+
+def _count_deletes(entry: AppliedEntry) -> int:
+    """At most how many single keys the clients of `entry` have deleted."""
+    count = sum(isinstance(hint, commands.HintedDelete) for hint in entry.command.hints)
+    count += sum(isinstance(step, steps.Delete | steps.Rename) for step in entry.steps)
+    for op in map(commands.plain, entry.command.ops):
+        match op:
+            case commands.Delete():
+                count += 1
+            case commands.DeleteKeys():
+                count += op.keys_max
+            case commands.Txn() | commands.LargeTxn():
+                count += _count_in_transaction(op)
+    return count
+
+
+def _count_in_transaction(transaction: Transaction) -> int:
+    return sum(
+        _count_in_transaction(step) if isinstance(step, txn_steps.Nested) else isinstance(step, txn_steps.Delete)
+        for step in (*transaction.then, *transaction.otherwise)
+    )

@@ -1,0 +1,205 @@
+"""Of one client's acknowledged puts and deletes of a key, the last one wins, whichever single node fails.
+
+Each short sequence of requests has a real client and a key of its own, and begins within milliseconds of the fault.
+"""
+
+import asyncio
+import random
+from contextlib import closing
+from functools import partial
+from itertools import product
+from typing import NamedTuple
+
+import pytest
+
+from kvstore.client import batches, txn
+from kvstore.errors import ConnectionLost, KvError, LocalError, NotFound
+from kvstore.raft.context import RaftSettings
+from kvstore.testing import SimCluster, SimLoop
+from kvstore.testing.cluster import silence_logs
+from tests.support.servers.simulated_http import HttpHosts
+
+PUTS = ["put one", "put quorum", "put all"]
+DELETES = ["delete one", "delete quorum", "delete all"]
+# The key's first value, and the requests.
+SEQUENCES = [
+    *((first, ("put one", then)) for first in (None, "old") for then in PUTS + DELETES),
+    *((None, ("put one", then)) for then in ("delete-prefix quorum", "delete-in-txn quorum")),
+    *(("old", ("delete one", then)) for then in PUTS),
+    *((None, (put, then)) for put in PUTS[1:] for then in ("put one", "delete one")),
+    *((first, ("delete quorum", "put one")) for first in (None, "old")),
+    *((None, ("put one", between, "put one")) for between in ("put one", "delete one", "delete quorum")),
+    *((None, ("put one", "get quorum", then)) for then in ("put quorum", "delete quorum")),
+]
+CLIENTS = {"default": {}, "round robin": {"balance": "round_robin"}, "batching": {"batching": True}}
+MOMENTS_S = [(-0.008, -0.002), (0.0, 0.02)]  # when a sequence begins, relative to the fault
+HEALED_AFTER_S = 9
+
+
+def stall(cluster, node, seconds):
+    cluster.pause(node)
+    cluster.loop.call_later(seconds, cluster.resume, node)
+
+
+def cut_off_from_peers(cluster, node, seconds):
+    cluster.partition([node], [other for other in cluster.names if other != node])
+    cluster.loop.call_later(seconds, cluster.network.heal_all)
+
+
+def delay_requests(cluster, node, seconds):
+    wire = cluster.loop.network.wires_to[node]
+    wire.pause()
+    cluster.loop.call_later(seconds, wire.resume)
+
+
+def unplug(cluster, node):
+    cut_off_from_peers(cluster, node, 3)
+    delay_requests(cluster, node, 3)
+
+
+def kill(cluster, node):
+    cluster.kill(node)
+    cluster.loop.call_later(6, cluster.start, node)
+
+
+def restart(cluster, node):
+    cluster.stop(node).add_done_callback(lambda _: cluster.loop.call_later(3, cluster.start, node))
+
+
+FAULTS = {
+    "short stall": partial(stall, seconds=0.6),
+    "stall": partial(stall, seconds=6),
+    "cut off": partial(cut_off_from_peers, seconds=6),
+    "delayed": partial(delay_requests, seconds=0.8),
+    "unplugged": unplug,
+    "killed": kill,
+    "restarted": restart,
+}
+
+
+class Scenario(NamedTuple):
+    """The `target` of the fault is "own" if it is the clients' first endpoint, whose clock is off by `clock_ms`."""
+
+    size: int
+    fault: str
+    target: str
+    clock_ms: int = 0
+    slow_elections: bool = False  # a leader then keeps its role through a short stall
+
+
+async def outcome_of(client, request, key, value):
+    verb, level = request.split()
+    try:
+        if verb == "put":
+            await client.put(key, value, level=level)
+        elif verb == "delete-prefix":
+            await client.delete_range(prefix=key)
+        elif verb == "delete-in-txn":
+            await client.txn([], txn.Delete(key))
+        else:
+            await getattr(client, verb)(key, level=level)
+    except NotFound:
+        return "committed"
+    except ConnectionLost:
+        return "unknown"
+    except (KvError, LocalError) as error:
+        return getattr(error, "outcome", None)
+    return "committed"
+
+
+async def allowed_values(client, key, sequence, size, begin_at):
+    """Send the requests. The key may end with the last acknowledged write, or a later one with an unknown outcome."""
+    for level in ("one", *["quorum"] * (size - 1)):  # opens a session and connections; the first endpoint is next
+        await client.put("warm-up", "", level=level)
+    await asyncio.sleep(begin_at - asyncio.get_running_loop().time())
+
+    first, requests = sequence
+    allowed = {first}
+    for number, request in enumerate(requests):
+        value = str(number) if request.startswith("put") else None
+        outcome = await outcome_of(client, request, key, value)
+        assert outcome == "committed" or not request.endswith("one"), "one failed node must not fail a write at ONE"
+        if outcome == "committed" and not request.startswith("get"):
+            allowed = {value}
+        elif outcome == "unknown" and not request.startswith("get"):
+            allowed.add(value)
+    return allowed
+
+
+def start(cluster, scenario):
+    """Start the nodes, set their clocks, and return the clients' endpoints."""
+    cluster.start_all()
+    cluster.run_for(5)
+    leader = cluster.leader()
+    followers = [node for node in cluster.names if node != leader]
+    endpoints = [leader, *followers] if scenario.target == "own leader" else [*followers, leader]
+
+    leader_ms = cluster.processes[leader].clock.wall_ms()
+    for node in followers:
+        cluster.jump_clock(node, leader_ms - cluster.processes[node].clock.wall_ms())
+    cluster.run_for(2)
+    cluster.jump_clock(endpoints[0], scenario.clock_ms)
+    return endpoints
+
+
+def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
+    """Run all sequences side by side. Returns those that end with a wrong value, and that value."""
+    silence_logs()
+    rng = random.Random(str(scenario))
+    nodes = [f"n{number}" for number in range(1, scenario.size + 1)]
+    settings = RaftSettings(election_s_min=1.0, election_s_max=2.0) if scenario.slow_elections else RaftSettings()
+    cases = {f"k/{number}/": case for number, case in enumerate(product(clients, MOMENTS_S, SEQUENCES))}
+
+    with closing(SimCluster(nodes, seed=str(scenario), settings=settings, segment_bytes=1 << 20)) as cluster:
+        if feature_level is not None:
+            cluster.feature_levels_max = dict.fromkeys(nodes, feature_level)
+        hosts = HttpHosts(cluster)
+        hosts.wires_to = {node: SimLoop(cluster.time, name=f"wire to {node}") for node in nodes}
+        endpoints = start(cluster, scenario)
+        observer = hosts.client(endpoints, timeout_s=30)
+        cluster.run(observer.batch([batches.Put(key, first) for key, (*_, (first, _)) in cases.items() if first]))
+
+        fault_at = cluster.loop.time() + 3 + rng.random()
+        tasks = {}
+        for key, (kind, moment_s, sequence) in cases.items():
+            client = hosts.client(endpoints, discover=False, **CLIENTS[kind])
+            begin_at = fault_at + rng.uniform(*moment_s)
+            tasks[key] = cluster.loop.create_task(allowed_values(client, key, sequence, scenario.size, begin_at))
+
+        cluster.run_for(fault_at - cluster.loop.time())
+        FAULTS[scenario.fault](cluster, endpoints[0] if scenario.target == "own follower" else cluster.leader())
+        cluster.run_for(HEALED_AFTER_S)
+        cluster.run(asyncio.wait(tasks.values()))
+        cluster.run(observer.get("warm-up", level="all"))
+        finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("k/")).records}
+    return [(cases[key], finals.get(key)) for key, task in tasks.items() if finals.get(key) not in task.result()]
+
+
+TARGETS = ("own follower", "own leader", "other leader")
+SCENARIOS = [
+    *(Scenario(*each) for each in product((3, 5), FAULTS, TARGETS)),
+    *(Scenario(3, *each) for each in product(FAULTS, TARGETS[:2], (-900, 900))),
+    *(Scenario(size, "short stall", "own leader", slow_elections=True) for size in (3, 5)),
+]
+WORST_CASES = [
+    (Scenario(3, "cut off", "own follower", clock_ms=900), "round robin"),
+    (Scenario(3, "short stall", "own leader", slow_elections=True), "default"),
+    (Scenario(5, "short stall", "own leader", slow_elections=True), "round robin"),
+]
+
+
+@pytest.mark.parametrize(("scenario", "client"), WORST_CASES, ids=str)
+def test_last_write_wins_in_the_worst_cases(scenario, client):
+    assert wrong_endings(scenario, [client]) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
+def test_last_write_wins(scenario):
+    assert wrong_endings(scenario) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("scenario", "client"), WORST_CASES, ids=str)
+def test_worst_cases_end_wrongly_below_level_12(scenario, client):
+    assert wrong_endings(scenario, [client], feature_level=11)
