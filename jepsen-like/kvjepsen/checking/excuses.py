@@ -63,7 +63,7 @@ class Excuse(Enum):
     # Members
     SECOND_CLUSTER = "empty restart of a founder left out", "they found a second cluster"
     SINGLE_MOVE = "move delayed until other changes end", "Move the next node once `kv member list` shows", _MOVES
-    UNNOTICED_REMOVAL = "removed node knew no member's address", "until it reaches a member that knows"
+    UNNOTICED_REMOVAL = "removed node could reach no member", "until it reaches a member that knows"
     FAILED_REMOVAL = "level one left out after a failed removal", "the member resumes after 30 s", _REMOVAL
 
     # Feature levels

@@ -45,7 +45,7 @@ SIZES: Final = {
         SURVEY_KEYS_MAX BATCH_PART_OPS_MAX UNAPPLIED_CHANGES_MAX _CHEAP_CHANGES_MAX QUEUE_WOKEN_MAX DIGESTS_KEPT
         WATCH_QUEUE_CHANGES_MAX WATCH_SLICE_CHANGES_MAX WATCH_BACKLOG_CHANGES_MAX _SCAN_DELAY_ITERATIONS_MAX
         SLICE_SMALL_ITEMS_MAX USAGE_PAGE_KEYS_MAX _REPORT_TOKENS_MAX SUBSCRIBERS_REPORT_ITEMS_MAX JOB_KEYS_EXAMINED_MAX
-        JOB_QUEUES_LISTED_MAX _UNPINNED_LOCKS_MAX _HINT_EPOCHS_KEPT receipt_runs_max tombstones_max
+        JOB_QUEUES_LISTED_MAX _UNPINNED_LOCKS_MAX _HINT_EPOCHS_KEPT ROUNDS_IN_FLIGHT_MAX receipt_runs_max tombstones_max
     """,
     (4, 16): """
         HELD_MESSAGES_MAX SLICE_ITEMS_MAX TURN_ITEMS_MAX DIGEST_EVERY_ENTRIES _BUCKET_MEMBERS_MAX history_revisions_max
@@ -103,7 +103,7 @@ def draw_knobs(seed: int, *, refusals: bool, random_requests: bool = False) -> d
 
 def namespaces() -> list[dict[str, Any]]:
     """Everything that can hold a knob. A constant is also in each module that has imported it by name."""
-    prefixes = ("kvstore.limits", "kvstore.redis", *PACKAGES)
+    prefixes = ("kvstore.limits", "kvstore.redis", "kvstore.util.rounds", *PACKAGES)
     modules = [vars(module) for path, module in sys.modules.items() if path.startswith(prefixes)]
     return [settings._DEFAULTS, settings._AUTH_BOUNDS, settings._STREAM_BOUNDS, *modules]
 

@@ -3,12 +3,16 @@
 import asyncio
 import random
 from bisect import bisect_right
-from collections.abc import Awaitable
-from typing import ClassVar, Final, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, ClassVar, Final, TypeVar
 
 from kvjepsen.simulator.plan import Schedule
 from kvjepsen.simulator.witnesses.timeline import Timeline
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvstore.model.commands import Op
+from kvstore.model.results import OpResult
 from kvstore.node.base.directory import DataDirectory
 from kvstore.testing.cluster import SimCluster, SimNode, SimProcess
 from kvstore.util.tasks import Tasks
@@ -17,6 +21,7 @@ _T = TypeVar("_T")
 
 # Longer than most faults, so that a request which one has delayed still gets a response.
 TIMEOUT_S: Final = 2.5
+SHORT_TIMEOUT_S: Final = 1.0  # for a request that holds up its witness
 # Once the last fault has begun and this time has passed, pauses are longer by the factor.
 _CALM_AFTER_S: Final = 1.5
 _CALM_PAUSE_FACTOR: Final = 5
@@ -89,6 +94,19 @@ class Witness:
         if within_reach and self.rng.random() < 0.7:
             pause_s = self.rng.choice(within_reach) - lead_s - now_s
         await asyncio.sleep(pause_s)
+
+    async def try_call(self, host: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> _T | None:
+        """The response of `host`; None if the request fails or takes too long."""
+        with suppress(TimeoutError):
+            # Not `wait_for`, which in Python 3.11 can swallow the cancellation by `stop`.
+            async with asyncio.timeout(SHORT_TIMEOUT_S):
+                return await unless_failed(self.cluster.call(host, request))
+        return None
+
+    async def try_write(self, op: Op) -> OpResult | None:
+        """Send `op` to the leader. Returns its result if it is acknowledged."""
+        written = await self.try_call(self.leading_host(), partial(SimNode.write, op=op, timeout_s=SHORT_TIMEOUT_S))
+        return None if written is None else written.result
 
     def nodes(self) -> dict[str, SimNode]:
         """The running nodes by host, including learners and removed members."""

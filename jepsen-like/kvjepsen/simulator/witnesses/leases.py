@@ -10,14 +10,11 @@
 
 import asyncio
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request, try_write
-from kvjepsen.simulator.witnesses.base import Witness, unless_failed
+from kvjepsen.simulator.witnesses.base import SHORT_TIMEOUT_S, Witness, unless_failed
 from kvstore.model import commands
-from kvstore.testing.cluster import SimNode
 
 _TTLS_MS: Final = (1_000, 1_000, 1_600)  # the last one is a long lease in runs that check expiry
 _CLOCK_RATE_MIN: Final = 0.9995  # simulated monotonic clocks are off by up to 0.02%
@@ -56,17 +53,16 @@ class LeaseWitness(Witness):
     async def _grant(self) -> _Lease | None:
         ttl_ms = self.rng.choice(_TTLS_MS)
         sent_s = self.cluster.time.now
-        grant = partial(SimNode.write, op=commands.grant(ttl_ms), timeout_s=TIMEOUT_S)
-        granted = await try_request(self.cluster, self.leading_host(), grant)
+        granted = await self.try_write(commands.grant(ttl_ms))
         if granted is None:
             return None
 
-        lease = _Lease(granted.result.revision, ttl_ms / 1000, self.cluster.invariants.commit_index)
+        lease = _Lease(granted.revision, ttl_ms / 1000, self.cluster.invariants.commit_index)
         self._extend(lease, sent_s)
         return lease
 
     async def _attach_key(self, lease: _Lease) -> None:
-        if await try_write(self.cluster, self.any_host(), commands.put(lease.key, b"held", lease=lease.id)):
+        if await self.try_write(commands.put(lease.key, b"held", lease=lease.id)):
             lease.key_index = self.cluster.invariants.commit_index
 
     async def _hold(self, lease: _Lease) -> None:
@@ -79,7 +75,7 @@ class LeaseWitness(Witness):
 
             if self.rng.random() < 0.05:
                 lease.is_revoked = True
-                await try_write(self.cluster, self.any_host(), commands.revoke(lease.id))
+                await self.try_write(commands.revoke(lease.id))
             self._inspect_nodes(lease)
 
             # A deposed leader is the most likely node to promise time that it cannot give.
@@ -92,7 +88,7 @@ class LeaseWitness(Witness):
     async def _keep_alive(self, lease: _Lease, host: str) -> None:
         sent_s = self.cluster.time.now
         had_ended = lease.has_ended
-        request = self.cluster.request(host, lambda node: node.keep_alive([lease.id], timeout_s=TIMEOUT_S))
+        request = self.cluster.request(host, lambda node: node.keep_alive([lease.id], timeout_s=SHORT_TIMEOUT_S))
         ttls_ms = await unless_failed(request)
         if ttls_ms is None:
             return

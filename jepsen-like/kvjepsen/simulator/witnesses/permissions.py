@@ -20,7 +20,6 @@ from typing import Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Schedule
-from kvjepsen.simulator.requests import try_request
 from kvjepsen.simulator.witnesses.base import TIMEOUT_S, Witness, unless_failed
 from kvstore import limits
 from kvstore.auth import Authenticator, tokens
@@ -146,7 +145,7 @@ class PermissionWitness(Witness):
             revisions = [each.revision for each in results if isinstance(each, OpResult) and each.status == APPLIED]
             return revisions if len(revisions) == len(ops) else None
 
-        return await try_request(self.cluster, self.leading_host(), submit)
+        return await self.try_call(self.leading_host(), submit)
 
     def _store(self, user: _User, node: SimNode) -> Store:
         """The store of `user`. It authenticates with each request as in HTTP, or only once as in Redis."""
@@ -160,9 +159,8 @@ class PermissionWitness(Witness):
         """Watch until the revocation. This also fills the node's caches with the user's rights."""
         store = self._store(user, node)
         deadline = asyncio.get_running_loop().time() + TIMEOUT_S
-        with closing(
-            await store.watch(_KEY, prefix=False, start=node.machine.revision + 1, timeout_s=TIMEOUT_S)
-        ) as watch:
+        watch = await store.watch(_KEY, prefix=False, start=node.machine.revision + 1, timeout_s=TIMEOUT_S)
+        with closing(watch):
             values: list[bytes] = []
             while asyncio.get_running_loop().time() < deadline:
                 events = await watch.changes(deadline)

@@ -11,11 +11,13 @@ from typing import Any, Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import ROTATION
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request
-from kvjepsen.simulator.witnesses.base import Witness
+from kvjepsen.simulator.witnesses.base import SHORT_TIMEOUT_S, Witness
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
 from kvstore.node.base.alarms import REMOVED
+from kvstore.raft.membership import decode_configuration
+from kvstore.storage.entry import CONFIGURATION
+from kvstore.testing import SimDisk
 from kvstore.testing.cluster import SimNode
 
 _NOTICE_S_MAX: Final = 8.0
@@ -39,6 +41,8 @@ class RemovalWitness(Witness):
         cluster = self.cluster
         members = self.nodes()[self.leading_host()].engine.configuration
         lost_disks = {} if ROTATION in self.schedule.storage else cluster.wiped_disks  # their keys are gone
+        for disk in lost_disks.values():
+            disk.capacity_bytes = SimDisk().capacity_bytes
         returned = [cluster.start_on(f"{name}-lost", name, disk) for name, disk in lost_disks.items()]
 
         former = [host for host in cluster.processes if host not in members.names]
@@ -51,22 +55,29 @@ class RemovalWitness(Witness):
         while True:
             await asyncio.sleep(0.1)
             node = self.cluster.node(host)
-            if node is None or not node.engine.is_listed:
+            if node is None or not self._has_been_listed(node):
                 return
             if any(alarm.code == REMOVED for alarm in node.alarms):
                 break
-            if Excuse.UNNOTICED_REMOVAL.covers(not _knows_an_address(node, members)):
+            if Excuse.UNNOTICED_REMOVAL.covers(not self._can_reach_member(node, members)):
                 return
             if self.cluster.time.now > until_s:
                 raise Violation(f"a removal goes unnoticed: {host} has no alarm, and the members are {members.names}")
 
         for what, request in _REQUESTS.items():
-            if await try_request(self.cluster, host, partial(request, timeout_s=TIMEOUT_S)) is not None:
+            if await self.try_call(host, partial(request, timeout_s=SHORT_TIMEOUT_S)) is not None:
                 raise Violation(f"a removed node serves {what}: {host}")
         self.checked += 1
 
+    def _has_been_listed(self, node: SimNode) -> bool:
+        """Whether the log of `node` has ever made it a member. Otherwise it rightly waits to be added."""
+        entries = self.cluster.invariants.committed[: max(node.engine.configuration.index - 1, 0)]
+        configurations = [decode_configuration(data) for data, _, _ in entries if data[:1] == CONFIGURATION]
+        identities = {member.identity for configuration in configurations for member in configuration.members}
+        return node.engine.is_listed or node.membership.identity in identities
 
-def _knows_an_address(node: SimNode, members: Configuration) -> bool:
-    """Whether `node` knows where to find one of `members`."""
-    known = {(each.name, each.peer) for each in node.engine.configuration.members if each.name != node.name}
-    return any((each.name, each.peer) in known for each in members.members)
+    def _can_reach_member(self, node: SimNode, members: Configuration) -> bool:
+        """Whether one of `members` listens at an address that `node` knows. A cluster of one may have no peer port."""
+        known = {(each.name, each.peer) for each in node.engine.configuration.members if each.name != node.name}
+        listening = {host for host, each in self.cluster.processes.items() if each.transport and each.transport.listens}
+        return any((each.name, each.peer) in known and each.name in listening for each in members.members)

@@ -11,8 +11,7 @@ from typing import NamedTuple
 
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Schedule
-from kvjepsen.simulator.requests import TIMEOUT_S, try_request
-from kvjepsen.simulator.witnesses.base import Witness, unless_failed
+from kvjepsen.simulator.witnesses.base import SHORT_TIMEOUT_S, Witness, unless_failed
 from kvstore.errors import KvError
 from kvstore.model import commands, transactions, txn_steps
 from kvstore.model.commands import MUST_BE_ABSENT, IdempotencyToken, Op
@@ -57,7 +56,11 @@ class RepetitionWitness(Witness):
 
     async def _write(self, key: bytes) -> None:
         token: IdempotencyToken = key
-        if self._uses_sessions and self.rng.random() < 0.4 and (opened := await self._send(commands.open_session())):
+        if (
+            self._uses_sessions
+            and self.rng.random() < 0.4
+            and (opened := await self.try_write(commands.open_session()))
+        ):
             token = (opened.revision, 1, 1)
 
         ops = (
@@ -70,14 +73,8 @@ class RepetitionWitness(Witness):
             ),
         )
         op = self.rng.choice(ops)
-        if result := await self._send(op):
+        if result := await self.try_write(op):
             self._writes.append(_Write(op, result, self.cluster.invariants.commit_index))
-
-    async def _send(self, op: Op) -> OpResult | None:
-        written = await try_request(
-            self.cluster, self.leading_host(), partial(SimNode.write, op=op, timeout_s=TIMEOUT_S)
-        )
-        return None if written is None else written.result
 
     def _start_repetition(self, host: str) -> None:
         if self._writes:
@@ -89,7 +86,7 @@ class RepetitionWitness(Witness):
         knows_result = node.machine.applied_index >= write.log_index and node.fence.reason is None
         level = self.rng.choice((Level.QUORUM, Level.QUORUM, Level.QUORUM, Level.ALL))
         try:
-            repeated = await node.write(write.op, level=level, timeout_s=self.rng.choice((0.1, TIMEOUT_S)))
+            repeated = await node.write(write.op, level=level, timeout_s=self.rng.choice((0.1, SHORT_TIMEOUT_S)))
         except KvError as error:
             if error.outcome == "not_applied" and knows_result and node.fence.reason is None:
                 raise Violation(f"an applied write is called not applied at {node.name}: {error!r}, {write}") from None

@@ -77,7 +77,7 @@ class WatchWitness(Witness):
     async def _read(self, node: SimNode, watch: Watch, delivery: _Delivery) -> None:
         loop = asyncio.get_running_loop()
         waits_without_progress = 0
-        while self.rng.random() > 0.02:
+        while self.rng.random() > 0.02:  # now and then, another kind of watch takes its place
             was_behind = delivery.until < node.machine.revision
             events = await watch.changes(loop.time() + _PROGRESS_S)
             if not self.is_active:
@@ -88,9 +88,8 @@ class WatchWitness(Witness):
 
             if watch.revision > max(node.machine.revision, delivery.after):
                 raise Violation(f"a watch is ahead of its node: {delivery.host} reports revision {watch.revision}")
-            waits_without_progress = (
-                waits_without_progress + 1 if was_behind and watch.revision == delivery.until else 0
-            )
+            is_stuck = was_behind and watch.revision == delivery.until
+            waits_without_progress = waits_without_progress + 1 if is_stuck else 0
             if waits_without_progress > _WAITS_WITHOUT_PROGRESS_MAX:
                 raise Violation(f"a watch is stuck at {watch.revision}, and {delivery.host} at {node.machine.revision}")
 

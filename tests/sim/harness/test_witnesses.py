@@ -1,0 +1,141 @@
+"""Each witness notices a bug that breaks its promise, and the same run passes without the bug."""
+
+import asyncio
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from kvjepsen.simulator import witnesses
+from kvjepsen.simulator.plan import BULK_WRITES, Fault, Schedule, Shape, make_schedule
+from kvjepsen.simulator.run import run
+from kvjepsen.simulator.witnesses import permissions
+from kvstore.auth import Authenticator
+from kvstore.model.auth import Rights
+from kvstore.node.leases.leases import LeaseKeeper
+from kvstore.node.local.watches import Watches
+from kvstore.node.membership.removal import RemovalCheck
+from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.reads import Reads
+from kvstore.node.writes import writes
+from kvstore.service.guards import GuardedWatch
+from kvstore.state.auth import Auth
+from tests.support.store.sim_levels import NODES, leader_and_followers, three_nodes, write
+
+PLAN = Schedule(
+    0, tight=True, nodes=NODES, spares=(), faults=(), clients=(), shape=Shape(monitored=True), witnesses=True
+)
+CALM = [Fault(2.5, 2.6, "slow", ())]
+LOAD = Fault(0.3, 2.5, BULK_WRITES, NODES, 2_000)
+ISOLATION = [Fault(1.0, 2.8, "isolate", ("n3",))]
+RESTARTS = [LOAD._replace(amount=10), *(Fault(at_s, at_s + 0.05, "kill", NODES) for at_s in (1.0, 1.8, 2.6))]
+
+
+def check_detection(names, faults, bug, problem, **knobs):
+    """Run only the witnesses `names`. Most seeds find the bug, so the range outlasts changes of the store."""
+    chosen = [kind for kind in witnesses.WITNESSES if kind.NAME in names.split()]
+    with patch.object(witnesses, "WITNESSES", chosen):
+        for seed in range(20):
+            plan = PLAN._replace(seed=seed, faults=tuple(faults), knobs=knobs)
+            with bug:
+                found = run(plan).problem
+            if found is not None:
+                break
+        assert str(found).startswith(f"Violation: {problem}")
+        assert run(plan).problem is None
+
+
+def test_ordinary_plans_have_witnesses():
+    assert all(make_schedule(seed).witnesses for seed in range(10))
+
+
+def test_read_that_joins_a_request_in_flight_is_noticed():
+    requests = {}
+
+    async def join(reads, leader, call=QuorumReads._call_leader):
+        if reads not in requests or requests[reads].done():
+            requests[reads] = asyncio.ensure_future(call(reads, leader))
+        return await requests[reads]
+
+    faults = [Fault(0.3, 4.0, "slow", (), 30), *CALM]
+    check_detection("reads", faults, patch.object(QuorumReads, "_call_leader", join), "a stale read")
+
+
+@pytest.mark.parametrize("delay_s", [0.1, 0.6, 0.95, 1.5])
+def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
+    """Few seeds delay a response for this long without an election."""
+
+    async def delayed(reads, leader, call=QuorumReads._call_leader):
+        response = await call(reads, leader)
+        await asyncio.sleep(delay_s)
+        return response
+
+    async def read_index(node):
+        return await node.reads._read_index.index(asyncio.get_running_loop().time() + 10)
+
+    cluster = three_nodes()
+    leader, follower, _ = leader_and_followers(cluster)
+    with patch.object(QuorumReads, "_call_leader", delayed):
+        reads = {}
+        for _ in range(40):  # more than may be in flight
+            write(cluster, leader, b"k", b"v")
+            reads[cluster.invariants.commit_index] = cluster.call(follower, read_index)
+        assert all(cluster.run(read) >= committed for committed, read in reads.items())
+    cluster.close()
+
+
+def test_watch_that_skips_an_installed_snapshot_is_noticed():
+    def skip(watches, copy=Watches._copy_changes_to_backlog):
+        watches._captured = max(watches._captured, watches.state.machine.compacted)
+        copy(watches)
+
+    bug = patch.object(Watches, "_copy_changes_to_backlog", skip)
+    faults = [LOAD, *ISOLATION, Fault(4.0, 4.1, "slow", ())]
+    check_detection("watches reads", faults, bug, "a watch differs", history_revisions_max=4)
+
+
+def test_lease_that_is_renewed_only_once_is_noticed():
+    renewed = set()
+
+    async def renew_once(keeper, timers, term, ttls_ms, deadline, renew=LeaseKeeper._renew):
+        if (keeper, *ttls_ms) not in renewed:
+            renewed.add((keeper, *ttls_ms))
+            await renew(keeper, timers, term, ttls_ms, deadline)
+
+    check_detection("leases", CALM, patch.object(LeaseKeeper, "_renew", renew_once), "a renewed lease has ended early")
+
+
+def keep_cached_rights(auth, clear=Auth._clear_caches):
+    rights = auth._rights
+    clear(auth)
+    auth._rights = rights
+
+
+@pytest.mark.parametrize("way", permissions.revocations(""))
+def test_revocation_without_effect_is_noticed(way):
+    if way.startswith(("role", "permission")):
+        bug = patch.object(Auth, "_clear_caches", keep_cached_rights)
+    else:
+        bug = patch.object(Authenticator, "rights", lambda *_: Rights(everything=True))
+
+    every_way = permissions.revocations
+    with patch.object(permissions, "revocations", lambda name: {way: every_way(name)[way]}):
+        check_detection("revocations", CALM, bug, "revoked access was used")
+
+
+def test_watch_that_outlasts_its_permission_is_noticed():
+    bug = patch.object(GuardedWatch, "allowed", return_value=True)
+    check_detection("revocations", [Fault(4.0, 4.1, "slow", ())], bug, "revoked access was used: a watch")
+
+
+def test_refused_repetition_of_an_applied_write_is_noticed():
+    bug = patch.object(writes, "first_outcome", lambda _context, _op, _level, error: error)
+    check_detection("repetitions", ISOLATION, bug, "an applied write is called not applied")
+
+
+def test_backup_before_the_end_of_the_replay_is_noticed():
+    check_detection("backups", RESTARTS, patch.object(Reads, "wait_for_replay", AsyncMock()), "a backup lacks writes")
+
+
+def test_replaced_node_that_ignores_its_removal_is_noticed():
+    faults = [Fault(1.0, 2.0, "replace", ("n3",))]
+    check_detection("removals", faults, patch.object(RemovalCheck, "on_unlisted"), "a removal goes unnoticed")
