@@ -10,6 +10,7 @@ from typing import Any
 
 from kvcluster.topology import HOST, free_ports
 from tests.bench.clusters import Node
+from tests.bench.support.hardware import Hardware, plain_hardware
 from tests.bench.support.processes import NotAvailable, Servers, find_program, wait_for
 from tests.bench.support.workloads import VALUE
 from tests.support.security.pki import Pki
@@ -20,7 +21,7 @@ class EtcdCluster(Servers):
 
     notes = "defaults; an fsync on a majority before each acknowledgment"
 
-    def __init__(self, directory: Path, pki: Pki | None = None) -> None:
+    def __init__(self, directory: Path, pki: Pki | None = None, hardware: Hardware | None = None) -> None:
         """With `pki`, all ports use TLS."""
         self.context = None if pki is None else pki.context()
         scheme = "http" if pki is None else "https"
@@ -29,45 +30,49 @@ class EtcdCluster(Servers):
             raise NotAvailable("etcd is not installed (Debian: etcd-server)")
         output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
         self.version = "etcd " + output.splitlines()[0].rpartition(" ")[2]
-        ports = free_ports(6)
-        self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
-        peers = [f"{scheme}://{HOST}:{port}" for port in ports[3:]]
+        hardware = hardware or plain_hardware()
+        ports = free_ports(3)
+        self.addresses = [f"{HOST}:{port}" for port in ports]
+        peers = [f"{scheme}://{HOST}:{port}" for port in hardware.dialed_ports.values()]
         members = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
         home = directory / "etcd"
         home.mkdir()
         commands = []
-        for number, (address, peer) in enumerate(zip(self.addresses, peers, strict=True)):
+        for number, (address, port) in enumerate(zip(self.addresses, hardware.dialed_ports, strict=True)):
             client = f"{scheme}://{address}"
             command = [program, "--name", f"e{number}", "--data-dir", str(home / f"e{number}"), "--log-level", "error"]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
-            command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            command += ["--listen-peer-urls", f"{scheme}://{HOST}:{port}"]
+            command += ["--initial-advertise-peer-urls", peers[number]]
             command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
             command += ["--initial-cluster-token", f"bench-{ports[0]}"]
             if pki is not None:
                 cert, key = map(str, pki.node(f"e{number}"))
                 command += ["--cert-file", cert, "--key-file", key, "--peer-cert-file", cert, "--peer-key-file", key]
                 command += ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(pki.ca)]
-            commands.append(command)
+            commands.append([*hardware.command_prefix, *command])
         super().__init__(commands, home / "log")
         self.start_and_wait(self.leader)
 
     def leader(self) -> Node:
-        return wait_for("an election of etcd", self._leader)
+        return wait_for("an election of etcd", lambda: find_leader(self.addresses, self.context))
 
     def restart(self, number: int) -> None:
         self.start([number])
         wait_for("etcd's start", lambda: self._has_leader(number))
 
-    def _leader(self) -> Node | None:
-        for number, address in enumerate(self.addresses):
-            status = _status(address, self.context)
-            if status is not None and status.get("leader") == status["header"]["member_id"]:
-                return Node(number, address)
-        return None
-
     def _has_leader(self, number: int) -> bool | None:
         status = _status(self.addresses[number], self.context)
         return True if status is not None and status.get("leader", "0") != "0" else None
+
+
+def find_leader(addresses: list[str], context: SSLContext | None = None) -> Node | None:
+    """The leader among nodes that serve etcd's API, or None."""
+    for number, address in enumerate(addresses):
+        status = _status(address, context)
+        if status is not None and status.get("leader") == status["header"]["member_id"]:
+            return Node(number, address)
+    return None
 
 
 def _status(address: str, context: SSLContext | None) -> dict[str, Any] | None:
