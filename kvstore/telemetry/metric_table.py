@@ -220,7 +220,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_raft_votes_granted_total", "Votes given to others."),
             _counter_row("kv_raft_dropped_messages_total", "Messages that a safety rule refused."),
             _counter_row("kv_raft_read_rounds_total", "ReadIndex rounds begun as leader."),
-            _counter_row("kv_raft_reads_total", "Reads confirmed by this leader's ReadIndex rounds."),
+            _counter_row("kv_raft_reads_total", "Reads confirmed by this leader. A follower's request counts once."),
             _counter_row("kv_read_index_questions_total", "Read index requests of this follower."),
             _counter_row("kv_read_index_forwarded_total", "Reads served by this follower's read index requests."),
             _gauge_row(

@@ -27,6 +27,7 @@ COMMANDS = {
     ),
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
     "idle": ("--seconds 0.5", r"this checkout \| \d\.\d \| [1-9]"),
+    "latency": ("--rounds 1 --seconds 0.2", r"round trips 20 ms(?s:.*)gets per second, 64 clients \| [1-9]"),
     "levels": ("--rounds 1 --requests 3", r"get at `all` \| 1 \| 0 \| \d"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "production": ("http-get lock list watch python-put --rounds 1 --seconds 0.3", r"50 watches \| 1 gRPC \| [1-9]"),
@@ -37,12 +38,14 @@ COMMANDS = {
     "tls": ("--rounds 1 --seconds 0.3", r"HTTP GET/s, 64 clients \| [1-9][\d,]* \| [1-9]"),
     "workers": ("--rounds 1 --seconds 1", r"PUT \| one node, one worker \| [1-9]"),
 }
+PROGRAMS = {"latency": ("go", "etcd", "strace"), "production": ("go", "etcd")}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_benchmark_prints_its_results(name, tmp_path):
-    if name == "production" and not (find_program("go") and find_program("etcd")):
-        pytest.skip("go or etcd is not installed")
+    for program in PROGRAMS.get(name, ()):
+        if find_program(program) is None:
+            pytest.skip(f"{program} is not installed")
     arguments, pattern = COMMANDS[name]
     command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
     # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.

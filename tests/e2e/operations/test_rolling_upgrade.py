@@ -43,6 +43,7 @@ from tests.support.releases import (
     RELEASE_0_12,
     RELEASE_0_13,
     RELEASE_0_14,
+    RELEASE_0_15,
     unpack_source,
 )
 from tests.support.steady import STEADY, eventually, wait_for
@@ -416,6 +417,15 @@ async def compare_digests(client: AsyncClient) -> bool:
     return True
 
 
+async def check_reads_at_each_node(writer: AsyncClient, topology: Topology) -> None:
+    for endpoint in topology.endpoints:
+        async with AsyncClient(endpoint, timeout_s=60, discover=False) as reader:
+            for level in ("quorum", "all"):
+                value = os.urandom(8)
+                await writer.put("latest", value, level=level)
+                assert await reader.get_value("latest", level=level) == value
+
+
 class MixedLoad:
     """Sends puts, times to live, events, pushes and writes at level ONE, and checks what was acknowledged."""
 
@@ -500,9 +510,9 @@ class MixedLoad:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("wheels", "old_level"),
-    [(RELEASE_0_11, 8), (RELEASE_0_12, 9), (RELEASE_0_13, 10), (RELEASE_0_14, 10)],
+    [(RELEASE_0_11, 8), (RELEASE_0_12, 9), (RELEASE_0_13, 10), (RELEASE_0_14, 10), (RELEASE_0_15, 11)],
     indirect=["wheels"],
-    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0"],
+    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0"],
 )
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
 async def test_a_recent_release_is_upgraded_under_load(
@@ -522,8 +532,10 @@ async def test_a_recent_release_is_upgraded_under_load(
             assert await has_level(client, old_level)
             await asyncio.to_thread(version.restart, name, 60.0)
             await load.progress()
+            await check_reads_at_each_node(client, topology)
             await eventually(partial(becomes_leader, client, name))  # so that each version leads the other
             await load.progress()
+            await check_reads_at_each_node(client, topology)
             await eventually(partial(compare_digests, client))
         await eventually(lambda: has_level(client, level_after))
 
