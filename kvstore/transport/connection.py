@@ -157,9 +157,13 @@ class Registry:
             return f"protocol version {hello.protocol} is not supported"
         if expected is not None and hello.name != expected:
             return f"{expected} was dialed, but {hello.name} answered"
-        if hello.name not in self.known and not self.admits_unknown(peer_of(hello)):
+
+        peer = peer_of(hello)
+        if reason := self.authorize(peer):  # first, because an unknown node that is admitted is also dialed
+            return reason
+        if hello.name not in self.known and not self.admits_unknown(peer):
             return f"{hello.name} is not a peer of {self.hello.name}"
-        return self.authorize(peer_of(hello))
+        return None
 
     def certificate_mismatch(self, link: "Link", name: str, *, dialed: bool) -> str | None:
         """Why the certificate at the other end of `link` is not that of `name`, or None."""
@@ -361,10 +365,9 @@ class Incoming(Link):
         self.ended = True
         if outdated is not None:
             self.registry.events.peer_runs_twice(peer.name, outdated)
-        lineage = None
         if reason == ANOTHER_CLUSTER:
             self.registry.report_other_cluster(peer.name, greeting)
-            lineage = self.registry.lineage()
+        lineage = None if mismatch else self.registry.lineage()
         text = reason[: limits.HANDSHAKE_TEXT_CHARS_MAX]
         self.send_greeting(framing.Refusal(text, outdated is not None, lineage, unlisted_at))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
@@ -496,7 +499,7 @@ class Outgoing(Link):
             self.on_bad_frame("received a busy reporter's handshake instead of a hello")
             return
         if greeting.unlisted_at:
-            self.registry.events.peer_reports_unlisted(greeting.unlisted_at)
+            self.registry.events.peer_reports_unlisted(greeting.unlisted_at, greeting.lineage)
         if isinstance(greeting, framing.Refusal):
             self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
             self.abort()
@@ -580,6 +583,7 @@ def peer_of(hello: framing.Hello) -> Peer:
         priority=hello.priority,
         identity_position=hello.identity_position,
         feature_level_max=hello.features if hello.features_known else None,
+        began_ms=None if hello.lineage is None else hello.lineage.began_ms,
     )
 
 

@@ -48,7 +48,7 @@ class FrameTooLong(ValueError):
 
 
 class Lineage(msgspec.Struct, array_like=True, frozen=True):
-    """What a node tells the members of other clusters about its own (`kvstore.node.lineage`).
+    """What a node reports about the origin of its cluster (`kvstore.node.lineage`).
 
     `began_ms`: when it was founded or restored; 0 if that was not recorded, None if it has not begun yet. `replaces`:
     the token digests of the clusters whose members must stop serving. `fenced`: this node has stopped for that reason.
@@ -94,8 +94,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     """The acceptor's reply to a Hello that it rejects, with the reason.
 
-    `outdated`: a later start of the same data directory is already connected. `lineage`: for a node of another cluster.
-    `unlisted_at`: see Hello.
+    `outdated`: a later start of the same data directory is already connected. `lineage`: before 0.16, only for a node
+    of another cluster. `unlisted_at`: see Hello.
     """
 
     reason: _Text

@@ -35,6 +35,8 @@ class Peer(NamedTuple):
     feature_level_max: int | None = None
     sentinel: str = ""
     """Like `redis`, for its Sentinel port."""
+    began_ms: int | None = None
+    """See `Lineage`."""
 
     @property
     def announced_level(self) -> int:
@@ -90,8 +92,8 @@ class TransportEvents(Protocol):
     def peer_refuses_start(self, name: str, reason: str) -> None:
         """`name` is connected to a later start of this node's directory, and refuses this one."""
 
-    def peer_reports_unlisted(self, index: int) -> None:
-        """A peer reports that this node's data directory is not a member as of the committed entry `index`."""
+    def peer_reports_unlisted(self, index: int, lineage: Lineage | None) -> None:
+        """A peer with this `lineage` reports that this node's directory is not a member as of its entry `index`."""
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
         """This node has refused an earlier start of the directory of `name`, while a later one is connected."""

@@ -192,7 +192,8 @@ class Health:
         if waits_for := self._engine.waits_for:
             return f"the first election of a new cluster waits for {', '.join(waits_for)}"
         if not self._reaches_majority():
-            return f"no quorum: {', '.join(self._context.leaders.unreachable())} cannot be reached"
+            leaders = self._context.leaders
+            return f"no quorum: {leaders.explain_missing(leaders.unreachable())}"
         return "no leader is known"
 
 

@@ -5,6 +5,7 @@
   settings count.
 - A node of this cluster that is not in the local configuration is accepted too: the local log may be behind, and that
   node may be the leader. So is a removed member; its votes are not counted.
+- A node of another founding with the same cluster id is refused (`kvstore.model.lineage.founding`).
 - A member's name with the identity of another data directory is refused (rule M5), unless that identity is committed
   at a position beyond this node's log: then this node has missed the replacement of that member. Open connections are
   checked again after each change of the configuration.
@@ -25,6 +26,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.config import Address, parse_address
+from kvstore.model.lineage import is_other_founding
 from kvstore.model.membership import Configuration, Member
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
@@ -35,6 +37,7 @@ log = structlog.get_logger()
 REMOVED_LINGER_S: Final = 1.0
 LISTEN_RETRY_S: Final = 1.0
 NO_POSITION: Final = (0, 0)
+ANOTHER_FOUNDING: Final = "the cluster was founded twice"
 
 
 class AdvertisedAddress(NamedTuple):
@@ -56,7 +59,7 @@ class Connections:
     """Opens and closes peer connections as the cluster configuration changes.
 
     `own` maps member names to the peer addresses in this node's own settings. `last_position` returns the (term,
-    index) of the last entry in this node's log, and `feature_level` the level that it has applied.
+    index) of the last entry in this node's log. `feature_level` and `founding` describe its applied state.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class Connections:
         feature_level: Callable[[], int] = lambda: 1,
         fixed: bool = False,
         has_joined: bool = False,
+        founding: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._loop = loop
         self._name = name
@@ -81,6 +85,7 @@ class Connections:
         self._configuration = configuration
         self._last_position = last_position
         self._feature_level = feature_level
+        self._founding = founding
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
@@ -153,6 +158,14 @@ class Connections:
 
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
+        own = self._founding()
+        if is_other_founding(own, peer.began_ms):
+            earlier = self._name if (own or 0) < (peer.began_ms or 0) else peer.name
+            return (
+                f"{ANOTHER_FOUNDING}: {self._name} and {peer.name} hold unrelated data, and {earlier} has that of the "
+                "earlier founding; keep both directories, and see docs/runbooks/diverged-member.md"
+            )
+
         if peer.features < (level := self._feature_level()):
             return (
                 f"the cluster uses feature level {level}, but the version of {peer.name} knows only levels up to "

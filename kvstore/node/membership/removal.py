@@ -3,7 +3,7 @@
 The log does not tell it: the leader stops sending to a member as soon as it appends the removal. Any other member can.
 It does so in the handshake, which reaches the node even if a successor has taken its name. A node without a leader
 also queries its peers, because its connections may be older than the removal, and releases before 0.15.0 report nothing
-in the handshake.
+in the handshake. A report names a log index, so it counts only within one founding (`kvstore.model.lineage`).
 
 The node then fences itself, and every refusal names the cause. It still takes part in Raft, and the fence is lifted
 when a leader reaches it, because it has been added again.
@@ -17,13 +17,17 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.errors import NoLeader, StorageFull
+from kvstore.model.lineage import founding, is_other_founding
 from kvstore.node import peer_api
 from kvstore.node.base.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty, LeaderAddress, MembershipResponse, MembershipVerdict
+from kvstore.transport.framing import Lineage
 from kvstore.transport.interfaces import Peer
 
 _RESPONSE_S_MAX: Final = 1.0
+# From this feature level on, every member sends its lineage when it refuses a handshake.
+_LINEAGE_IN_REFUSALS: Final = 12
 
 
 class RemovalCheck:
@@ -37,6 +41,11 @@ class RemovalCheck:
         self.dial_leader: Callable[[str, str], None] = lambda _name, _address: None
         context.calls.serve(peer_api.CHECK_MEMBERSHIP, self._serve_membership_call)
         context.calls.serve(peer_api.FIND_LEADER, self._serve_leader_call)
+
+    @property
+    def _founding(self) -> int | None:
+        machine = self._context.state.machine
+        return founding(machine.settings, machine.revision)
 
     # -- this node
 
@@ -64,16 +73,30 @@ class RemovalCheck:
         for leader in responses.values():
             self.dial_leader(leader.name, leader.address)
 
-    def on_unlisted(self, index: int) -> None:
+    def on_unlisted(self, index: int, lineage: Lineage | None) -> None:
         """Handle a peer's report that this data directory is not a member as of the committed entry `index`."""
-        if self._engine.is_listed:  # otherwise it has yet to be registered
+        if not self._engine.is_listed:
+            return  # it has yet to be registered
+        if self._may_share_log(lineage):
             self._record_removal(index)
+
+    def _may_share_log(self, lineage: Lineage | None) -> bool:
+        """Whether the sender of a report may belong to this node's founding."""
+        if lineage is None:
+            return self._context.state.machine.feature_level < _LINEAGE_IN_REFUSALS
+        return self._founding in (None, lineage.began_ms)
+
+    def on_leadership_changed(self) -> None:
+        """Update the fence. A leader sends only to members, so its contact refutes all earlier reports."""
+        if self._engine.leader is not None:
+            self._unlisted_at = 0
+        self._update_fence()
 
     def _record_removal(self, index: int) -> None:
         self._unlisted_at = max(self._unlisted_at, index)
-        self.update_fence()
+        self._update_fence()
 
-    def update_fence(self) -> None:
+    def _update_fence(self) -> None:
         """Fence this node or lift the fence, after a report or a change of leader."""
         engine, fence = self._engine, self._context.fence
         # A lagging peer may report an index from before this node was added.
@@ -89,6 +112,9 @@ class RemovalCheck:
 
     def unlisted_at(self, peer: Peer) -> int:
         """This node's applied index, if the data directory of `peer` is not a member as of that entry; otherwise 0."""
+        if is_other_founding(self._founding, peer.began_ms):
+            return 0
+
         index, configuration = self._engine.applied_index, self._engine.configuration
         if configuration.index > index:
             configuration = self._engine.configuration_at(index)
