@@ -46,6 +46,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
 from kvstore.runtime.busy_reporter import BusyReporter
+from kvstore.runtime.directory_guard import guard_journal
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.member import HAND_OVER_S_MAX, LocalMember, OnMembers
 from kvstore.runtime.memory_guard import MemoryGuard
@@ -201,6 +202,8 @@ class Server:
         if key_source:
             self._start_key_reloads(key_source, vault, keys_digest)
         self._start_background_work(opened.identity, vault, tls)
+        for journal in (opened.journal, opened.hints):
+            self._run_until_closed(guard_journal(journal))
         self._set_up_process()
         engine, election_s = self._node.engine, config.election_ms_max / 1000
         self._run_until_closed(
@@ -417,9 +420,12 @@ class Server:
         workers = () if self._workers is None else (self._workers,)
         await asyncio.gather(*(part.close() for part in (*workers, *self._protocols.values())))
         while self._closers:
-            done = self._closers.pop()()
-            if isawaitable(done):
-                await done
+            try:
+                done = self._closers.pop()()
+                if isawaitable(done):
+                    await done
+            except OSError as error:  # a failing disk must not keep other parts running, or change the exit code
+                log.error("close_failed", error=str(error))
 
 
 async def _fetch_cluster(config: ServerConfig, endpoints: list[str]) -> ClusterView:
@@ -462,6 +468,7 @@ def _scheduled_backups(config: ServerConfig, node: Node, identity: Identity, vau
         wall_ms=node.clock.wall_ms,
         not_ready=node.ready,
         vault=vault,
+        node_space=node.compaction.interval,
     )
 
 

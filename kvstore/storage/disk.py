@@ -176,6 +176,19 @@ class OsDisk:
         return room.f_bavail * room.f_frsize
 
 
+def make_durable_directory(disk: Disk, directory: str) -> None:
+    """Create `directory` unless it exists, and sync all folders above it, so that no power loss can lose it.
+
+    Folders that exist are synced too, because an installer or an interrupted start may have just made them.
+    """
+    disk.mkdir(directory)
+    parent = Path(os.path.normpath(directory)).parent
+    disk.sync_dir(str(parent))
+    for ancestor in parent.parents:
+        with suppress(OSError):  # it may be unreadable, or on a read-only file system
+            disk.sync_dir(str(ancestor))
+
+
 def read_file(disk: Disk, path: str, bytes_max: int) -> bytes:
     """Read the whole file at `path`. Raises OSError if it is larger than `bytes_max`."""
     file = disk.open(path)

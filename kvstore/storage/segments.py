@@ -17,7 +17,8 @@ read nor write it.
 import errno
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 import msgspec
@@ -40,6 +41,17 @@ _NEXT_FILE: Final = "next"
 _SUFFIX: Final = ".seg"
 _END_MARKER_NAME: Final = re.compile(r"last-(\d+)-(\d+)")
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+
+
+@contextmanager
+def reporting_full_disk(what: str) -> Iterator[None]:
+    """Raise StorageFull in place of the OSError of a full disk. Any step can meet one, even a sync or a rename."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in DISK_FULL_ERRNOS:
+            raise StorageFull(f"there is no room for {what}: {error}") from error
+        raise
 
 
 class RaftState(msgspec.Struct, frozen=True, gc=False):
@@ -155,14 +167,22 @@ class SegmentFiles:
         """Open the spare and reserve files that an earlier run has left, and zero their header area.
 
         That run may have crashed after writing a segment header into one of them, but before renaming the file.
+
+        If there is room, they are emptied so that they are allocated again. A file that was copied, or made on btrfs
+        before 0.16, has its size but does not guarantee the space.
         """
         if self._disk.exists(unfinished := self._path_of(_NEXT_FILE)):
             self._disk.remove(unfinished)
+
+        has_room = self._disk.free_bytes(self._directory) >= 2 * self.segment_bytes
         for name in (RESERVE_FILE, SPARE_FILE):
             path = self._path_of(name)
             if self._disk.exists(path):
                 file = self._disk.open(path)
-                file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
+                if has_room:
+                    file.truncate(0)
+                else:
+                    file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
                 self.preallocated[name] = file
 
     def preallocate_missing_files(self) -> bool:

@@ -35,7 +35,7 @@ from kvstore.storage.disk import Disk, File
 from kvstore.storage.encrypted_file import create_encrypted, open_decrypted
 from kvstore.storage.entry import EntryId
 from kvstore.storage.journal_format import CORRUPTION_ADVICE
-from kvstore.storage.segments import DISK_FULL_ERRNOS
+from kvstore.storage.segments import reporting_full_disk
 
 SNAPSHOT_UNSYNCED_BYTES_MAX: Final = 4 << 20  # of a snapshot that is being written
 
@@ -107,17 +107,6 @@ def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[by
     Raises CorruptData and WrongKey.
     """
     return _read_frames_and_close(open_decrypted(disk, path, vault)[0], path)
-
-
-@contextmanager
-def _reporting_full_disk() -> Iterator[None]:
-    """Raise StorageFull in place of the OSError of a full disk. Any step can meet one, even a sync or a rename."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in DISK_FULL_ERRNOS:
-            raise StorageFull(f"there is no room for a snapshot: {error}") from error
-        raise
 
 
 class SnapshotStore:
@@ -321,7 +310,7 @@ class SnapshotStore:
                 with suppress(FileNotFoundError):  # removed by a concurrent `put`
                     self._disk.remove(os.path.join(self._directory, name))
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def _create_temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
         self.latest()
         path = f"{self.final_path(index, term)}.{origin}{_TEMPORARY_SUFFIX}"
@@ -341,11 +330,21 @@ class _TemporarySnapshot:
         self._offset = 0
 
     def abort(self) -> None:
-        """Remove the temporary file. Does nothing after `commit`."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        """Remove the temporary file. Does nothing after `commit`.
+
+        It often follows a disk error, which a second one must not hide. The next start removes a file that is left.
+        """
+        if self._file is None:
+            return
+        with suppress(OSError):
+            self._close()
+        with suppress(OSError):
             self._store.discard(self._path)
+
+    def _close(self) -> None:
+        file = self._require_open_file()
+        self._file = None  # a failed close releases the descriptor too, and another file may get its number
+        file.close()
 
     def _require_open_file(self) -> File:
         if self._file is None:
@@ -353,11 +352,9 @@ class _TemporarySnapshot:
         return self._file
 
     def _finish(self, info: SnapshotInfo) -> SnapshotInfo:
-        file = self._require_open_file()
-        file.sync()
-        file.close()
-        self._file = None
+        self._require_open_file().sync()
         try:
+            self._close()
             return self._store.put(self._path, info)
         finally:
             self._store.discard(self._path)
@@ -397,7 +394,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
         self._frames += 1
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def read_back(self) -> Generator[bytes, None, None]:
         """End the file, and read its frames again, so that they can be checked before `commit`.
 
@@ -407,7 +404,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._require_open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def commit(self) -> SnapshotInfo:
         """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
         self._write_trailer()
@@ -427,7 +424,7 @@ class SnapshotWriter(_TemporarySnapshot):
             self._write(_CRC.pack(_crc32c(rest)) + rest)
             self._has_trailer = True
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def _write(self, data: bytes) -> None:
         self._require_open_file().pwrite(data, self._offset)
         if self._offset - self._synced_bytes >= SNAPSHOT_UNSYNCED_BYTES_MAX:
@@ -455,7 +452,7 @@ class IncomingSnapshot(_TemporarySnapshot):
         """The number of bytes received, which is the offset of the next write."""
         return self._offset
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def allocate(self) -> None:
         """Allocate disk space for the whole file. If there is none, aborts the snapshot and raises StorageFull."""
         try:
@@ -464,7 +461,7 @@ class IncomingSnapshot(_TemporarySnapshot):
             self.abort()
             raise
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def write(self, offset: int, data: bytes) -> None:
         """Add `data`. Raises ValueError unless `offset` is the current end and `data` fits the announced size."""
         if offset != self._offset or offset + len(data) > self._size:
@@ -472,13 +469,13 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._require_open_file().pwrite(data, offset)
         self._offset += len(data)
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def frames(self) -> Generator[bytes, None, None]:
         """Yield the snapshot's decompressed frames. Call this only after the whole snapshot has been received."""
         self._require_open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
-    @_reporting_full_disk()
+    @reporting_full_disk("a snapshot")
     def commit(self) -> SnapshotInfo:
         """Verify the snapshot, sync it and install it. If it is damaged, removes the file and raises CorruptData."""
         file = self._require_open_file()

@@ -25,13 +25,13 @@ import google_crc32c
 from kvstore import limits
 from kvstore.config import ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, Vault
-from kvstore.errors import CorruptData, LocalError, StorageFull
+from kvstore.errors import CorruptData, LocalError
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
 from kvstore.state.machine import Machine
-from kvstore.storage.disk import Disk, read_file, write_file_atomically
+from kvstore.storage.disk import Disk, make_durable_directory, read_file, write_file_atomically
 from kvstore.storage.journal import Journal
-from kvstore.storage.segments import DISK_FULL_ERRNOS, has_segments
+from kvstore.storage.segments import has_segments, reporting_full_disk
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, has_snapshot
 
 IDENTITY_FILE = "identity.json"
@@ -134,9 +134,7 @@ def open_directory(
             f"{directory}: a restore or recovery into this directory did not finish. Run the same command again "
             "(kv snapshot restore, kv member recover), then start the node"
         )
-    disk.mkdir(directory)
-    # Otherwise a power loss could lose the whole directory, including a vote.
-    disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
+    make_durable_directory(disk, directory)
     identity, initial, journal_exists = _load_identity(disk, directory, bootstrap, rng)
     snapshots = SnapshotStore(disk, os.path.join(directory, "snapshots"), vault)
     if journal_exists and not has_segments(disk, os.path.join(directory, "journal")):
@@ -185,12 +183,8 @@ def open_directory(
 
 def record_join(disk: Disk, directory: str, identity: Identity, initial: Configuration) -> None:
     """Store that the directory has joined a cluster, although it was initialized to found one. Raises StorageFull."""
-    try:
+    with reporting_full_disk(IDENTITY_FILE):
         write_identity(disk, directory, identity, Configuration(0, initial.members), journal_exists=True)
-    except OSError as error:
-        if error.errno in DISK_FULL_ERRNOS:
-            raise StorageFull(f"there is no room to write {IDENTITY_FILE}") from error
-        raise
 
 
 def has_identity(disk: Disk, directory: str) -> bool:
@@ -216,7 +210,7 @@ def _load_identity(
     """The directory's identity, its first configuration, and whether its journal was created."""
     path = os.path.join(directory, IDENTITY_FILE)
     if disk.exists(path):
-        known, initial, journal_exists = _read_identity(disk, path)
+        known, initial, journal_exists = read_identity(disk, path)
         if known.name != bootstrap.name:
             raise CorruptData(
                 path,
@@ -254,7 +248,8 @@ def _adopt_current_settings(
     return identity._replace(cluster_id=cluster_id_of(bootstrap, rng)), wanted
 
 
-def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]:
+def read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]:
+    """The identity, the first configuration and `journal_exists` from the file at `path`. Raises CorruptData."""
     try:
         stored = json.loads(read_file(disk, path, IDENTITY_BYTES_MAX))
         known = Identity(

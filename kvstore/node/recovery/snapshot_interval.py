@@ -8,6 +8,7 @@ from typing import Final
 
 import structlog
 
+from kvstore import limits
 from kvstore.storage.snapshots import SnapshotStore
 
 # The log between two snapshots grows to these shares of the last snapshot or of the state, whichever is more. The disk
@@ -32,6 +33,17 @@ class SnapshotInterval:
         self._is_shortened = False
         self.bytes = self.bytes_min = bytes_min
         self.free_bytes_wanted = 0
+
+    def free_bytes(self) -> int:
+        """The free space of the node's disk. Raises OSError."""
+        return self._snapshots.free_bytes()
+
+    def reserved_bytes(self) -> int:
+        """The free space that backups must leave on the node's disk."""
+        newest = self._snapshots.latest()
+        snapshot_bytes = 0 if newest is None else newest.size
+        # Two more segments: the log grows while the next snapshot is written, and only whole segments are dropped.
+        return max(self.free_bytes_wanted, snapshot_bytes + self.bytes_min) + 2 * limits.SEGMENT_BYTES
 
     def update(self, state_bytes: int, log_bytes: int) -> None:
         """Recompute the interval for a state of `state_bytes`, with `log_bytes` of log after the newest snapshot."""

@@ -9,7 +9,7 @@ import structlog
 from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.plan import BACKUPS, PUT, Operation, Schedule
 from kvjepsen.simulator.run import run
-from kvstore.node.recovery.backup_schedule import ScheduledBackups
+from kvstore.node.recovery.backup_directory import BackupDirectory
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.storage.snapshots import SnapshotWriter
 from kvstore.testing import NodeFailed
@@ -47,8 +47,9 @@ def test_snapshot_that_cannot_be_loaded_fails_the_run():
 
 
 def test_backup_that_is_not_durable_fails_the_run():
-    def rename_without_sync(self, _file, path):
+    def rename_without_sync(self, backup, _file):
+        path = self.path(backup)
         self._disk.rename(f"{path}.partial", path)
 
-    with mock.patch.object(ScheduledBackups, "_verify_and_rename", rename_without_sync):
+    with mock.patch.object(BackupDirectory, "commit", rename_without_sync):
         assert run(PLAN._replace(storage=(BACKUPS,))).problem.startswith("Violation: a snapshot does not load")

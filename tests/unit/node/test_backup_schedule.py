@@ -11,7 +11,7 @@ import pytest
 from kvstore.node.base.alarms import Alarms
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.new_cluster import verify
-from kvstore.storage.disk import OsDisk
+from kvstore.storage.disk import OsDisk, write_file_atomically
 from kvstore.testing.disk import SimDisk
 from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
@@ -31,7 +31,7 @@ class ObservedAlarms(Alarms):
         self.raised.set()
 
 
-def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=lambda: None, now_ms=NOW_MS):
+def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=lambda: None, now_ms=NOW_MS, space=None):
     alarms = ObservedAlarms()
     scheduled = ScheduledBackups(
         loop=asyncio.get_running_loop(),
@@ -43,6 +43,7 @@ def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=l
         alarms=alarms,
         wall_ms=lambda: now_ms,
         not_ready=not_ready,
+        node_space=space,
     )
     scheduled.start()
     return scheduled, alarms
@@ -105,7 +106,7 @@ async def test_a_blocked_directory_raises_the_alarm_and_does_not_block_the_stop(
         raise OSError("stale file handle")
 
     async def take(_level, _timeout_s):
-        return SimpleNamespace(index=7, close=lambda: None)
+        return SimpleNamespace(index=7, size=1, close=lambda: None)
 
     monkeypatch.setattr(OsDisk, call, block)
     scheduled, alarms = start(tmp_path, take)
@@ -161,7 +162,7 @@ async def test_first_backup_of_each_day_outlives_the_newest(tmp_path, keep_daily
     for day in range(1, 11):
         for hour in range(24):
             (tmp_path / f"c-n1-{24 * day + hour:020d}-202001{day:02}T{hour:02}0000Z.kvsnap").touch()
-            scheduled._remove_oldest_backups(scheduled._list_backups()[-1])
+            scheduled._directory.remove_surplus()
     kept = [path.stem[-10:-5] for path in sorted(tmp_path.iterdir())]
     assert kept == [*(f"{day:02}T00" for day in days), "10T21", "10T22", "10T23"]
 
@@ -191,3 +192,86 @@ async def test_new_backups_replace_former_ones_whatever_their_index_and_time(tmp
         written.append(tmp_path / f"c-n1-{7:020d}-202311{14 + day}T221320Z.kvsnap")
         await eventually(lambda: set(tmp_path.glob("*.kvsnap")) == set(written[-3:]))
         await scheduled.close()
+
+
+class SharedDisk(SimDisk):
+    """The node's disk, with a backup of each of the first `days` of 2020. Sizes are counted in backups."""
+
+    RESERVED = 10
+
+    def __init__(self, tmp_path, days, *, spare):
+        super().__init__()
+        self.data = Path(write_backup(new_machine(), tmp_path)).read_bytes()
+        self.mkdir("backups")
+        for day in range(1, days + 1):
+            write_file_atomically(self, "backups", f"c-n1-{day:020d}-2020010{day}T000000Z.kvsnap", [self.data])
+        self.leave(spare)
+
+    def leave(self, spare):
+        self.fill((self.RESERVED + spare) * len(self.data))
+
+    def start(self, node_disk=None, **options):
+        space = SimpleNamespace(
+            free_bytes=lambda: (node_disk or self).free_bytes(""), reserved_bytes=lambda: self.RESERVED * len(self.data)
+        )
+        return start("backups", AsyncMock(side_effect=lambda *_: MemoryBackup(self.data)), self, space=space, **options)
+
+    def indices(self):
+        return [int(name.split("-")[2]) for name in self.list("backups")]
+
+
+@pytest.mark.parametrize(
+    ("days", "spare", "kept", "alarm"),
+    [
+        (2, 1, [1, 2, 7], None),
+        (2, 0, [2, 7], "removed 1 backup early"),
+        (3, -1, [3, 7], "removed 2 backups early"),
+        (1, 0, [1], "was skipped"),
+        (0, 0, [], "was skipped"),
+    ],
+)
+async def test_new_backup_leaves_the_room_that_the_node_needs(tmp_path, days, spare, kept, alarm):
+    disk = SharedDisk(tmp_path, days, spare=spare)
+    scheduled, alarms = disk.start()
+    await eventually(lambda: scheduled.made_total + scheduled.failed_total)
+    await scheduled.close()
+    assert disk.indices() == kept
+    assert disk.free_bytes("") >= disk.RESERVED * len(disk.data)
+    assert [alarm in each.detail for each in alarms] == ([True] if alarm else [])
+
+
+async def test_skipped_backup_is_made_once_there_is_room(tmp_path):
+    disk = SharedDisk(tmp_path, 1, spare=0)
+    scheduled, alarms = disk.start(every_s=0.01)
+    await eventually(lambda: scheduled.failed_total)
+    disk.leave(1)
+    await eventually(lambda: scheduled.made_total and not alarms)
+    await scheduled.close()
+
+
+@pytest.mark.parametrize(("is_damaged", "kept"), [(False, [3]), (True, [2, 3])])
+async def test_full_node_removes_all_backups_but_the_newest_intact_one(tmp_path, monkeypatch, is_damaged, kept):
+    monkeypatch.setattr("kvstore.node.recovery.backup_schedule.ROOM_CHECK_S", 0.001)
+    disk = SharedDisk(tmp_path, 3, spare=-SharedDisk.RESERVED)
+    if is_damaged:
+        disk.flip(f"backups/{disk.list('backups')[-1]}", 30)
+    scheduled, alarms = disk.start(not_ready=lambda: "the disk is full")
+    await eventually(alarms.raised.is_set)
+    await scheduled.close()
+    assert disk.indices() == kept
+
+
+async def test_full_node_keeps_its_backups_on_another_disk(tmp_path):
+    disk = SharedDisk(tmp_path, 2, spare=1_000_000)
+    scheduled, alarms = disk.start(node_disk=SimDisk(0))
+    await eventually(lambda: scheduled.made_total)
+    await scheduled.close()
+    assert (disk.indices(), list(alarms)) == ([1, 2, 7], [])
+
+
+async def test_lower_keep_frees_space_without_a_new_backup(tmp_path):
+    disk = SharedDisk(tmp_path, 6, spare=0)
+    scheduled, _ = disk.start(not_ready=lambda: "no leader is known")
+    await eventually(lambda: scheduled.last_s)
+    await scheduled.close()
+    assert disk.indices() == [4, 5, 6]

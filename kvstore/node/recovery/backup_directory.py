@@ -1,0 +1,214 @@
+"""The directory of a node's scheduled backups: their names, and which of them are kept.
+
+A backup is named `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched.
+
+1. The newest `keep` are kept, and optionally one a day.
+2. On the node's own disk, the oldest are removed early if the node or the next backup needs their space.
+3. The newest intact backup is never removed.
+
+Backups are ordered by their time, because the log index starts again when a cluster is rebuilt. The clock can go back
+too, so the backup that this process wrote last always counts as the newest, and those with a later time as the oldest.
+"""
+
+import os
+import re
+from collections.abc import Callable
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.encryption.envelope import Vault, WrongKey
+from kvstore.errors import CorruptData, StorageFull
+from kvstore.storage.disk import Disk, File, make_durable_directory
+from kvstore.storage.snapshots import check_snapshot
+
+_SUFFIX: Final = ".kvsnap"
+_PARTIAL_SUFFIX: Final = ".partial"
+_TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+_MIB: Final = 1 << 20
+
+
+class Schedule(NamedTuple):
+    """Where backups go, how often, how many of the newest are kept, and for how many days one a day."""
+
+    directory: str
+    every_s: float
+    keep: int
+    keep_daily: int = 0
+
+
+class BackupFile(NamedTuple):
+    """A backup in the directory. `moment` is its time in _TIME_FORMAT, which sorts chronologically."""
+
+    moment: str
+    log_index: int
+    name: str
+
+
+class NodeSpace(Protocol):
+    """The free space on the node's disk, and how much of it the node needs."""
+
+    def free_bytes(self) -> int: ...
+    def reserved_bytes(self) -> int: ...
+
+
+class BackupDirectory:
+    """The backups whose names begin with `stem`. Its methods block on the disk, and raise OSError."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        schedule: Schedule,
+        stem: str,
+        wall_ms: Callable[[], int],
+        vault: Vault,
+        node_space: NodeSpace | None,
+    ) -> None:
+        self._disk = disk
+        self._schedule = schedule
+        self._stem = stem
+        self._wall_ms = wall_ms
+        self._vault = vault
+        self._node_space = node_space
+        self._pattern = re.compile(re.escape(stem) + r"([0-9]{20})-([0-9]{8}T[0-9]{6}Z)" + re.escape(_SUFFIX))
+        self._last_written: BackupFile | None = None
+        self._intact: dict[BackupFile, bool] = {}  # for those that were verified
+
+    def prepare(self) -> float:
+        """Create the directory, and remove partial and surplus backups. Returns the time of the newest, or 0."""
+        directory = self._schedule.directory
+        if not self._disk.exists(directory):
+            make_durable_directory(self._disk, directory)
+        for name in self._disk.list(directory):
+            if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL_SUFFIX):
+                self._disk.remove(os.path.join(directory, name))
+        with suppress(OSError):  # it must not prevent the next backup, after which it is reported
+            self.remove_surplus()
+
+        now = self._now()
+        past = [each.moment for each in self._oldest_first() if each.moment <= now]
+        return datetime.strptime(max(past), _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if past else 0.0
+
+    def has_backup_of(self, log_index: int) -> bool:
+        """Whether this process has written that backup. An earlier one may hold the data of a former cluster."""
+        last = self._last_written
+        return last is not None and last.log_index == log_index and self._disk.exists(self.path(last))
+
+    def path(self, backup: BackupFile) -> str:
+        """The path of `backup` once it is finished."""
+        return os.path.join(self._schedule.directory, backup.name)
+
+    # -- a new backup
+
+    def create(self, log_index: int) -> tuple[BackupFile, File]:
+        """Begin a backup under a temporary name. `close` must follow."""
+        moment = self._now()
+        backup = BackupFile(moment, log_index, f"{self._stem}{log_index:020d}-{moment}{_SUFFIX}")
+        return backup, self._disk.open(self.path(backup) + _PARTIAL_SUFFIX, create=True)
+
+    def commit(self, backup: BackupFile, file: File) -> None:
+        """Sync and verify the backup, and give it its final name. Raises CorruptData."""
+        path = self.path(backup)
+        file.sync()
+        # The node has read back or loaded the snapshot. The checksums show that this is an exact copy of it.
+        check_snapshot(self._disk, path + _PARTIAL_SUFFIX, self._vault)
+        self._disk.rename(path + _PARTIAL_SUFFIX, path)
+        self._disk.sync_dir(self._schedule.directory)
+        self._last_written = backup
+        self._intact = {backup: True}
+
+    def close(self, backup: BackupFile, file: File) -> None:
+        """Close the file, and remove it unless it was committed."""
+        file.close()
+        if self._disk.exists(partial_path := self.path(backup) + _PARTIAL_SUFFIX):
+            self._disk.remove(partial_path)
+
+    # -- retention
+
+    def remove_surplus(self) -> None:
+        """Remove the backups that the schedule does not keep."""
+        backups = self._oldest_first()
+        first_of_day: dict[str, BackupFile] = {}
+        for backup in backups:
+            first_of_day.setdefault(backup.moment.partition("T")[0], backup)
+        days = self._schedule.keep_daily
+        # One more for the current day, so that the oldest is a full `days` old.
+        daily = set([*first_of_day.values()][-days - 1 :] if days else ())
+
+        surplus = [each for each in backups[: -self._schedule.keep] if each not in daily]
+        for backup in self._removable(surplus):
+            self._disk.remove(self.path(backup))
+
+    def make_room(self, backup_bytes: int = 0) -> list[BackupFile]:
+        """Remove the oldest backups until the node has its space, also after a new backup of `backup_bytes`.
+
+        Returns those that were removed. Raises StorageFull, with none removed, if the new backup cannot fit.
+        """
+        missing = self._missing_bytes(backup_bytes)
+        if missing <= 0:
+            return []
+
+        # Sizes are added up, because some file systems report the space of a removed file only later.
+        chosen = []
+        for backup in self._removable(self._oldest_first()):
+            chosen.append(backup)
+            with closing(self._disk.open(self.path(backup))) as file:
+                missing -= file.size()
+            if missing <= 0:
+                break
+        if missing > 0 and backup_bytes:
+            raise StorageFull(
+                f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because the node needs the room on that disk; "
+                f"{missing / _MIB:.1f} MiB are missing"
+            )
+
+        for backup in chosen:
+            self._disk.remove(self.path(backup))
+        return chosen
+
+    def _missing_bytes(self, backup_bytes: int) -> int:
+        """The space that the node would lack after a new backup. 0 if the backups are on another disk."""
+        node = self._node_space
+        if node is None:
+            return 0
+        before = node.free_bytes()
+        missing = node.reserved_bytes() + backup_bytes - before
+        if missing <= 0:
+            return 0
+
+        # Device numbers do not show that space is shared: they differ between subvolumes of btrfs or ZFS. The free
+        # space does. It is measured before and after, because the node keeps writing.
+        here = self._disk.free_bytes(self._schedule.directory)
+        after = node.free_bytes()
+        is_shared = min(before, after) - _MIB <= here <= max(before, after) + _MIB
+        return missing if is_shared else 0
+
+    def _removable(self, candidates: list[BackupFile]) -> list[BackupFile]:
+        """The `candidates` except the newest backup and the newest intact one."""
+        backups = self._oldest_first() if candidates else []
+        if not backups:
+            return []
+        protected = {backups[-1], next(filter(self._is_intact, reversed(backups)), None)}
+        if self._last_written is None:
+            protected.add(max(backups))  # the clock may be wrong now, and not when that one was written
+        return [each for each in candidates if each not in protected]
+
+    def _is_intact(self, backup: BackupFile) -> bool:
+        if backup not in self._intact:
+            try:
+                check_snapshot(self._disk, self.path(backup), self._vault)
+            except (CorruptData, WrongKey, OSError):
+                self._intact[backup] = False
+            else:
+                self._intact[backup] = True
+        return self._intact[backup]
+
+    def _oldest_first(self) -> list[BackupFile]:
+        last = self._last_written
+        present = self._now() if last is None else last.moment
+        matches = map(self._pattern.fullmatch, self._disk.list(self._schedule.directory))
+        backups = (BackupFile(match[2], int(match[1]), match[0]) for match in matches if match)
+        return sorted(backups, key=lambda each: (each == last, each.moment <= present, each))
+
+    def _now(self) -> str:
+        return datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME_FORMAT)
