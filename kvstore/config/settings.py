@@ -216,10 +216,9 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "true|false",
         False,
         switch,
-        "Hold the first election of a new cluster although some of its first members cannot be reached. Give it to a "
-        "majority of them, once; it is ignored if the data directory is already initialized. Never for a member that "
-        "has "
-        "lost its data: remove that one and add it again.",
+        "Hold the first election of a new cluster although some of its first members cannot be reached for 2 s. Give "
+        "it to a majority of them, once, and then remove it: an initialized data directory ignores it, but an emptied "
+        "one does not. Never for a member that has lost its data: remove that one and add it again.",
     ),
     _setting(
         "cluster_token",

@@ -15,9 +15,12 @@ So a node whose directory is empty neither votes nor campaigns until
 
 A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
 their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
-operator asserts that the unreachable members have no log. A member that has reported a log still blocks the election.
+operator asserts that the unreachable members have no log. A member counts as unreachable if no handshake with it has
+taken place within `UNREACHABLE_AFTER_S`. Any other member must still report that it has no log, even if it fails later.
+That includes one that refuses this node, as a member with a log does when it knows another directory under this name.
 """
 
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -30,6 +33,8 @@ from kvstore.transport.messages import VoteReply, VoteRequest
 
 # How much longer than an election timeout a candidate with a slow disk waits for votes.
 SLOW_VOTES_S_MAX: Final = 10.0
+# Long enough for several attempts to connect, in either direction.
+UNREACHABLE_AFTER_S: Final = 2.0
 
 
 class FirstElection:
@@ -46,7 +51,13 @@ class FirstElection:
         empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if empty else set()
         self._founds = empty
-        self._have_logs: set[str] = set()
+        self._may_have_logs: set[str] = set()  # members that were reachable, and have not reported an empty log
+        self._skips_unreachable_from_s = math.inf
+
+    def start(self) -> None:
+        """Begin the time in which the other members can connect."""
+        if self._incomplete:
+            self._skips_unreachable_from_s = self._context.now_s + UNREACHABLE_AFTER_S
 
     @property
     def is_founder(self) -> bool:
@@ -70,19 +81,37 @@ class FirstElection:
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The initial members that keep this node from voting: they have a log, or have not connected yet."""
+        """The members that keep this node from voting: they may have a log, or have not connected yet."""
         if not self.is_undecided:
             return ()
-        return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
+        skips_unreachable = self._context.now_s >= self._skips_unreachable_from_s
+        return tuple(sorted(self._may_have_logs if skips_unreachable else self._missing))
 
     def on_handshake(self, peer: Peer) -> bool:
         """Record whether `peer` has a log. Returns True if this node had to wait until now, and may now vote."""
         had_to_wait = self.must_wait
         if peer.has_log:
-            self._have_logs.add(peer.name)
+            self._record_log(peer)
         else:
             self._missing.discard(peer.name)
+            self._may_have_logs.discard(peer.name)
         return had_to_wait and not self.must_wait
+
+    def on_incoming(self, peer: Peer) -> None:
+        """Record the log of a `peer` that has dialed this node, which may be unable to dial back."""
+        if peer.has_log:
+            self._record_log(peer)
+
+    def on_refusal(self, name: str) -> None:
+        """Record that `name` is reachable, although its handshake has failed."""
+        if name in self._missing:
+            self._may_have_logs.add(name)
+
+    def _record_log(self, peer: Peer) -> None:
+        # A member that was added later counts too, but not a node that only waits to join.
+        is_registered = peer.identity_position not in (None, (0, 0))
+        if self.is_undecided and (peer.name in self._missing or is_registered):
+            self._may_have_logs.add(peer.name)
 
     def join(self) -> None:
         """Become a joining node for good, because the cluster already has a leader. Raises StorageFull."""

@@ -396,6 +396,14 @@ class RaftNode:
             self._roles.leadership.connected(peer.name)
         self._stepper.schedule()
 
+    def peer_accepted(self, peer: Peer) -> None:
+        """Called by the transport when it has accepted a connection from `peer`."""
+        self._first_election.on_incoming(peer)
+
+    def peer_refused(self, name: str) -> None:
+        """Called by the transport when either side has refused the handshake with the peer `name`."""
+        self._first_election.on_refusal(name)
+
     def peer_disconnected(self, name: str) -> None:
         """Called by the transport when the outgoing connection to `name` has closed. Messages in flight are lost."""
         if self._roles.leadership is not None:
@@ -433,6 +441,7 @@ class RaftNode:
         """Start Raft over `transport`. The only voter of a cluster campaigns at once, other voters after a timeout."""
         self._context.transport = transport
         self._read_clock()
+        self._first_election.start()
         self._context.tokens = TokenClock(self._context.now_s, self._rng.getrandbits(40))
         self._core.postpone_election()
         if self._context.voters == (self.name,):

@@ -305,7 +305,9 @@ class Stepper:
 
     def fail(self, error: Exception) -> None:
         """Stop for good because of `error`. Memory and disk may disagree now, so no vote or reply could be trusted."""
-        self.stop()
-        self._pending.fail_with_unknown_outcome(write_failures.STOPPED)
-        self._pending.resolve()
-        self._host.failed(error)
+        try:
+            self.stop()
+            self._pending.fail_with_unknown_outcome(write_failures.STOPPED)
+            self._pending.resolve()
+        finally:
+            self._host.failed(error)  # even if the clean-up fails, or the process would run on without Raft

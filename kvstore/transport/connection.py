@@ -67,9 +67,13 @@ class TransportStats:
 
 
 class RepeatLog:
-    """Logs an event that may repeat forever: the first time, and then every hundredth time."""
+    """Logs an event that may repeat forever: the first time, and then every hundredth time.
 
-    def __init__(self, node: str) -> None:
+    `on_refusal` gets the name of a known peer each time that either side refuses the other.
+    """
+
+    def __init__(self, node: str, on_refusal: Callable[[str], None]) -> None:
+        self._on_refusal = on_refusal
         self._log = structlog.get_logger().bind(node=node)
         self._counts: Counter[tuple[str, str]] = Counter()
         self._refusals: dict[str, tuple[float, str]] = {}  # by peer: when, and why, one of both refused the other last
@@ -83,6 +87,7 @@ class RepeatLog:
         """Log a recurring problem. `peer` is a known peer's name, or '' for any other, which bounds the counters."""
         if peer and "reason" in details:
             self._refusals[peer] = asyncio.get_running_loop().time(), str(details["reason"])
+            self._on_refusal(peer)
         self._counts[event, peer] += 1
         times = self._counts[event, peer]
         if times % _LOG_EVERY == 1:
@@ -157,13 +162,9 @@ class Registry:
             return f"protocol version {hello.protocol} is not supported"
         if expected is not None and hello.name != expected:
             return f"{expected} was dialed, but {hello.name} answered"
-
-        peer = peer_of(hello)
-        if reason := self.authorize(peer):  # first, because an unknown node that is admitted is also dialed
-            return reason
-        if hello.name not in self.known and not self.admits_unknown(peer):
+        if hello.name not in self.known and not self.admits_unknown(peer_of(hello)):
             return f"{hello.name} is not a peer of {self.hello.name}"
-        return None
+        return self.authorize(peer_of(hello))
 
     def certificate_mismatch(self, link: "Link", name: str, *, dialed: bool) -> str | None:
         """Why the certificate at the other end of `link` is not that of `name`, or None."""

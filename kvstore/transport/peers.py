@@ -73,6 +73,7 @@ class PeerTransport:
         unlisted_at: Callable[[Peer], int] = lambda _peer: 0,
         connector: Callable[[str, int], Connector] = connector_for,
         keepalive: Callable[[str], Message | None] = lambda _peer: None,
+        on_refusal: Callable[[str], None] = lambda _name: None,
     ) -> None:
         """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
         `peers` are the others.
@@ -82,7 +83,7 @@ class PeerTransport:
         `identity_position` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of
         dialing. With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected.
         `supersedes` returns whether a peer displaces a connected one with its name but another identity. The result of
-        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`).
+        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`). `on_refusal`: see `RepeatLog`.
         `connector` opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is
         one now. Raises ValueError if `hello` exceeds the bounds of a handshake.
         """
@@ -110,7 +111,7 @@ class PeerTransport:
             )
         )
         later = call_later or _loop_call_later
-        log = RepeatLog(hello.name)
+        log = RepeatLog(hello.name, on_refusal)
         self._registry = Registry(
             greeting,
             events,

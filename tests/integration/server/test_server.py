@@ -1,6 +1,8 @@
 """A whole node in this process: its protocols, and the order in which it stops."""
 
 import asyncio
+import errno
+import shutil
 from pathlib import Path
 
 import hiredis
@@ -9,12 +11,14 @@ from structlog.testing import capture_logs
 
 from kvcluster.topology import free_ports
 from kvstore.config import load
+from kvstore.errors import CorruptData
 from kvstore.http import HttpServer
 from kvstore.redis import RedisServer
 from kvstore.server import Server
+from kvstore.storage.journal import Journal
 from kvstore.transport.peers import PeerTransport
 from tests.support.servers.http_server import HttpConnection
-from tests.support.steady import eventually
+from tests.support.steady import PATIENCE_S, eventually
 
 
 @pytest.fixture
@@ -76,3 +80,27 @@ async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> Non
             conn.writer.close()
         await server.close()
     assert [line["protocol"] for line in logged if line["event"] == "slow_request"] == ["http", "etcd", "redis"]
+
+
+@pytest.mark.parametrize("part", ["", "journal", "intents"])
+async def test_node_stops_when_its_files_are_deleted(server, tmp_path, monkeypatch, part):
+    monkeypatch.setattr("kvstore.runtime.directory_guard.CHECK_EVERY_S", 0.01)
+    await server.start()
+    try:
+        await eventually(lambda: server._node.ready() is None)
+        assert not server._stopped.done()
+        shutil.rmtree(tmp_path / part, ignore_errors=True)
+        assert await asyncio.wait_for(server.until_stopped(), PATIENCE_S) == CorruptData.exit_code
+    finally:
+        await server.close()
+
+
+async def test_disk_error_during_the_stop_leaves_no_part_running(server, monkeypatch):
+    def close(self, close=Journal.close):
+        close(self)
+        raise OSError(errno.EIO, "disk error")
+
+    await server.start()
+    monkeypatch.setattr(Journal, "close", close)
+    await server.close()
+    assert not server._closers

@@ -10,6 +10,7 @@ from kvstore.model.auth import USER_ADD
 from kvstore.model.features import DEADLINES, LEVEL, STREAMS
 from kvstore.model.streams import pack_fields
 from kvstore.node.node import Node
+from kvstore.raft.elections import UNREACHABLE_AFTER_S
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.interfaces import Peer
@@ -115,6 +116,7 @@ def test_a_write_that_arrives_before_the_first_election_waits_for_the_level(new_
 
 def test_a_founding_member_that_never_comes_is_not_waited_for(new_cluster):
     cluster = started(new_cluster(settings=SIM_SETTINGS._replace(bootstrap_incomplete=True)), ["n1", "n2"])
+    cluster.run_for(UNREACHABLE_AFTER_S)
     assert levels(cluster) == {LEVEL}
 
 

@@ -3,7 +3,7 @@
 import random
 
 from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
-from kvstore.raft.elections import FirstElection
+from kvstore.raft.elections import UNREACHABLE_AFTER_S, FirstElection
 from kvstore.testing import SimDisk
 from kvstore.transport import messages as wire
 from kvstore.transport.interfaces import Peer
@@ -33,9 +33,17 @@ def test_empty_node_waits_until_all_peers_report_no_log() -> None:
 
 
 def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
-    _, election = empty_node(incomplete=True)
+    node, election = empty_node(incomplete=True)
+    election.start()
+    assert election.must_wait, "the peers have had no time to connect"
+    node.member._context.now_s += UNREACHABLE_AFTER_S
+    election.on_incoming(handshake("waits to join", has_log=True))
     assert not election.must_wait
-    _, election = empty_node(incomplete=True)
+
+    election.on_refusal("n3")
+    assert election.waits_for == ("n3",)
+    assert election.on_handshake(handshake("n3", has_log=False))
+
     election.on_handshake(handshake("n2", has_log=True))
     assert election.waits_for == ("n2",)
 
