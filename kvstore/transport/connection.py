@@ -499,16 +499,23 @@ class Outgoing(Link):
         if isinstance(greeting, framing.ReporterHello):
             self.on_bad_frame("received a busy reporter's handshake instead of a hello")
             return
+        if isinstance(greeting, framing.Refusal):
+            self._on_refusal(greeting)
+        else:
+            self._on_hello(greeting)
+        # Last, because an empty node that now waits for this peer must not consider itself removed.
         if greeting.unlisted_at:
             self.registry.events.peer_reports_unlisted(greeting.unlisted_at, greeting.lineage)
-        if isinstance(greeting, framing.Refusal):
-            self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
-            self.abort()
-            if greeting.outdated:
-                self.registry.events.peer_refuses_start(self.name, greeting.reason)
-            elif greeting.reason == ANOTHER_CLUSTER:
-                self.registry.report_other_cluster(self.name, greeting)
-            return
+
+    def _on_refusal(self, refusal: framing.Refusal) -> None:
+        self.registry.log.warn("peer_refuses_us", self.name, reason=refusal.reason)
+        self.abort()
+        if refusal.outdated:
+            self.registry.events.peer_refuses_start(self.name, refusal.reason)
+        elif refusal.reason == ANOTHER_CLUSTER:
+            self.registry.report_other_cluster(self.name, refusal)
+
+    def _on_hello(self, greeting: framing.Hello) -> None:
         peer = peer_of(greeting)
         reason = self.registry.objection(greeting, expected=self.name) or self.registry.outdated(peer)
         if reason is not None:

@@ -70,6 +70,17 @@ def test_reachable_member_prevents_a_second_founding(cluster, tmp_path, is_resto
     assert_no_election(cluster, "n3")
 
 
+def test_emptied_founder_that_meets_a_member_late_waits_and_is_not_removed(cluster):
+    cluster.found()
+    cluster.kill("n3")
+    restart_empty(cluster)
+    cluster.kill("n2")
+    cluster.run_for(3.0)
+    cluster.start("n3")
+    cluster.run_for(1.0)
+    assert "waits for n3" in cluster.node("n1").ready()
+
+
 def test_member_that_was_added_later_prevents_a_second_founding(cluster):
     cluster.found()
     cluster.join("n4")
