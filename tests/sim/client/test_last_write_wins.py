@@ -123,6 +123,7 @@ async def allowed_values(client, key, sequence, size, begin_at):
             allowed = {value}
         elif outcome == "unknown" and not request.startswith("get"):
             allowed.add(value)
+    await client.close()
     return allowed
 
 
@@ -139,6 +140,9 @@ def start(cluster, scenario):
         cluster.jump_clock(node, leader_ms - cluster.processes[node].clock.wall_ms())
     cluster.run_for(2)
     cluster.jump_clock(endpoints[0], scenario.clock_ms)
+
+    # The node that gets repeated writes hands them off more slowly than the others.
+    cluster.network.extra_s |= {(endpoints[1], node): 0.02 for node in cluster.names}
     return endpoints
 
 
@@ -172,6 +176,7 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
         cluster.run(asyncio.wait(tasks.values()))
         cluster.run(observer.get("warm-up", level="all"))
         finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("k/")).records}
+        cluster.run(observer.close())
     return [(cases[key], finals.get(key)) for key, task in tasks.items() if finals.get(key) not in task.result()]
 
 

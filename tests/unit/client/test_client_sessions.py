@@ -565,6 +565,16 @@ class TestStamps:
             "6.0.n1.0",
         ]
 
+    @pytest.mark.parametrize("level", ["one", "quorum"])
+    async def test_stamp_from_the_future_is_dropped_once_a_write_gets_a_lower_one(self, level) -> None:
+        stamps = ["9000000.0.n1.0", "5.0.n2.0", "6.0.n1.0", "7.0.n1.0"]
+        replies = (WRITTEN._replace(headers={**WRITTEN.headers, "KV-Stamp": stamp}) for stamp in stamps)
+        net = ScriptedTransport(in_order(*replies))
+        kv = client(net)
+        for _ in stamps:
+            await kv.put(b"k", b"v", level=level)
+        assert net.headers("KV-Stamp") == [None, *stamps[:-1]]
+
     async def test_stamp_fields_are_compared_numerically(self) -> None:
         assert (await self.stamps_sent("9.0.n1.0", "10.0.n1.0", "9.9.n1.0"))[2] == "10.0.n1.0"
 
