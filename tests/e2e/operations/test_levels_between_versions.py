@@ -1,6 +1,7 @@
-"""Every consistency level works at every node of a cluster that has members of 0.13.0."""
+"""Every consistency level works at every node of a cluster that has members of an earlier version."""
 
 import os
+from contextlib import ExitStack, suppress
 from itertools import product
 
 import pytest
@@ -8,22 +9,31 @@ import pytest
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvstore.client import Client
-from tests.support.releases import RELEASE_0_13, unpack_source
+from kvstore.errors import KvError, LocalError
+from kvstore.model.features import LEVEL
+from tests.golden.releases.clients import HttpClient, wait_until
+from tests.support.releases import RELEASE_0_13, RELEASE_0_15, unpack_source
 from tests.support.steady import STEADY
 
 LEVELS = [("one", "all"), ("quorum", "all"), ("quorum", "quorum"), ("all", "one")]
 """The levels of a write, and of a read that must show it on any node."""
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("upgraded", [["n1"], ["n1", "n2"]], ids=["one new", "two new"])
-def test_reads_show_the_writes_of_members_of_another_version(tmp_path, upgraded):
-    source = unpack_source(RELEASE_0_13, tmp_path / "old")
+def old_and_new_cluster(release, tmp_path):
+    """A topology, and supervisors that start its nodes with `release` and with this version."""
+    source = unpack_source(release, tmp_path / "old")
     old_path = os.pathsep.join(str(source / folder) for folder in ("", "cli", "cluster", "jepsen-like"))
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
-    old, new = Cluster(topology, env={**STEADY, "PYTHONPATH": old_path}), Cluster(topology, env=STEADY)
+    return topology, Cluster(topology, env={**STEADY, "PYTHONPATH": old_path}), Cluster(topology, env=STEADY)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [RELEASE_0_13, RELEASE_0_15])
+@pytest.mark.parametrize("upgraded", [["n1"], ["n1", "n2"]], ids=["one new", "two new"])
+def test_reads_show_the_writes_of_members_of_another_version(tmp_path, release, upgraded):
+    topology, old, new = old_and_new_cluster(release, tmp_path)
     clients = [Client([endpoint], timeout_s=30) for endpoint in topology.endpoints]
     try:
         for name in upgraded:
@@ -38,3 +48,44 @@ def test_reads_show_the_writes_of_members_of_another_version(tmp_path, upgraded)
         for client in clients:
             client.close()
         new.down()
+
+
+@pytest.mark.long
+def test_pending_writes_of_0_15_survive_an_upgrade_and_yield_to_later_deletes(tmp_path):
+    topology, old, new = old_and_new_cluster(RELEASE_0_15, tmp_path)
+    with ExitStack() as stack:
+        stack.callback(new.down)
+        old.up()
+        holder, other, _ = (stack.enter_context(Client([each], timeout_s=30)) for each in topology.endpoints)
+
+        def leave_pending(cluster, *keys):
+            """Stop all nodes, so that only n1 has the puts of `keys`, and start the others with the new version."""
+            holder.put("ready", "", level="all")
+            for name in ("n2", "n3"):
+                cluster.stop(name)
+            for key in keys:
+                holder.put(key, "v", level="one")
+            cluster.stop("n1")
+            for name in ("n2", "n3"):
+                new.start(name)
+            wait_until(lambda: can_write(other, "quorum"), "a leader")
+
+        def restart_holder(cluster):
+            cluster.start("n1")
+            wait_until(lambda: can_write(other, "all"), "the handoff")
+
+        leave_pending(old, "k/from old to new")
+        restart_holder(old)  # it looks for earlier copies, with a call that the others no longer know
+        leave_pending(old, "k/across the upgrade")
+        restart_holder(new)
+        wait_until(lambda: HttpClient(topology.endpoints[1]).metric("kv_feature_level") == LEVEL, "the new level")
+
+        leave_pending(new, "k/deleted", "k/kept")
+        other.delete_range(prefix="k/deleted")
+        restart_holder(new)
+        assert [key for key, _ in other.scan("k/")] == [b"k/across the upgrade", b"k/from old to new", b"k/kept"]
+
+
+def can_write(client, level):
+    with suppress(KvError, LocalError):
+        return client.put("ready", "", level=level)

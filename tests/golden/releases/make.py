@@ -14,7 +14,7 @@ runs with the Python of KV. Each data set NAME has these files:
     NAME.json       what a node reported before it stopped (`contents`), and when; requests that must get the same
                     response again (`repeats`); writes that no leader had yet (`pending`); Redis commands with their
                     replies (`redis`); remaining times to live (`pttls`); the arguments and the result of
-                    `level_9.observe` (`level_9`); the result of a later level's `observe` (`level_10`, `level_11`)
+                    `level_9.observe` (`level_9`); the result of a later level's `observe` (`level_10` and so on)
     NAME.kvsnap     a backup; NAME.kvsnap.json has its contents
 
 `encrypted-*` are encrypted with the keys in keys-of-tests, which protect nothing.
@@ -34,14 +34,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
-from tests.golden.releases import level_9, level_10, level_11
+from tests.golden.releases import level_9, level_10, level_11, level_12
 from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
 
 KEYS = "keys-of-tests"
 TEXT_CHARS_MAX = 120
 AGE_S = 4  # how long times to live have run when they are stored
 STEP_S = 32  # a downtime after which log time steps
-LATER_LEVELS = {"evicted": ("level_10", level_10), "named": ("level_11", level_11)}
+LATER_LEVELS = {"evicted": ("level_10", level_10), "named": ("level_11", level_11), "marked": ("level_12", level_12)}
 """For each data set of a level above 9: its field in NAME.json, and the module that writes and observes it."""
 
 

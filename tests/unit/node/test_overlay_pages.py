@@ -2,6 +2,7 @@
 
 import itertools
 from typing import NamedTuple
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -143,3 +144,34 @@ def test_many_pending_deletes_do_not_empty_a_page() -> None:
     page, count, following = with_overlay(machine, overlay, b"", None, 10, None, False)
     assert [key for key, _ in page] == [b"%03d" % number for number in range(150, 160)]
     assert (count, following) == (50, b"159")
+
+
+@pytest.mark.parametrize("value", [b"v", None])
+def test_page_examines_few_of_many_pending_writes(value):
+    machine, overlay = new_machine(), Overlay()
+    apply(machine, *(put(b"a%d" % n, b"") for n in range(20)))
+    for n in range(1, 2_001):
+        overlay.add(b"k%d" % n, OverlayEntry(n, Stamp(n, 0, "n1", n), value))
+    with_overlay(machine, overlay, b"", None, 10, None, False)  # builds the indexes
+
+    overlay.add(b"new", OverlayEntry(2_001, Stamp(2_001, 0, "n1", 2_001), b"v"))
+    with mock.patch.object(overlay, "visible_entry", wraps=overlay.visible_entry) as examined:
+        page, count, _ = with_overlay(machine, overlay, b"", None, 10, b"a0", False)
+    assert (len(page), count) == (10, 2_021 if value else 21)
+    assert examined.call_count < 30
+
+
+@given(st.lists(st.tuples(st.sampled_from(["hint", "applied", "drop"]), KEY, st.booleans()), max_size=20), BOUND)
+def test_cached_count_follows_every_change(events, start):
+    machine, overlay = new_machine(), Overlay()
+    for now_ms, (kind, key, is_put) in enumerate(events, 1):
+        if kind == "hint":
+            overlay.add(key, OverlayEntry(now_ms, Stamp(now_ms, 0, "n1", now_ms), b"" if is_put else None))
+        elif kind == "applied":
+            apply(machine, put(key, b"") if is_put else delete(key), at=now_ms)
+        else:
+            overlay.remove(key, now_ms)
+
+        with mock.patch("kvstore.node.local.overlay._SCANNED_KEYS_MAX", 1):
+            _, count, _ = with_overlay(machine, overlay, start, None, 0, None, False)
+        assert count == sum(overlay.record(machine, each) is not None for each in KEYS if each >= start)

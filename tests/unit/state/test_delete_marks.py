@@ -85,7 +85,7 @@ def test_least_recent_mark_is_dropped_beyond_the_bound(remove, bound):
 
 
 def test_long_keys_are_bounded_in_bytes(monkeypatch):
-    monkeypatch.setattr(delete_marks, "_KEYS_BYTES_MIN", 10_000)
+    monkeypatch.setattr(delete_marks, "_MARKED_KEYS_BYTES_MIN", 10_000)
     machine = small_machine(tombstones_max=10)
     apply(machine, *(delete(b"%04000d" % n) for n in range(5)))
     assert len(contents_of(machine.snapshot())["delete_marks"]) == 2
