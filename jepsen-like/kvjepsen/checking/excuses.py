@@ -38,17 +38,13 @@ class Excuse(Enum):
     """What is accepted, the sentence that allows it, and the section of the manual that has the sentence."""
 
     # Level ONE
-    LOST_DISK = "write at one lost with its disk", "It is lost with its node's disk while pending", _HANDOFF
-    NO_TOMBSTONE = (
-        "write at one after a forgotten delete",
-        "can follow a later deletion that has no tombstone",
-        _HANDOFF,
-    )
+    LOST_DISK = "write at one lost with its disk", "is lost with its node's disk until it is handed off", _ORDER
+    NO_TOMBSTONE = "write at one after a forgotten delete", "follow a deletion that is no longer remembered", _ORDER
     EXPIRED_NAME = "named write repeated after its window", "takes effect once within ten minutes", _REPEATS
     EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", _HANDOFF
-    WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _HANDOFF
+    WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _ORDER
     STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
-    LATE_COPY = "writes reordered by an abandoned copy", "The late copy can still come first in these cases", _REPEATS
+    LATE_COPY = "writes reordered by an abandoned copy", "abandoned copy can undo the writes in between", _REPEATS
     UNREACHABLE_HOLDER = "unreachable pending write overtaken", "the request proceeds without the pending write", _ORDER
     FULL_DISKS = "pending write overtaken on full disks", "because the disks of a majority are full", _ORDER
 

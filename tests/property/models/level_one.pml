@@ -10,7 +10,8 @@
  *
  * Raft is taken as given: there is one state, of which each node has applied some earlier version. Any clock may be
  * ahead of the others. A deadline, an eviction, a rename and the end of a lease are all the step `expire`. Any change
- * of the record that does not write the value is the step `renew`.
+ * of the record that does not write the value is the step `renew`. A delete mark counts as a tombstone. Copies of a
+ * named write are not modelled.
  *
  * Checked, whenever a hint (a write that a node has acknowledged) reaches the log:
  *   not_lost     It is superseded only by a client's write with a higher stamp, that its node had not applied when it
@@ -212,7 +213,7 @@ active proctype leader() {
 end:
     do
     :: atomic { writes < WRITES_MAX -> quorum_write(false) }
-    :: atomic { writes < WRITES_MAX && key == VALUE -> quorum_write(true) }     /* otherwise it finds nothing */
+    :: atomic { writes < WRITES_MAX -> quorum_write(true) }     /* it leaves a mark even if it finds nothing */
     :: atomic { key == VALUE -> expire() }
     :: atomic { key == TOMBSTONE -> drop_tombstone() }
     :: atomic { key == VALUE && renewals < RENEWALS_MAX -> renew() }
