@@ -22,8 +22,9 @@ RELEASE_0_12 = "091c97a"
 RELEASE_0_13 = "ec9eb46"
 """0.13.0: level 10."""
 RELEASE_0_14 = "24af68a"
-RELEASE_0_15 = "481d3e2"
 """0.14.0, the last version with level 10."""
+RELEASE_0_15 = "481d3e2"
+"""0.15.0: level 11."""
 
 
 def source_archive(commit: str) -> bytes:

@@ -139,7 +139,7 @@ def bitop(view: View, arguments: list[bytes]) -> Reply:
             view.set_ttl(target, 0)
     elif result:
         view.put(target, result, NO_LEASE)
-    elif view.upgraded or view.has(target):  # another node may hold a pending write of an absent key
+    elif view.has(target):
         view.delete(target)
     return len(result)
 

@@ -89,6 +89,8 @@ class Case:
             return False
         if self.operation in (*DELETE_UNCONDITIONALLY, "FLUSHDB", "FLUSHALL"):
             return True
+        if self.operation == "EXPIRE K 0":  # it deletes a key of any type, if there is one
+            return bool(self.before)
         if self.operation in SET_THE_OLD_VALUE and string(self.after):
             return True
         return string(self.before) != string(self.after) or has_collection(self.before) < has_collection(self.after)

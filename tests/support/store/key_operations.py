@@ -204,7 +204,7 @@ END_THE_OLD_VALUE = {
 
 DELETE_UNCONDITIONALLY = {
     **redis_rows(
-        *("DEL K", "UNLINK K T", "SUNIONSTORE K T", "BITOP NOT K T", "SET K 6 PXAT 1", "MULTI; SET K 6; DEL K; EXEC"),
+        *("DEL K", "UNLINK K T", "SUNIONSTORE K T", "SET K 6 PXAT 1", "MULTI; SET K 6; DEL K; EXEC"),
         *("DEL K; XADD K 2-1 f 2", "MULTI; DEL K; XADD K 2-1 f 2; EXEC"),
         """EVAL "return redis.call('del', KEYS[1])" 1 K""",
     ),

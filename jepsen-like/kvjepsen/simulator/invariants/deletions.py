@@ -81,7 +81,7 @@ def deletes_of_nothing(entry: AppliedEntry) -> list[tuple[bytes, float]]:
 def _count_deletes(entry: AppliedEntry) -> int:
     """At most how many single keys the clients of `entry` have deleted."""
     count = sum(isinstance(hint, commands.HintedDelete) for hint in entry.command.hints)
-    count += sum(isinstance(step, steps.Delete | steps.Rename) for step in entry.steps)
+    count += sum(isinstance(step, steps.Delete) for step in entry.steps)
     for op in map(commands.plain, entry.command.ops):
         match op:
             case commands.Delete():
