@@ -53,6 +53,7 @@ may contain no plaintext records other than GROUP records.
 
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import google_crc32c
@@ -61,7 +62,7 @@ import msgpack
 from kvstore import limits
 from kvstore.encryption.cipher import NONCE_BYTES, TAG_BYTES, BrokenSeal, Cipher
 from kvstore.encryption.envelope import WRAPPED_BYTES, Vault
-from kvstore.errors import CorruptData
+from kvstore.errors import CorruptData, NewerFormat
 from kvstore.model.membership import Configuration
 from kvstore.storage.entry import NOOP, EntryId, LogEntry
 
@@ -183,7 +184,7 @@ def _header_region(body: bytes) -> bytes:
     return whole + bytes(start - length)
 
 
-def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
+def decode_header(data: bytes, path: str, *, checks_padding: bool = True) -> tuple[SegmentHeader, int]:
     """The header in a segment's bytes, and the offset of its first record. Raises CorruptData."""
     if data[: len(MAGIC)] != MAGIC:
         raise CorruptData(path, 0, "this does not begin like a journal segment", CORRUPTION_ADVICE)
@@ -196,7 +197,7 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     tail_at = _PREAMBLE.size + _HEADER.size
     known_version = ENCRYPTED_VERSION if key_id else FORMAT_VERSION
     if version != known_version or flags & ~FLAG_STARTS_LOG:
-        raise CorruptData(
+        raise NewerFormat(
             path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
         )
     key: WrappedKey | None = None
@@ -205,7 +206,7 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
         tail_at += WRAPPED_BYTES
         key = WrappedKey(key_id, wrapped, MAGIC + fixed + data[tail_at:length])
     padding = data[length:start]
-    if padding.count(0) != len(padding):
+    if checks_padding and padding.count(0) != len(padding):
         offset = length + len(padding) - len(padding.lstrip(b"\0"))
         raise CorruptData(path, offset, "the padding after the segment header is not all zeros", CORRUPTION_ADVICE)
     try:
@@ -408,15 +409,22 @@ def find_proof_of_durability(data: bytes, bad: int, salt: bytes) -> int | None:
 
     Returns the record's offset, or None. Such a record proves that the damage is corruption and not a torn write.
     """
-    place = data.find(salt, bad)
+    position = find_group(data, bad, salt)
+    while position is not None:
+        _, _, mark = _GROUP.unpack_from(data, position + _RECORD.size)
+        if mark > bad:
+            break
+        position = find_group(data, position, salt)
+    return position
+
+
+def find_group(data: bytes, after: int, salt: bytes) -> int | None:
+    """The offset of the first intact GROUP record that begins after the offset `after`, or None."""
+    place = data.find(salt, after + _RECORD.size + 1)
     while place >= 0:
         position = place - _RECORD.size
-        if position > bad and data[position : position + GROUP_RECORD_BYTES] == _expected_group_record(
-            data, position, salt
-        ):
-            _, _, mark = _GROUP.unpack_from(data, place)
-            if mark > bad:
-                return position
+        if data[position : position + GROUP_RECORD_BYTES] == _expected_group_record(data, position, salt):
+            return position
         place = data.find(salt, place + 1)
     return None
 
@@ -516,3 +524,86 @@ def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, LogEntry]:
     except (struct.error, BrokenSeal) as error:
         raise ValueError("a malformed record") from error
     return entries
+
+
+# Single records, for a reader that continues after damage (`salvage`).
+
+
+class Record(NamedTuple):
+    """The record from the offset `start` to `end`. Unless it `is_intact`, any other field may be wrong."""
+
+    start: int
+    end: int
+    kind: int
+    body: bytes
+    is_intact: bool
+
+
+class Truncation(NamedTuple):
+    """The entries after `last` were dropped."""
+
+    last: EntryId
+
+
+class NewTerm(NamedTuple):
+    """The node has entered a term, or has voted in it."""
+
+    term: int
+
+
+class Commit(NamedTuple):
+    """The entries up to an index are committed."""
+
+    up_to: int
+
+
+Change = LogEntry | Truncation | NewTerm | Commit
+
+
+def record_at(data: bytes, start: int) -> Record:
+    """The record that begins at the offset `start`, which may be beyond the end of `data`."""
+    crc, length, kind = _RECORD.unpack(data[start : start + _RECORD.size].ljust(_RECORD.size, b"\0"))
+    end = start + 8 + length
+    is_intact = length > 0 and end <= len(data) and _crc32c(data[start + 4 : end]) == crc
+    return Record(start, end, kind, data[start + _RECORD.size : end] if is_intact else b"", is_intact)
+
+
+def decode_changes(data: bytes, record: Record, cipher: Cipher | None, path: str) -> list[Change] | None:
+    """The changes in a record of the segment `data`, or None if it is unreadable. Raises NewerFormat."""
+    if not record.is_intact:
+        return None
+    if record.kind == KIND_GROUP:
+        return []
+    if (record.kind == KIND_SEALED) != (cipher is not None):
+        return None
+    if cipher is None:
+        return _decode_plain_record(record, path)
+
+    group = data[record.start - GROUP_RECORD_BYTES : record.start]
+    try:
+        plaintext = cipher.open(record.body[:NONCE_BYTES], record.body[NONCE_BYTES:], group)
+    except BrokenSeal:
+        return None
+
+    changes: list[Change] = []
+    position = 0
+    while (inner := record_at(plaintext, position)).is_intact:
+        changes += _decode_plain_record(inner, path)
+        position = inner.end
+    return changes if position == len(plaintext) else None
+
+
+def _decode_plain_record(record: Record, path: str) -> list[Change]:
+    body = record.body
+    with suppress(struct.error):
+        if record.kind == KIND_ENTRY:
+            return [LogEntry(body[_TWO_INTEGERS.size :], *_TWO_INTEGERS.unpack_from(body))]
+        if record.kind == KIND_TRUNCATE:
+            return [Truncation(EntryId(*_TWO_INTEGERS.unpack(body)))]
+        if record.kind == KIND_TERM:
+            return [NewTerm(_TERM.unpack_from(body)[0])]
+        if record.kind == KIND_COMMIT:
+            return [Commit(*_ONE_INTEGER.unpack(body))]
+        if record.kind == KIND_CONFIGURATION:
+            return []  # a copy of what the log or the snapshot holds
+    raise NewerFormat(path, record.start, f"this record of kind {record.kind} is not known here", _NEWER_VERSION_ADVICE)

@@ -414,7 +414,7 @@ def recover(
             recovered = RecoveredJournal(state, log, segments, file, head.salt)
             try:
                 _replay_last_segment(data, recovered, path, cipher)
-                _check_not_truncated(data, recovered.end, files.allocated_bytes(head.sequence), path)
+                check_not_truncated(data, recovered.end, files.allocated_bytes(head.sequence), path)
             except CorruptData:
                 file.close()
                 raise
@@ -515,7 +515,7 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
     recovered.tail = data[found.mark : found.end] + bytes(len(torn))
 
 
-def _check_not_truncated(data: bytes, records_end: int, allocated_bytes: int, path: str) -> None:
+def check_not_truncated(data: bytes, records_end: int, allocated_bytes: int, path: str) -> None:
     """Raise CorruptData if the newest segment is shorter than it was, unless it has only lost unused space."""
     if len(data) >= allocated_bytes:
         return

@@ -78,7 +78,13 @@ class SnapshotInfo(NamedTuple):
 
 def has_snapshot(disk: Disk, directory: str) -> bool:
     """Whether `directory` exists and holds a finished snapshot."""
-    return disk.exists(directory) and any(name.endswith(_SUFFIX) for name in disk.list(directory))
+    return bool(snapshot_paths(disk, directory))
+
+
+def snapshot_paths(disk: Disk, directory: str) -> list[str]:
+    """The finished snapshots in `directory`, oldest first. The directory need not exist."""
+    names = disk.list(directory) if disk.exists(directory) else []
+    return [os.path.join(directory, name) for name in names if name.endswith(_SUFFIX)]
 
 
 def check_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo:

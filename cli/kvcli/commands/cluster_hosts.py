@@ -300,7 +300,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
 
 
 @command(short_help="Hosts: write bundles that restore a backup.")
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("file", type=click.Path(path_type=Path, exists=True))
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
 @click.option("--replace-cluster", is_flag=True, help="Restore onto new hosts although the present cluster is healthy.")
 @_dir_option
@@ -310,23 +310,25 @@ def restore(
     file: Path, hosts: tuple[str, ...], replace_cluster: bool, path: Path | None, config_path: str | None, **flags: Any
 ) -> None:
     """Verify the backup FILE, and write bundles that contain it. Within a day, 'kv cluster apply' then stops the
-    nodes, moves their data aside, and starts a new cluster from FILE. Certificates and profiles stay valid.
+    nodes, moves their data aside, and starts a new cluster from FILE. Certificates and profiles stay valid. FILE may
+    also be the directory that 'kv member recover' has made.
 
     With HOSTs, the new cluster has these members instead of the present ones, and fences those. If most HOSTs are new,
     that is refused while the present cluster has a quorum.
     """
-    from kvstore.node.recovery.new_cluster import verify
+    from kvstore.node.recovery.new_cluster import backup_path, verify
     from kvstore.storage.backup_files import BackupDisk
 
     directory = _open(path)
-    backup, _ = verify(BackupDisk(), str(file), vault_of(flags, config_path))
+    source = backup_path(BackupDisk(), str(file))
+    backup, _ = verify(BackupDisk(), source, vault_of(flags, config_path))
     if not replace_cluster and directory.would_fence_healthy_cluster(hosts):
         raise click.UsageError(
             "The present cluster is healthy, and the restored one would fence it. If that is intended, add "
             "--replace-cluster. To rehearse a restore, see docs/operations/backups.md."
         )
     former_hosts = {name: member.host for name, member in directory.plan.members.items()}
-    former_plan = directory.prepare_restore(file, backup.snapshot.index, hosts)
+    former_plan = directory.prepare_restore(Path(source), backup.snapshot.index, hosts)
     keys = plural(backup.keys, "key")
     output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
     if directory.state.upgrade != "none":

@@ -2,6 +2,8 @@
 
 import os
 import random
+import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -21,7 +23,7 @@ from kvstore.errors import KvError, LocalError
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
-    from kvstore.node.recovery.new_cluster import SurvivorSummary
+    from kvstore.node.recovery.log_replay import RecoveredState
 
 _LOST: dict[int | None, str] = {
     0: "",
@@ -117,55 +119,57 @@ def transfer(name: str | None) -> None:
     output.message(f"{leader} is now the leader")
 
 
-@member.command("recover", short_help="Create a new cluster from a surviving member's data.")
-@click.argument("old", metavar="OLD_DIR", type=click.Path(exists=True, file_okay=False))
+@member.command("recover", short_help="Create a new cluster from surviving members' data.")
+@click.argument("old", metavar="OLD_DIR...", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False))
 @setting_flags(("name", "data_dir", "listen_peer", "advertise_peer", "insecure_bind", *KEY_SETTINGS))
 @click.option(
     "--without-auth",
     is_flag=True,
     help="Disable authentication but keep users and roles, e.g. if root's password is lost.",
 )
-@click.option("--skip-bad-entries", is_flag=True, help="Leave out log entries that cannot be applied.")
+@click.option("--skip-bad-entries", is_flag=True, help="Leave out writes that cannot be read or applied.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @global_options
 def recover(
-    old: str, yes: bool, without_auth: bool, skip_bad_entries: bool, config_path: str | None, **flags: Any
+    old: tuple[str, ...], yes: bool, without_auth: bool, skip_bad_entries: bool, config_path: str | None, **flags: Any
 ) -> int:
-    """Create a single-member cluster in --data-dir from OLD_DIR, the data directory of the member --name of a cluster
-    that has permanently lost its majority.
+    """Create a single-member cluster in --data-dir from the data directories of all surviving members of a cluster
+    that has permanently lost its majority. They are only read. The result has their most complete log, and all their
+    pending writes at level one. Start it and add members, or pass it to 'kv cluster restore'.
 
-    This is a last resort: acknowledged writes that had not reached this member are lost. Restore a majority instead if
-    you can. If several members survive, recover the one with the longest log (highest term, then highest index). Then
-    start it and add members (kv member add).
+    This is a last resort: acknowledged writes that none of these directories holds are lost. See
+    docs/runbooks/majority-lost.md.
     """
     from kvstore.config import load
     from kvstore.node.base.directory import bootstrap_of
     from kvstore.node.recovery import new_cluster
+    from kvstore.node.recovery.log_replay import recover_state
+    from kvstore.storage.backup_files import BackupDisk
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
     alone = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
-    rng = random.SystemRandom()
     vault = vault_of(flags, config_path)
-    with new_cluster.lock_or_copy_directory(old) as left:
-        _warn(old, new_cluster.summarize_survivor(OsDisk(), left, alone, rng, vault, skip_bad_entries=skip_bad_entries))
+    directories = list({os.path.realpath(path): os.path.normpath(path) for path in old}.values())
+    new_cluster.check_empty(OsDisk(), config.data_dir)
+
+    with new_cluster.lock_for_reading(directories):
+        wall_ms = time.time_ns() // 1_000_000
+        state = recover_state(
+            BackupDisk(), directories, wall_ms, vault, without_auth=without_auth, skip_bad_entries=skip_bad_entries
+        )
+        _describe_survivors(state)
+        _describe_result(state)
         if not yes and not click.confirm("kv: create a new cluster from this data?", err=True):
             output.message("nothing was changed")
             return Exit.REFUSED
-        identity = new_cluster.recover(
-            OsDisk(),
-            left,
-            config.data_dir,
-            alone,
-            rng,
-            vault,
-            without_auth=without_auth,
-            skip_bad_entries=skip_bad_entries,
-        )
+        identity = new_cluster.recover(OsDisk(), state, config.data_dir, alone, random.SystemRandom(), vault)
+
     output.message(
         f"{config.data_dir} now holds {identity.name}, the only member of the new cluster {identity.cluster_id}"
     )
     output.continued(f"start it: kv serve --name {identity.name} --data-dir {config.data_dir} ...")
+    output.continued(f"or, with bundles: kv cluster restore {config.data_dir} HOST...")
     output.continued("never start a member of the old cluster again with its old data directory")
     return Exit.OK
 
@@ -194,17 +198,30 @@ def unfence(directory: str) -> int:
     return Exit.OK
 
 
-def _warn(old: str, left: "SurvivorSummary") -> None:
-    output.message(
-        f"{old}: node {left.identity.name} of cluster {left.identity.cluster_id}, voters {', '.join(left.voters)}"
-    )
-    output.continued(f"its log ends with entry {left.last_index} of term {left.last_term}; with all of it applied")
-    output.continued(f"the store is at revision {left.revision} and has {plural(left.keys, 'key')}")
-    if left.uncommitted:
-        output.continued(f"possibly uncommitted entries that will be committed: {left.uncommitted:,}")
-    for entry in left.skipped:
-        output.continued(f"skipped, with all its writes: {entry}")
-    if left.hints:
-        output.continued(f"pending writes at level one that will be kept: {left.hints:,}")
-    output.continued("acknowledged writes that this member does not have will be lost permanently")
-    output.continued("if you can restore a majority of the members, do that instead")
+def _describe_survivors(state: "RecoveredState") -> None:
+    for survivor in state.survivors:
+        output.message(f"{survivor.path}: node {survivor.identity.name} of cluster {survivor.identity.cluster_id}")
+        output.continued(f"its log ends with entry {survivor.last.index} of term {survivor.last.term}")
+        if survivor.has_diverged:
+            output.continued("its data had diverged from that of the other members")
+        for damage in survivor.damage:
+            output.continued(f"passed over {damage}")
+
+
+def _describe_result(state: "RecoveredState") -> None:
+    output.message(f"using the log of {state.log.chosen.path}, because {state.log.reason}")
+    output.continued(f"it ends at revision {state.revision}")
+    if state.uncommitted:
+        output.continued(f"possibly uncommitted entries that will be committed: {state.uncommitted:,}")
+    for node, count in sorted(Counter(write.node for write in state.pending).items()):
+        output.continued(f"pending writes at level one of {node} that will be added: {count:,}")
+    for loss in state.losses:
+        output.continued(f"skipped, with all writes: {loss}")
+    machine = state.machine
+    keys = len(machine) + len(machine.collections) + len(machine.streams)
+    output.continued(f"the new cluster will have {plural(keys, 'key')}")
+
+    present = {survivor.identity.name for survivor in state.survivors}
+    if absent := [name for name in state.voters if name not in present]:
+        output.message(f"acknowledged writes that only {', '.join(absent)} held will be lost permanently")
+        output.continued("name every directory that is left; if you can start a majority, do that instead")

@@ -85,6 +85,11 @@ def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -
             output.write_json({"file": file, "bytes": os.path.getsize(file), "verified": False})
     else:
         _show(file, backup)
+    if level == "one":
+        output.warn(
+            "this backup lacks pending writes at level one, and any writes at quorum that this node has not applied. "
+            "If the majority is lost, 'kv member recover' keeps both: docs/runbooks/majority-lost.md"
+        )
 
 
 @snapshot.command("verify", short_help="Check a backup.")
@@ -146,7 +151,7 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
 
 
 @snapshot.command("restore", short_help="Create a data directory from a backup.")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False))
+@click.argument("file", type=click.Path(exists=True))
 @setting_flags(_MEMBER)
 @click.option(
     "--without-auth",
@@ -156,7 +161,8 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
 @global_options
 def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any) -> None:
     """Restore FILE into --data-dir, which must be empty, as a member of a new cluster. If interrupted, run the command
-    again; no node starts from an incomplete directory.
+    again; no node starts from an incomplete directory. FILE may also be the directory that 'kv member recover' has
+    made.
 
     Run it once per member, with the same FILE and token and the settings that 'kv serve' will use. The new cluster
     rejects members of the old one. Revisions continue from the wall clock, so they never go backwards;
@@ -169,8 +175,9 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
 
     config = load(flags, os.environ, config_path)
     vault, rng = vault_of(flags, config_path), random.SystemRandom()
+    source = new_cluster.backup_path(OsDisk(), file)
     identity = new_cluster.restore(
-        OsDisk(), file, config.data_dir, bootstrap_of(config), rng, vault, without_auth=without_auth
+        OsDisk(), source, config.data_dir, bootstrap_of(config), rng, vault, without_auth=without_auth
     )
     if output_mode() is Mode.JSON:
         output.write_json({"cluster_id": identity.cluster_id, "name": identity.name, "data_dir": config.data_dir})

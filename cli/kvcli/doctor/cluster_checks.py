@@ -18,6 +18,7 @@ _DATABASE_ADVICE: Final = (
     "delete keys ('kv du --database N'), raise the bound, or let it evict: docs/runbooks/store-full.md"
 )
 _DISK_ADVICE: Final = "repair its disk, or replace the member: docs/runbooks/lost-disk.md"
+_MAJORITY_LOST_ADVICE: Final = "follow docs/runbooks/majority-lost.md"
 _NOT_WRITABLE_ADVICE: Final = f"make room (docs/runbooks/disk-full.md), {_DISK_ADVICE}"
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
@@ -144,7 +145,7 @@ def quorum(evidence: Evidence) -> Outcome:
     add = "kv member add" if evidence.directory is None else "kv cluster add"
     if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
-        todo = "start the others again; if they are lost for good: kv member recover --help"
+        todo = f"start the others again; if they are lost for good: {_MAJORITY_LOST_ADVICE}"
         findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
@@ -191,19 +192,23 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
         detail += f", which runs, and answers at {member.http or 'its endpoint'}"
         todo = f"check for a firewall between them, and the --listen-peer and the log of {member.name}"
     else:
-        remove = f"kv member remove {member.name} --force"
-        todo = (
-            f"start it, with the directory that it had; if that is lost for good: {remove}, then kv member add "
-            f"(for bundles: kv cluster replace {member.name})"
-        )
+        todo = f"start it, with the directory that it had; if that is lost for good: {_replacement(view, member.name)}"
     return Finding("member_unreachable", detail, todo)
 
 
-def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
-    replace = (
+def _replacement(view: ClusterView, name: str) -> str:
+    """How to replace a member. A change of the membership needs a majority."""
+    alive, voters, _ = _margin(view)
+    if alive < majority(voters):
+        return _MAJORITY_LOST_ADVICE
+    return (
         f"kv member remove {name} --force; then kv member add, and start it with --join "
         f"(for bundles: kv cluster replace {name})"
     )
+
+
+def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
+    replace = _replacement(view, name)
     if ANOTHER_DIRECTORY in refusal:  # its disk was lost, most likely
         return replace
     if _ANOTHER_CLUSTER in refusal and view.commit_index <= 1:  # this cluster has never had a leader

@@ -37,6 +37,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, has_snapshot
 IDENTITY_FILE = "identity.json"
 # A marker file that exists while a restore or recovery is writing the directory (new_cluster).
 UNFINISHED_MARKER_FILE = "unfinished"
+DIVERGED_MARKER_PREFIX = "diverged-at-"
 IDENTITY_BYTES_MAX = 4_096
 FORMAT = 1
 

@@ -19,7 +19,7 @@ from kvstore.node import peer_api
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
-from kvstore.node.base.directory import DataDirectory
+from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, DataDirectory
 from kvstore.node.health.health import Health
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.membership.overview import Digests
@@ -28,7 +28,6 @@ from kvstore.raft.node import RaftNode
 
 log = structlog.get_logger()
 
-_MARKER_PREFIX: Final = "diverged-at-"
 _RESPONSE_S_MAX: Final = 1.0
 _RETIRE_S_MAX: Final = 1.0
 
@@ -79,8 +78,8 @@ class DivergenceCheck:
         self._unstored_marker: str | None = None
         self._is_replaying = False
         for name in self._disk.list(self._directory):
-            if name.startswith(_MARKER_PREFIX):
-                context.fence.on_diverged(self._reason(name.removeprefix(_MARKER_PREFIX)))
+            if name.startswith(DIVERGED_MARKER_PREFIX):
+                context.fence.on_diverged(self._reason(name.removeprefix(DIVERGED_MARKER_PREFIX)))
                 self._is_replaying = True
 
     async def run_once(self) -> None:
@@ -99,7 +98,7 @@ class DivergenceCheck:
         self._engine.step_down_for(max(disagreement.voters, key=lambda name: match.get(name, 0)))
         self._engine.stop()
         self._on_diverged(Diverged(self._reason(str(disagreement.at_index))))
-        self._unstored_marker = f"{_MARKER_PREFIX}{disagreement.at_index}"
+        self._unstored_marker = f"{DIVERGED_MARKER_PREFIX}{disagreement.at_index}"
         self._store_marker()
 
     async def _compare(self) -> Disagreement | None:

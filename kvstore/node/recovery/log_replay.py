@@ -1,12 +1,41 @@
-"""Applies the log of a stopped member for a recovery, if need be without the entries that cannot be applied."""
+"""Rebuilds the state of a cluster that has lost its majority, from the directories of its surviving members.
 
-from collections.abc import Callable, Container
+It applies their most complete log (`survivors`), including entries that are not known to be committed, and then all
+their pending writes at level ONE (`pending_writes`). So an acknowledged write is lost only with all its disks.
+"""
+
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
+from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import LocalError, UnknownFeatureLevel
 from kvstore.model import commands
-from kvstore.node.base.directory import DataDirectory
-from kvstore.storage.entry import REGULAR_ENTRY
+from kvstore.model.features import LINEAGE
+from kvstore.model.lineage import RESTORED_MS, founding
+from kvstore.node.recovery.pending_writes import (
+    PendingWrite,
+    find_pending_writes,
+    handoff_commands,
+    lost_pending_writes,
+)
+from kvstore.node.recovery.survivors import (
+    UNKNOWN_IDENTITY,
+    MergedLog,
+    Survivor,
+    Unrecoverable,
+    merge_logs,
+    read_survivor,
+)
+from kvstore.raft.membership import latest_configuration
+from kvstore.state.machine import Machine
+from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.storage.disk import Disk
+from kvstore.storage.entry import NOOP, REGULAR_ENTRY, LogEntry
+from kvstore.storage.snapshots import SnapshotInfo, read_snapshot
+
+_LoadSnapshot = Callable[[SnapshotInfo | None], Machine]
 
 
 class BadEntry(LocalError):
@@ -20,48 +49,180 @@ class BadEntry(LocalError):
         self.description = description
 
 
-def apply_whole_log(reopen: Callable[[], DataDirectory], *, skip: bool) -> tuple[DataDirectory, tuple[str, ...]]:
-    """Open a directory and apply its log, including entries that are not known to be committed.
+class RecoveredState(NamedTuple):
+    """The first state of the new cluster, `machine`, and how it was made.
 
-    Returns the open directory, and a description of each entry that was skipped. Without `skip`, raises BadEntry.
+    `revision` is that at the end of `log`. `added_entries` follow that log, and hand off the `pending` writes. `losses`
+    describes what is left out because it cannot be read or applied.
     """
+
+    machine: Machine
+    survivors: Sequence[Survivor]
+    log: MergedLog
+    revision: int
+    pending: Sequence[PendingWrite]
+    added_entries: Sequence[LogEntry]
+    losses: Sequence[str]
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The last voters of the old cluster."""
+        log = self.log
+        earlier = log.chosen.initial if log.snapshot is None else log.snapshot.configuration
+        return latest_configuration([log.entries[index] for index in sorted(log.entries)], earlier).voters
+
+    @property
+    def uncommitted(self) -> int:
+        """The number of recovered entries that no survivor knows to be committed."""
+        return self.log.chosen.last.index - max(each.last_committed.index for each in self.survivors)
+
+
+def recover_state(
+    disk: Disk,
+    directories: Sequence[str],
+    wall_ms: int,
+    vault: Vault = NO_KEYS,
+    *,
+    without_auth: bool = False,
+    skip_bad_entries: bool = False,
+) -> RecoveredState:
+    """Read the data `directories` of members of one cluster, and return the state for a new cluster.
+
+    `wall_ms` is the current time. `without_auth` disables authentication. `skip_bad_entries` accepts the loss of what
+    cannot be read or applied. Raises Unrecoverable, BadEntry, CorruptData and WrongKey.
+    """
+    survivors = [read_survivor(disk, directory, vault) for directory in directories]
+    load = partial(_load_snapshot, disk, vault)
+    if len(survivors) > 1:
+        _check_same_cluster(survivors, load, accepts_unknown=skip_bad_entries)
+    log = merge_logs(survivors)
+
     skipped: dict[int, str] = {}
     while True:
-        opened = reopen()
         try:
-            _apply(opened, skipped)
-        except Exception as error:
-            close_directory(opened)
-            if not (skip and isinstance(error, BadEntry)):
+            state = _replay(load(log.snapshot), survivors, log, skipped, wall_ms, without_auth=without_auth)
+            break
+        except BadEntry as error:
+            if not skip_bad_entries:
                 raise
             # Start over, because the entry may have changed a part of the state before it failed.
             skipped[error.index] = error.description
-        else:
-            return opened, tuple(skipped.values())
+
+    if state.losses and not skip_bad_entries:
+        damage = "".join(f"\n  {each}" for survivor in survivors for each in survivor.damage)
+        raise Unrecoverable(
+            f"cannot read {' and '.join(state.losses)}. Add the directory of another member, or --skip-bad-entries to "
+            f"recover the rest{damage}"
+        )
+    return state
 
 
-def close_directory(opened: DataDirectory) -> None:
-    """Close the files of a directory."""
-    opened.hints.close()
-    opened.journal.close()
+def _replay(
+    machine: Machine,
+    survivors: Sequence[Survivor],
+    log: MergedLog,
+    skipped: dict[int, str],
+    wall_ms: int,
+    *,
+    without_auth: bool,
+) -> RecoveredState:
+    snapshot_index = machine.applied_index
+    for index in range(snapshot_index + 1, log.chosen.last.index + 1):
+        _apply(machine, log.entries.get(index) or LogEntry(NOOP, index, machine.applied_term), skipped)
+    revision = machine.revision
+
+    pending = find_pending_writes(survivors, machine, snapshot_index)
+    lost_writes = [loss for survivor in survivors for loss in lost_pending_writes(survivor, machine)]
+    machine.reset_for_new_cluster(without_auth=without_auth)
+    added = _hand_off(machine, pending, skipped, wall_ms)
+
+    losses = (*log.losses, *lost_writes, *skipped.values())
+    return RecoveredState(machine, survivors, log, revision, pending, added, losses)
 
 
-def _apply(opened: DataDirectory, skipped: Container[int]) -> None:
-    machine = opened.machine
-    for entry, index, term in opened.journal.log.entries_after(machine.applied_index):
-        kind, data = entry[:1], entry[1:]
-        if kind != REGULAR_ENTRY:
-            machine.skip(index, term)
-        elif index in skipped:
-            machine.skip(index, term)
-            with suppress(commands.UnknownCommand):
-                if (command := commands.decode(data)).origin is not None:
-                    machine.discard_hints(command.origin, len(command.hints))
-        else:
-            try:
-                machine.apply(index, term, commands.decode(data))
-            except (UnknownFeatureLevel, MemoryError):
-                raise  # the entry is good: it needs a newer version, or a larger machine
-            except Exception as error:
-                shown = commands.redact_command(data)
-                raise BadEntry(index, f"log entry {index} of term {term}: {error!r}; it holds {shown}") from error
+def _hand_off(
+    machine: Machine, pending: Sequence[PendingWrite], skipped: Container[int], wall_ms: int
+) -> list[LogEntry]:
+    """Apply the pending writes as the new cluster's first leader would, and return its entries."""
+    entries: list[LogEntry] = []
+
+    def append(command: bytes) -> None:
+        entries.append(LogEntry(REGULAR_ENTRY + command, machine.applied_index + 1, machine.applied_term))
+        _apply(machine, entries[-1], skipped)
+
+    if pending and machine.feature_level >= LINEAGE:
+        # Otherwise they would get the revisions of lost writes, and a condition on one of those could hold.
+        append(commands.encode([commands.set_setting(RESTORED_MS, wall_ms)], machine.last_stamp))
+    for command in handoff_commands(pending, machine, wall_ms):
+        append(command)
+    return entries
+
+
+def _apply(machine: Machine, entry: LogEntry, skipped: Container[int] = ()) -> None:
+    index = entry.index
+    term = max(entry.term, machine.applied_term)  # a doubtful entry before this one may have had a higher term
+    data = entry.command[1:]
+
+    if entry.command[:1] != REGULAR_ENTRY:
+        machine.skip(index, term)
+    elif index in skipped:
+        machine.skip(index, term)
+        with suppress(commands.UnknownCommand):
+            if (command := commands.decode(data)).origin is not None:
+                machine.discard_hints(command.origin, len(command.hints))
+    else:
+        try:
+            machine.apply(index, term, commands.decode(data))
+        except (UnknownFeatureLevel, MemoryError):
+            raise  # the entry is good: it needs a newer version, or a larger machine
+        except Exception as error:
+            shown = commands.redact_command(data)
+            raise BadEntry(index, f"log entry {index} of term {term}: {error!r}; it holds {shown}") from error
+
+
+def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> Machine:
+    if snapshot is None:
+        return Machine()
+    loader = Machine.loader(rehash=False)  # as at a start; see `record_check`
+    try:
+        for frame in read_snapshot(disk, snapshot.path, vault):
+            loader.add(frame)
+        return loader.finish()
+    except CorruptSnapshot as error:
+        raise Unrecoverable(f"{snapshot.path} cannot be loaded by this version: {error}") from error
+
+
+def _check_same_cluster(survivors: Sequence[Survivor], load: _LoadSnapshot, *, accepts_unknown: bool) -> None:
+    """Raise Unrecoverable unless the positions of the survivors' logs can be compared."""
+    ids = {each.identity.cluster_id: each.path for each in survivors if each.identity != UNKNOWN_IDENTITY}
+    if len(ids) > 1:
+        owners = ", ".join(f"{path} to {cluster_id}" for cluster_id, path in ids.items())
+        raise Unrecoverable(f"the directories belong to different clusters: {owners}")
+
+    # The same settings give the same id to a cluster that is founded again.
+    foundings = {each.path: _founding_of(each, load) for each in survivors}
+    paths = {number: path for path, number in foundings.items() if number is not None}
+    if len(paths) > 1:
+        oldest_first = " before that of ".join(paths[number] for number in sorted(paths))
+        raise Unrecoverable(f"the directories belong to different clusters with one id: that of {oldest_first}")
+
+    for each in survivors:
+        is_identified = each.identity != UNKNOWN_IDENTITY or all(foundings.values())
+        if not is_identified and not accepts_unknown:
+            raise Unrecoverable(
+                f"{each.damage[0]}. If {each.path} belongs to the same cluster as the others, add --skip-bad-entries"
+            )
+
+
+def _founding_of(survivor: Survivor, load: _LoadSnapshot) -> int | None:
+    """The number that the first leader of the survivor's cluster has committed, if the survivor has it."""
+    machine = load(survivor.snapshot)
+    while (number := founding(machine.settings, machine.revision)) is None:
+        entry = survivor.log.entries.get(machine.applied_index + 1)
+        if entry is None or entry.index > survivor.log.commit_index:
+            return None
+        try:
+            _apply(machine, entry)
+        except BadEntry:
+            return None
+    return number

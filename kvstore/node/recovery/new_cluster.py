@@ -1,28 +1,22 @@
-"""A new cluster from a backup (`restore`), or from one member of a cluster that has lost its majority (`recover`).
+"""A new cluster from a backup (`restore`), or from the survivors of a cluster that has lost its majority (`recover`).
 
-Both write a new data directory. A backup is not changed; a member's directory changes only as a start would change it,
-and is copied if it is read-only. The new directory has a marker file until all of it is durable. Until then no node
-starts in it, and repeating the command starts over.
+Both write a new data directory, and only read their sources. The new directory has a marker file until all of it is
+durable. Until then no node starts in it, and repeating the command starts over.
 
 The new directory has a snapshot, a new identity, and the members of the new cluster. Its cluster id is new, so no
 member of the old cluster is accepted. `kvstore.state.new_cluster` describes the new state.
 
 A restore makes one directory per member from the same backup; they derive the same id from the same inputs. A recovery
-makes a cluster of one. It keeps the member's whole log, including entries not known to be committed, and its own writes
-at level ONE. Writes that only the lost members had are lost, acknowledged or not.
+makes a cluster of one, with the state that `log_replay` has rebuilt. Until it is started, it also serves as a backup.
 """
 
 import hashlib
 import os
 import random
-import shutil
-import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat, UnknownFeatureLevel
 from kvstore.model.membership import Configuration
@@ -31,24 +25,28 @@ from kvstore.node.base.directory import (
     LOCK_FILE,
     UNFINISHED_MARKER_FILE,
     Bootstrap,
-    DataDirectory,
     Identity,
     cluster_id_of,
     first_configuration,
     has_identity,
     lock_directory,
-    open_directory,
     write_identity,
 )
-from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
-from kvstore.node.recovery.log_replay import apply_whole_log, close_directory
+from kvstore.node.recovery.log_replay import RecoveredState
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.state.snapshot_verifier import verify_frames
 from kvstore.storage.backup_files import BackupDisk
-from kvstore.storage.disk import Disk, write_file_atomically
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
+from kvstore.storage.disk import Disk, make_durable_directory, write_file_atomically
+from kvstore.storage.snapshots import (
+    SnapshotInfo,
+    SnapshotStore,
+    check_snapshot,
+    read_snapshot,
+    read_snapshot_header,
+    snapshot_paths,
+)
 from kvstore.util import foreign_files
 
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
@@ -56,7 +54,7 @@ _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this back
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
 _IGNORED_FILE_NAMES: Final = frozenset({"lost+found", ".gitignore", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
 _SNAPSHOTS_DIRECTORY: Final = "snapshots"
-# Entries that an interrupted attempt may leave.
+# Entries that an interrupted attempt may leave. Up to release 0.15, a recovery also copied the hint log.
 _LEFTOVER_FILE_NAMES: Final = frozenset(
     {UNFINISHED_MARKER_FILE, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS_DIRECTORY, HINTS_DIRECTORY}
 )
@@ -66,6 +64,12 @@ class NotEmpty(LocalError):
     """The target directory is not empty."""
 
     exit_code = 7
+
+
+class NotABackup(LocalError):
+    """A directory was given in place of a backup."""
+
+    exit_code = 2
 
 
 class BackupSummary(NamedTuple):
@@ -86,22 +90,20 @@ class BackupSummary(NamedTuple):
     streams: int = 0
 
 
-class SurvivorSummary(NamedTuple):
-    """The summary of a member's data directory, after its cluster has lost the majority.
+def backup_path(disk: Disk, path: str) -> str:
+    """The backup file that `path` stands for: itself, or the snapshot of a directory that `recover` has made.
 
-    `last_index` and `last_term` describe its last log entry. `uncommitted` counts the entries that are not known to be
-    committed. `hints` counts its unapplied writes at level ONE. `skipped` describes the entries that were left out.
+    Raises NotABackup for any other directory, because its snapshot may lack writes.
     """
-
-    identity: Identity
-    last_index: int
-    last_term: int
-    uncommitted: int
-    revision: int
-    keys: int
-    hints: int
-    voters: tuple[str, ...]
-    skipped: tuple[str, ...] = ()
+    if not os.path.isdir(path):
+        return path
+    snapshots = snapshot_paths(disk, os.path.join(path, _SNAPSHOTS_DIRECTORY))
+    if not snapshots or set(disk.list(path)) - _IGNORED_FILE_NAMES != {IDENTITY_FILE, _SNAPSHOTS_DIRECTORY}:
+        raise NotABackup(
+            f"{path} is neither a backup nor an unused result of 'kv member recover'. If it is the data directory of a "
+            f"node, first run: kv member recover {path} --data-dir NEW_DIR"
+        )
+    return snapshots[-1]
 
 
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
@@ -151,60 +153,35 @@ def restore(
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 0)
-    _write_directory(disk, directory, machine, identity, first_configuration(bootstrap), hints=None, vault=vault)
+    _write_directory(disk, directory, machine, identity, first_configuration(bootstrap), vault)
     return identity
-
-
-def summarize_survivor(
-    disk: Disk,
-    directory: str,
-    bootstrap: Bootstrap,
-    rng: random.Random,
-    vault: Vault = NO_KEYS,
-    *,
-    skip_bad_entries: bool = False,
-) -> SurvivorSummary:
-    """The summary of a surviving member's directory. Raises BadEntry, CorruptData and WrongKey."""
-    opened, skipped = apply_whole_log(partial(_open, disk, directory, bootstrap, rng, vault), skip=skip_bad_entries)
-    _, index, term = opened.journal.entries[-1]
-    committed = opened.journal.commit_index
-    machine, name = opened.machine, opened.identity.name
-    hints = count_unapplied_hints(opened.hints, machine, name)
-    voters = opened.journal.configuration.voters
-    keys = len(machine) + len(machine.collections) + len(machine.streams)
-    close_directory(opened)
-    return SurvivorSummary(
-        opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters, skipped
-    )
 
 
 def recover(
-    disk: Disk,
-    directory: str,
-    into: str,
-    bootstrap: Bootstrap,
-    rng: random.Random,
-    vault: Vault = NO_KEYS,
-    *,
-    without_auth: bool = False,
-    skip_bad_entries: bool = False,
+    disk: Disk, state: RecoveredState, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault = NO_KEYS
 ) -> Identity:
-    """Create the data directory `into` for a new single-member cluster, with all data of the old `directory`.
-
-    `vault` holds the encryption keys for both directories. `without_auth` disables authentication in the new cluster.
-    Raises CorruptData, WrongKey, NotEmpty and, without `skip_bad_entries`, BadEntry.
-    """
-    opened, _ = apply_whole_log(partial(_open, disk, directory, bootstrap, rng, vault), skip=skip_bad_entries)
-    try:
-        opened.machine.reset_for_new_cluster(without_auth=without_auth)
-        identity = opened.identity._replace(
-            cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
-        )
-        hints = os.path.join(directory, HINTS_DIRECTORY)
-        _write_directory(disk, into, opened.machine, identity, first_configuration(bootstrap), hints=hints, vault=vault)
-    finally:
-        close_directory(opened)
+    """Create the data directory `directory` for the only member of a new cluster. Raises CorruptData and NotEmpty."""
+    incarnation = max(survivor.identity.incarnation for survivor in state.survivors)
+    identity = Identity(f"{rng.getrandbits(64):016x}", bootstrap.name, f"{rng.getrandbits(64):016x}", incarnation)
+    _write_directory(disk, directory, state.machine, identity, first_configuration(bootstrap), vault)
     return identity
+
+
+def check_empty(disk: Disk, directory: str) -> None:
+    """Raise NotEmpty unless `directory` is missing, is empty, or was left by an interrupted attempt."""
+    entries = set(disk.list(directory)) - _IGNORED_FILE_NAMES if disk.exists(directory) else set()
+    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _LEFTOVER_FILE_NAMES):
+        raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
+
+
+@contextmanager
+def lock_for_reading(directories: Iterable[str]) -> Iterator[None]:
+    """Keep nodes from starting in `directories`, without writing there. Raises DirectoryInUse."""
+    with ExitStack() as stack:
+        for directory in directories:
+            with suppress(FileNotFoundError):  # without a lock file, no node runs there
+                stack.enter_context(lock_directory(directory, writes=False))
+        yield
 
 
 @contextmanager
@@ -246,36 +223,15 @@ def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
     )
 
 
-def _open(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault) -> DataDirectory:
-    if not has_identity(disk, directory):
-        raise CorruptData(directory, 0, "this is not the data directory of a node", "Name another one.")
-    return open_directory(disk, directory, bootstrap, rng, vault=vault)
-
-
 def _write_directory(
-    disk: Disk,
-    directory: str,
-    machine: Machine,
-    identity: Identity,
-    members: Configuration,
-    *,
-    hints: str | None,
-    vault: Vault,
+    disk: Disk, directory: str, machine: Machine, identity: Identity, members: Configuration, vault: Vault
 ) -> None:
-    """Write a new data directory. It contains a marker file until all of its contents are durable.
-
-    `hints` is the path of a hint log to copy into the directory, or None.
-    """
-    entries = set(disk.list(directory)) - _IGNORED_FILE_NAMES if disk.exists(directory) else set()
-    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _LEFTOVER_FILE_NAMES):
-        raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
-    disk.mkdir(directory)
-    disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
+    """Write a new data directory. It contains a marker file until all of its contents are durable."""
+    check_empty(disk, directory)
+    make_durable_directory(disk, directory)
     with lock_directory(directory):
         write_file_atomically(disk, directory, UNFINISHED_MARKER_FILE, [b"A new cluster is being made here.\n"])
         _remove_unfinished_files(disk, directory)
-        if hints is not None:
-            _copy_files(disk, hints, os.path.join(directory, HINTS_DIRECTORY))
         index, term = machine.applied_index, machine.applied_term
         configuration = Configuration(index, members.members)
         writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS_DIRECTORY), vault).writer(
@@ -303,48 +259,3 @@ def _remove_unfinished_files(disk: Disk, directory: str) -> None:
         below = os.path.join(directory, part)
         for name in disk.list(below) if disk.exists(below) else ():
             disk.remove(os.path.join(below, name))
-
-
-@contextmanager
-def lock_or_copy_directory(directory: str) -> Iterator[str]:
-    """Lock the data directory and yield its path. If it is read-only, yield the path of a temporary copy instead.
-
-    Raises DirectoryInUse.
-    """
-    if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _walk_files(directory)):
-        with lock_directory(directory):
-            yield directory
-        return
-    with ExitStack() as stack:
-        with suppress(FileNotFoundError):
-            stack.enter_context(lock_directory(directory, writes=False))
-        copy = stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-recover-"))
-        for path, relative in _walk_files(directory):
-            target = os.path.join(copy, relative)
-            os.makedirs(os.path.dirname(target), exist_ok=True)
-            shutil.copyfile(path, target)
-        yield copy
-
-
-def _walk_files(directory: str) -> Iterator[tuple[str, str]]:
-    """The full and the relative path of each file of a data directory."""
-    for folder, folders, names in os.walk(directory):
-        folders[:] = [name for name in folders if name not in _IGNORED_FILE_NAMES]
-        for name in names:
-            path = os.path.join(folder, name)
-            yield path, os.path.relpath(path, directory)
-
-
-def _copy_files(disk: Disk, source: str, target: str) -> None:
-    disk.mkdir(target)
-    for name in disk.list(source):
-        file = disk.open(os.path.join(source, name))
-        copy = disk.open(os.path.join(target, name), create=True)
-        try:
-            for offset in range(0, file.size(), limits.SNAPSHOT_CHUNK_BYTES):
-                copy.pwrite(file.pread(limits.SNAPSHOT_CHUNK_BYTES, offset), offset)
-            copy.sync()
-        finally:
-            file.close()
-            copy.close()
-    disk.sync_dir(target)

@@ -61,10 +61,30 @@ def rebuild_directory(hosts: Site) -> None:
     assert hosts.node_pid("kv1") == process
 
 
-def replace_majority(hosts: Site) -> None:
+def lose_majority(hosts: Site) -> None:
+    """Leave kv1 and kv5 of four members. Each has a pending write, and kv1 has missed a write at QUORUM."""
+    hosts.type(f"kv cluster add kv5\n{APPLY}")
+    wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
+    stop(hosts, "kv1")
+    hosts.run("kv --timeout 60 put last/quorum kept")
     hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
-    stop(hosts, "kv4")
-    run_and_wait_until_healthy(hosts, commands("runbooks/majority-lost")[1])
+    stop(hosts, "kv4", "kv5")
+    for name in ("kv1", "kv5"):
+        hosts.hosts[name].shell(f"systemctl start kvstore@{name}")
+        hosts.run(f"kv --timeout 60 put last/{name} kept --level one --endpoints https://{name}:8480")
+
+
+def replace_majority(hosts: Site) -> None:
+    advice = hosts.run(DOCTOR_COMMAND, code=None)
+    assert "majority-lost.md" in advice
+    assert "cluster replace" not in advice
+
+    _, recover, restore = (
+        each.replace("kv2", "kv5").replace("kv6", "kv4") for each in commands("runbooks/majority-lost")
+    )
+    assert "using the log of survivors/kv5" in hosts.type(recover)[-1]
+    run_and_wait_until_healthy(hosts, restore)
+    assert [hosts.run(f"kv get last/{key}") for key in ("quorum", "kv1", "kv5")] == ["kept"] * 3
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
     assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
     hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
@@ -97,5 +117,6 @@ def test_runbooks_that_replace_hosts(tmp_path: Path) -> None:
             add_and_remove_member(hosts)
             replace_disk_and_host(hosts)
             rebuild_directory(hosts)
+        lose_majority(hosts)
         replace_majority(hosts)
         renew_expired_certificates(hosts)

@@ -91,6 +91,7 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
     kv("put", "color", "blue", "--level", "all")
     nodes.kill("n1", "n4")
     kv("snapshot", "save", "newest", "--level", "one", "--endpoints", f"https://127.0.0.3:{nodes.ports['http']}")
+    assert b"lacks pending writes at level one" in kv.output[-1]
     nodes.kill("n3")
     kv("cluster", "restore", "newest", "n3=127.0.0.3", "n5=127.0.0.5", "n6=127.0.0.6")
     for name in ("n3", "n5", "n6"):

@@ -329,3 +329,24 @@ async def test_results_that_depend_on_a_feature_level_stay_the_same(stored, tmp_
     (port,) = free_ports(1)
     async with running_nodes(unpack(stored, tmp_path), listen_redis=f"127.0.0.1:{port}") as (server,):
         assert await asyncio.to_thread(level.observe, server, port) == recorded[field]
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [as_param(path, is_variant=True) for path in DIRECTORIES if path.name.endswith("hinted")],
+    ids=case_id,
+)
+async def test_old_data_directories_are_recovered_with_their_pending_writes(
+    stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recorded = recorded_contents(stored)
+    set_wall_clock(recorded["now_ms"], monkeypatch)
+    settings = key_settings(stored, tmp_path)
+    keys = [f"--encryption-key-file={path}" for path in settings.values()]
+    old = [str(path) for path in unpack(stored, tmp_path).iterdir() if path.is_dir()]
+    new = ["--name=r1", f"--data-dir={tmp_path}/new/r1", "--without-auth", "--yes"]
+    assert await asyncio.to_thread(run, ["member", "recover", *old, *new, *keys]) == 0
+
+    assert recorded["pending"]
+    async with running_nodes(tmp_path / "new", **settings) as (server,):
+        await asyncio.to_thread(assert_pending_writes_committed, server, recorded)

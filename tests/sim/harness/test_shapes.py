@@ -9,7 +9,7 @@ import pytest
 from kvjepsen.simulator.plan import FOUNDED, MEMBER_CHANGES, RECOVERED, RESTORED, Fault, Schedule, Shape, make_schedule
 from kvjepsen.simulator.run import Run, run
 from kvstore.node.lineage import LineageGuard
-from kvstore.node.recovery import new_cluster
+from kvstore.node.recovery import log_replay
 from kvstore.testing.cluster import PORT, silence_logs
 
 
@@ -44,6 +44,6 @@ def test_former_member_that_keeps_serving_is_found():
 
 
 def test_recovery_without_the_pending_writes_is_found():
-    with mock.patch.object(new_cluster, "_copy_files"):
+    with mock.patch.object(log_replay, "find_pending_writes", return_value=[]):
         problems = (run(plan_without_clients(RECOVERED, seed=seed)).problem for seed in range(20))
         assert "Violation: a write of the earlier cluster was lost: earlier/pending" in problems

@@ -1,7 +1,8 @@
 """Each file of a data directory is missing, empty, truncated, or has a flipped bit.
 
 The directory must open with everything that its node has acknowledged, or be refused. The one exception is a flipped
-bit in the last write before a crash, which looks like a torn write.
+bit in the last write before a crash, which looks like a torn write. Likewise, a recovery must find everything, or
+name what it loses.
 """
 
 import random
@@ -15,7 +16,9 @@ from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import CorruptData
 from kvstore.model import commands
 from kvstore.node.base.directory import Bootstrap, open_directory
-from kvstore.node.hinted.hints import count_unapplied_hints
+from kvstore.node.hinted.records import WriteRecord, read_records
+from kvstore.node.recovery.log_replay import recover_state
+from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.storage import journal_format as form
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.storage.journal import Journal
@@ -66,7 +69,7 @@ def contents(disk, keys):
         "last entry": journal.last_term_and_index,
         "keys": len(machine),
         "digest": machine.digest,
-        "hints": count_unapplied_hints(opened.hints, machine, "n1"),
+        "hints": sum(isinstance(record, WriteRecord) for _, record in read_records(opened.hints)),
     }
 
 
@@ -138,6 +141,27 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, plac
     print(dict(outcomes))
     assert losses == []
     assert outcomes.keys() == {"opened", "refused"}
+
+
+@pytest.mark.parametrize("places", [3, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
+def test_damaged_directory_is_recovered_whole_or_the_loss_is_named(writes, keys, crashes, places):
+    disk = directory_after(writes, keys, crashes=crashes)
+    outcomes = Counter()
+    for path in files_of(disk):
+        for kind, inflict in kinds_of_damage(disk, path, places, crashes=crashes):
+            damaged = disk.after_crash(KEPT)
+            inflict(damaged)
+            try:
+                state = recover_state(damaged, [DATA_DIR], 2**42, keys, skip_bad_entries=True)
+            except Unrecoverable:
+                assert path.endswith(".snap") or kind == "missing", f"{path}: {kind}"
+                continue
+            assert len(state.machine) == 2 * writes or state.losses, f"{path}: {kind}"
+            outcomes["named" if state.losses else "whole"] += 1
+    assert outcomes.keys() == {"whole", "named"}
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

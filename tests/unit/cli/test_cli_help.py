@@ -51,7 +51,7 @@ class TestEveryCommand:
     ) -> None:
         """The commands parse each example, and stop before they would run it."""
         monkeypatch.chdir(tmp_path)
-        for name in ("data.ndjson", "backup.kvsnap", "conf/a", "old/n1/a"):
+        for name in ("data.ndjson", "backup.kvsnap", "conf/a", "old/n1/a", "old/n2/a"):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).touch()
         calls = [words for words in split_commands(text) if words[0] == "kv"]

@@ -232,6 +232,8 @@ class TestCluster:
         report = diagnose(scrape_of(view("n1", None, members)))
         assert report.exit_code == Exit.REFUSED
         assert {"no_leader", "no_quorum"} <= set(finding_codes(report))
+        advice = [each.todo for each in report.findings if each.code in ("member_unreachable", "no_quorum")]
+        assert [each.endswith("for good: follow docs/runbooks/majority-lost.md") for each in advice] == [True] * 3
 
     def test_isolated_nodes_view_does_not_override_the_majority(self) -> None:
         alone = [member("n1", reachable=False), member("n2", reachable=False), member("n3", "candidate")]

@@ -40,16 +40,15 @@ from kvstore.node.base.directory import (
     has_identity,
     open_directory,
 )
-from kvstore.node.recovery.log_replay import BadEntry
+from kvstore.node.recovery.log_replay import BadEntry, recover_state
 from kvstore.node.recovery.new_cluster import (
     NotEmpty,
     inspect,
-    lock_or_copy_directory,
     recover,
     restore,
-    summarize_survivor,
     verify,
 )
+from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, BackupTrailer
@@ -262,7 +261,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     write_old_member(tmp_path / "old")
     originals = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
-    real_open, real_access = os.open, os.access
+    real_open = os.open
 
     def read_only_open(file: str, flags: int, *rest: int, **more: int) -> int:
         if Path(file) in originals and flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
@@ -270,14 +269,15 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
         return real_open(file, flags, *rest, **more)
 
     monkeypatch.setattr(os, "open", read_only_open)
-    monkeypatch.setattr(os, "access", lambda file, mode: Path(file) not in originals and real_access(file, mode))
     assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
     restore_into(path, tmp_path / "new")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    with lock_or_copy_directory(str(tmp_path / "old")) as left:
-        assert summarize_survivor(OsDisk(), left, alone, random.Random(1)).keys == 3
-        recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
-    assert not Path(left).exists()
+    old_files = set((tmp_path / "old").rglob("*"))
+    assert (
+        main.run(["member", "recover", f"{tmp_path}/old", "--name=n1", f"--data-dir={tmp_path}/recovered", "--yes"])
+        == 0
+    )
+    assert set((tmp_path / "old").rglob("*")) == old_files
     assert {file: file.read_bytes() for file in originals} == originals
     assert open_restored(tmp_path / "recovered", "n1", alone.members).machine.get(b"b").value == b"perhaps"
 
@@ -326,53 +326,65 @@ def write_old_member(directory: Path) -> None:
 def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path: Path) -> None:
     write_old_member(tmp_path / "old")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    left = summarize_survivor(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
-    assert (left.last_index, left.last_term, left.uncommitted, left.hints) == (5, 3, 1, 1)
-    assert (left.revision, left.keys, left.voters) == (3, 3, ("n1", "n2", "n3"))
-    recover(OsDisk(), str(tmp_path / "old"), str(tmp_path / "new"), alone, random.Random(2))
+    left = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000)
+    assert (left.log.chosen.last, left.uncommitted, len(left.pending)) == ((5, 3), 1, 1)
+    assert (left.revision, left.voters) == (3, ("n1", "n2", "n3"))
+    recover(OsDisk(), left, str(tmp_path / "new"), alone, random.Random(2))
     found = open_restored(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
-    assert found.identity.cluster_id != left.identity.cluster_id
-    assert found.identity.incarnation > left.identity.incarnation
+    assert found.identity.cluster_id != left.log.chosen.identity.cluster_id
+    assert found.identity.incarnation > left.log.chosen.identity.incarnation
     assert found.journal.configuration.voters == ("n1",)
     assert found.journal.configuration.members[0].peer == "127.0.0.1:7"
     state = found.machine
     assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
-    assert state.revision == 3 + REVISIONS_SKIPPED
-    assert state.hint_progress("n1") == (5, 1)
-    assert len(found.hints.entries) == 3
+    assert state.get(b"two").value == b"pending"
+    assert state.revision == 4 + REVISIONS_SKIPPED
+    assert state.hint_progress("n1") == (5, 2)
 
 
-@pytest.mark.parametrize("bad", [{3: b"a"}, {4: b"one"}, {3: b"a", 5: b"b"}], ids=["write", "hint", "two"])
+def test_recovered_directory_serves_as_a_backup_until_it_is_started(tmp_path, monkeypatch, capfd) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_old_member(tmp_path / "old")
+    assert main.run(["member", "recover", "old/", "./old", "--name=r", "--data-dir=recovered", "--yes"]) == 0
+    report = capfd.readouterr().err
+    assert "using the log of old, because it is the only one" in report
+    assert "pending writes at level one of n1 that will be added: 1" in report
+    assert "only n2, n3 held will be lost" in report
+
+    assert main.run(["snapshot", "restore", "recovered", "--name=n1", "--data-dir=new"]) == 0
+    assert open_restored(tmp_path / "new", "n1").machine.get(b"two").value == b"pending"
+    assert main.run(["cluster", "init", "kv1", "kv2", "kv3"]) == 0
+    assert main.run(["cluster", "restore", "recovered"]) == 0
+    assert verify(BackupDisk(), "kv-production/restore.kvsnap")[0].keys == 4
+
+    open_restored(tmp_path / "recovered", "r")
+    for directory in ("old", "recovered"):
+        assert main.run(["cluster", "restore", directory]) == 2
+        assert f"kv member recover {directory} " in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "bad", [{3: b"a"}, {4: b"one"}, {3: b"a", 5: b"b"}, {6: b"two"}], ids=["write", "hint", "two", "pending"]
+)
 def test_recovery_names_entries_that_it_cannot_apply_and_skips_them_on_request(tmp_path, monkeypatch, bad) -> None:
     def apply_and_fail(machine, index, term, command, apply=Machine.apply):
         apply(machine, index, term, command)
         assert index not in bad
 
     monkeypatch.setattr(Machine, "apply", apply_and_fail)
-    old, new, alone = str(tmp_path / "old"), tmp_path / "new", Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     write_old_member(tmp_path / "old")
     with pytest.raises(BadEntry, match=rf"(?s)entry {min(bad)} of term 3: AssertionError.*--skip-bad-entries"):
-        recover(OsDisk(), old, str(new), alone, random.Random(2))
-    assert not new.exists()
-    left = summarize_survivor(OsDisk(), old, alone, random.Random(1), skip_bad_entries=True)
-    assert [each.partition(":")[0] for each in left.skipped] == [f"log entry {index} of term 3" for index in bad]
-    recover(OsDisk(), old, str(new), alone, random.Random(2), skip_bad_entries=True)
-    state = open_restored(new, "n1", alone.members).machine
-    assert set(state.names(b"", None)) == {b"a", b"b", b"one"} - set(bad.values())
-    assert state.hint_progress("n1") == (5, 1)  # a skipped hint is not handed off again
+        recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000)
+    left = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000, skip_bad_entries=True)
+    assert [each.partition(":")[0] for each in left.losses] == [f"log entry {index} of term 3" for index in bad]
+    assert set(left.machine.names(b"", None)) == {b"a", b"b", b"one", b"two"} - set(bad.values())
 
 
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
-    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    (tmp_path / "nobody").mkdir()
-    with pytest.raises(CorruptData, match="not the data directory of a node at offset 0"):
-        summarize_survivor(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
-    assert list((tmp_path / "nobody").iterdir()) == []
-    write_old_member(tmp_path / "old")
-    with pytest.raises(CorruptData, match="belongs to node 'n1'"):
-        summarize_survivor(
-            OsDisk(), str(tmp_path / "old"), Bootstrap("n2", {"n2": "127.0.0.1:7"}, ""), random.Random(1)
-        )
+    with pytest.raises(Unrecoverable, match="not the data directory of a node"):
+        recover_state(OsDisk(), [str(tmp_path)], wall_ms=2_000)
+    assert main.run(["member", "recover", str(tmp_path), f"--data-dir={tmp_path}/new", "--yes"]) == 7
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_backup_is_read_without_being_restored(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
@@ -410,5 +422,5 @@ def test_interrupted_restore_can_be_repeated_and_keeps_nothing_of_the_earlier_at
 def test_backup_with_right_checksums_and_a_missing_frame_fails_its_inspection(tmp_path):
     frames = list(busy_machine().snapshot())
     path = save(SnapshotStore(OsDisk(), str(tmp_path)), 7, frames[:-1]).path
-    with pytest.raises(CorruptData, match="history"):
+    with pytest.raises(CorruptData, match="the header says"):
         inspect(OsDisk(), path)

@@ -20,6 +20,7 @@ from kvstore.model.primitives import Level
 from kvstore.node.base.directory import bootstrap_of
 from kvstore.node.lineage import lift_fence, token_digest
 from kvstore.node.recovery import new_cluster
+from kvstore.node.recovery.log_replay import RecoveredState, recover_state
 from kvstore.storage.disk import write_file_atomically
 from kvstore.testing import PowerLoss, SimDisk
 from kvstore.testing.cluster import DATA_DIR, PORT, SimCluster, SimNode
@@ -92,14 +93,16 @@ class EarlierCluster:
         self._put(_PENDING_KEY, Level.ONE)  # if the survivor leads, this is also an uncommitted entry
         earlier.run_for(self._rng.choice((0.0, 0.1)))
         entries = [*earlier.invariants.committed, *earlier.monitors[_SURVIVOR].journal.log[1:]]
+        wall_ms = earlier.processes[_SURVIVOR].clock.wall_ms()
         earlier.power_off(_SURVIVOR)
         disk = cluster.disks[_SURVIVOR] = earlier.disks[_SURVIVOR]
-        summary = new_cluster.summarize_survivor(disk, _OLD_DIR, bootstrap_of(cluster.config(_SURVIVOR)), self._rng)
-        log = {entry.index: entry for entry in entries if entry.index <= summary.last_index}
+        state = recover_state(disk, [_OLD_DIR], wall_ms)
+        log = {entry.index: entry for entry in entries if entry.index <= state.log.chosen.last.index}
         cluster.invariants.record_restore(log.values())
-        self._create_directory(_SURVIVOR, new_cluster.recover, _OLD_DIR)
+        cluster.invariants.committed += state.added_entries
+        self._create_directory(_SURVIVOR, new_cluster.recover, state)
 
-    def _create_directory(self, name: str, command: Callable[..., object], source: str) -> None:
+    def _create_directory(self, name: str, command: Callable[..., object], source: str | RecoveredState) -> None:
         """Run `command` on the host `name`. It may lose power, and is then repeated."""
         cluster, disk = self._cluster, self._cluster.disks[name]
         arguments = source, DATA_DIR, bootstrap_of(cluster.config(name)), self._rng, cluster.vaults.get(name, NO_KEYS)

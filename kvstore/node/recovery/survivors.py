@@ -1,0 +1,216 @@
+"""The data directories that are left of a cluster, and the log that they hold together. They are only read.
+
+1. The log that ends with the highest term, and then the highest index, is chosen, as in an election (Raft 5.4.1). A log
+   that lacks an entry which another survivor knows to be committed is never chosen.
+2. A snapshot holds only committed entries, so the newest intact one of any survivor is a prefix of that log.
+3. An unreadable entry after the snapshot is taken from any survivor that is certain to have the same one.
+"""
+
+import os
+from collections.abc import Sequence
+from itertools import permutations
+from typing import Final, NamedTuple
+
+from kvstore.encryption.envelope import Vault
+from kvstore.errors import CorruptData, LocalError, NewerFormat
+from kvstore.model.membership import Configuration
+from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, IDENTITY_FILE, Identity, has_identity, read_identity
+from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
+from kvstore.storage.disk import Disk
+from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.salvage import FIRST_ENTRY, SalvagedLog, salvage_log
+from kvstore.storage.segments import has_segments
+from kvstore.storage.snapshots import SnapshotInfo, check_snapshot, snapshot_paths
+
+UNKNOWN_IDENTITY: Final = Identity(cluster_id="unknown", name="unknown", identity="", incarnation=0)
+
+
+class Unrecoverable(LocalError):
+    """No cluster can be recovered from this set of directories."""
+
+    exit_code = 7
+
+
+class Survivor(NamedTuple):
+    """The contents of a member's data directory.
+
+    `snapshot` is its newest intact one. `damage` describes all its damaged files. `has_diverged` says that its state
+    differed from that of a majority.
+    """
+
+    path: str
+    identity: Identity
+    initial: Configuration
+    snapshot: SnapshotInfo | None
+    log: SalvagedLog
+    hints: SalvagedLog
+    damage: tuple[str, ...]
+    has_diverged: bool
+
+    @property
+    def snapshot_end(self) -> EntryId:
+        """The last entry that its snapshot covers."""
+        return FIRST_ENTRY if self.snapshot is None else EntryId(self.snapshot.index, self.snapshot.term)
+
+    @property
+    def has_lost_snapshot(self) -> bool:
+        """Whether its log continues from a snapshot that is damaged or missing."""
+        return max(self.log.compacted_index, self.initial.index) > self.snapshot_end.index
+
+    @property
+    def last(self) -> EntryId:
+        """Its last entry."""
+        # After a crash, the log may still be the one that a received snapshot was about to replace.
+        return self.log.last if _reaches(self.log, self.snapshot_end) else self.snapshot_end
+
+    @property
+    def last_committed(self) -> EntryId:
+        """The last readable entry that it knows to be committed."""
+        for index in range(min(self.log.commit_index, self.log.last.index), self.snapshot_end.index, -1):
+            if (term := self.log.term_at(index)) is not None:
+                return EntryId(index, term)
+        return self.snapshot_end
+
+    def includes(self, committed: EntryId) -> bool:
+        """Whether its snapshot or its log includes the entry `committed`, as far as their terms show."""
+        if committed.index < self.snapshot_end.index:
+            return committed.term <= self.snapshot_end.term
+        return committed == self.snapshot_end or _reaches(self.log, committed)
+
+
+class MergedLog(NamedTuple):
+    """The log of `chosen`: a snapshot, and the entries after it.
+
+    `entries` lacks those that no survivor can supply. `losses` describes the damage that may have lost entries.
+    """
+
+    chosen: Survivor
+    reason: str
+    snapshot: SnapshotInfo | None
+    entries: dict[int, LogEntry]
+    losses: list[str]
+
+
+def read_survivor(disk: Disk, path: str, vault: Vault) -> Survivor:
+    """Read a data directory. Raises Unrecoverable, WrongKey, and CorruptData for an unknown format."""
+    journal = os.path.join(path, "journal")
+    if not has_identity(disk, path) and not has_segments(disk, journal):
+        raise Unrecoverable(f"{path} is not the data directory of a node")
+
+    damage = []
+    identity_path = os.path.join(path, IDENTITY_FILE)
+    try:
+        identity, initial, has_run = read_identity(disk, identity_path)
+    except (CorruptData, FileNotFoundError):
+        damage.append(f"{identity_path}: unreadable or missing")
+        identity, initial, has_run = UNKNOWN_IDENTITY, Configuration(0, ()), True
+
+    snapshot = None
+    for snapshot_path in reversed(snapshot_paths(disk, os.path.join(path, "snapshots"))):
+        try:
+            snapshot = check_snapshot(disk, snapshot_path, vault)
+            break
+        except NewerFormat:
+            raise
+        except CorruptData as error:
+            damage.append(f"{error.path}: {error.problem} at offset {error.offset}")
+
+    # Until its first start, a restored directory need not have journals.
+    log, hints = (
+        salvage_log(disk, folder, vault) if has_run or has_segments(disk, folder) else SalvagedLog()
+        for folder in (journal, os.path.join(path, HINTS_DIRECTORY))
+    )
+    has_diverged = any(name.startswith(DIVERGED_MARKER_PREFIX) for name in disk.list(path))
+    return Survivor(path, identity, initial, snapshot, log, hints, (*damage, *log.damage, *hints.damage), has_diverged)
+
+
+def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
+    """The most complete log of the members of one cluster. Raises Unrecoverable."""
+    _check_committed_entries_agree(survivors)
+    chosen, reason = choose_log(survivors)
+    base = max(survivors, key=lambda each: (not each.has_lost_snapshot and not each.has_diverged, each.snapshot_end))
+
+    entries: dict[int, LogEntry] = {}
+    missing: list[int] = []
+    following = chosen.last
+    for index in range(chosen.last.index, base.snapshot_end.index, -1):
+        if (entry := _find_entry(survivors, index, following)) is not None:
+            entries[index] = entry
+            following = entry.id
+        elif base.snapshot is None and index <= max(chosen.log.compacted_index, chosen.initial.index):
+            raise Unrecoverable(_lost_snapshot_message(chosen))
+        else:
+            missing.append(index)
+    if base.snapshot is None and chosen.last.index < chosen.initial.index:
+        raise Unrecoverable(_lost_snapshot_message(chosen))
+
+    losses = [f"any entries at the end of the log of {each.path}" for each in survivors if _may_be_ahead(each, chosen)]
+    if len(missing) == 1:
+        losses.append(f"log entry {missing[0]}")
+    elif missing:
+        losses.append(f"{len(missing):,} log entries from {missing[-1]} to {missing[0]}")
+    entries |= {index: chosen.log.doubtful[index] for index in missing if index in chosen.log.doubtful}
+    return MergedLog(chosen, reason, base.snapshot, entries, losses)
+
+
+def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
+    """The survivor with the most complete log (rule 1), and the reason for that choice."""
+    committed = max(each.last_committed for each in survivors)
+    ranked = sorted(survivors, key=lambda each: (each.last.term, each.last.index), reverse=True)
+    chosen = next(each for each in ranked if each.includes(committed))
+
+    others = [each.last for each in ranked if each is not chosen]
+    if not others:
+        return chosen, "it is the only one"
+    if chosen is not ranked[0]:
+        return chosen, f"{ranked[0].path} lacks the committed entry {committed.index}"
+    if chosen.last.term > others[0].term:
+        return chosen, "it ends with the highest term"
+    if chosen.last.index > others[0].index:
+        return chosen, "it is the longest of the highest term"
+    return chosen, "no other is newer"
+
+
+def _reaches(log: SalvagedLog, entry: EntryId) -> bool:
+    """Whether `log` extends to `entry`, and has no other entry in its place."""
+    is_long_enough = log.last.index >= entry.index and log.last.term >= entry.term
+    return is_long_enough and log.term_at(entry.index) in (entry.term, None)
+
+
+def _check_committed_entries_agree(survivors: Sequence[Survivor]) -> None:
+    for behind, ahead in permutations(survivors, 2):
+        committed = behind.last_committed
+        if committed.index <= ahead.last_committed.index and not ahead.includes(committed):
+            raise Unrecoverable(
+                f"{behind.path} and {ahead.path} have committed different entries at index {committed.index}. Name "
+                "only the one whose writes you want to keep: see docs/runbooks/diverged-member.md"
+            )
+
+
+def _find_entry(survivors: Sequence[Survivor], index: int, following: EntryId) -> LogEntry | None:
+    """The entry at `index` of the log that also holds `following`, by Log Matching (Raft 5.3)."""
+    for survivor in survivors:
+        log = survivor.log
+        entry = log.entries.get(index)
+        if entry is None:
+            continue
+        if index <= log.commit_index or following.term in (entry.term, log.term_at(following.index)):
+            return entry
+    return None
+
+
+def _may_be_ahead(survivor: Survivor, chosen: Survivor) -> bool:
+    """Whether the unreadable end of a survivor's log may hold entries that the chosen log lacks."""
+    log = survivor.log
+    last_index_max = log.last.index + log.unreadable_tail_max
+    if not log.unreadable_tail_max or last_index_max <= chosen.last_committed.index:
+        return False
+    return last_index_max > chosen.last.index or log.term > chosen.last.term
+
+
+def _lost_snapshot_message(survivor: Survivor) -> str:
+    details = "".join(f"; {each}" for each in survivor.damage)
+    return (
+        f"the log of {survivor.path} continues from a snapshot that is damaged or missing{details}. Add the directory "
+        "of another member, or restore a backup"
+    )

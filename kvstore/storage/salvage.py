@@ -1,0 +1,222 @@
+"""Reads what is left of a journal, for the recovery of a cluster. It never writes, and it continues after damage.
+
+A node refuses a damaged journal (`segments.recover`), because it may have forgotten a vote or an acknowledgement. A
+recovery needs only the entries, and can judge from snapshots and other members whether the unreadable ones matter.
+
+A *gap* is a part of the journal that cannot be read. It is one record if an intact record follows where its length
+says. Otherwise it reaches to the next group, which is found by the segment's salt.
+"""
+
+import math
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from kvstore import limits
+from kvstore.encryption.cipher import Cipher
+from kvstore.encryption.envelope import Vault
+from kvstore.errors import CorruptData, NewerFormat
+from kvstore.storage import journal_format as form
+from kvstore.storage.disk import Disk, read_file
+from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.segments import SegmentFiles, check_not_truncated, has_segments
+
+FIRST_ENTRY = EntryId(index=1, term=0)
+"""The no-op with which every log begins."""
+
+
+@dataclass
+class SalvagedLog:
+    """The readable part of a log."""
+
+    entries: dict[int, LogEntry] = field(default_factory=dict)
+    """By index."""
+    doubtful: dict[int, LogEntry] = field(default_factory=dict)
+    """Further entries, which unreadable records may have replaced."""
+    last: EntryId = FIRST_ENTRY
+    """The last entry that is known to have existed."""
+    unreadable_tail_max: float = 0
+    """The highest number of unreadable entries that may follow `last`."""
+    compacted_index: int = 1
+    """The index of the entry before the oldest segment."""
+    commit_index: int = 1
+    """The entries up to this index are committed."""
+    term: int = 0
+    """The node's current term."""
+    damage: list[str] = field(default_factory=list)
+    """The file, the place and the kind of each damage."""
+
+    def term_at(self, index: int) -> int | None:
+        """The term of the entry at `index`, if it is known."""
+        if index == self.last.index:
+            return self.last.term
+        entry = self.entries.get(index)
+        return None if entry is None else entry.term
+
+
+def salvage_log(disk: Disk, directory: str, vault: Vault) -> SalvagedLog:
+    """Read the journal in `directory`. Raises WrongKey, OSError, and CorruptData for an unknown format."""
+    builder = _LogBuilder()
+    if not has_segments(disk, directory):
+        builder.on_gap(f"{directory}: all segments are missing", math.inf)
+        return builder.log
+
+    files = SegmentFiles(disk, directory, limits.SEGMENT_BYTES, vault)
+    headers = _read_headers(disk, files)
+    if (oldest := headers[min(headers)]) is not None:
+        builder.log.compacted_index = oldest.base_index
+    marker = files.end_marker()
+    last_sequence = max(*headers, 0 if marker is None else marker.sequence)
+
+    for sequence, header in sorted(headers.items()):
+        path = files.path(sequence)
+        data = read_file(disk, path, limits.SEGMENT_BYTES_MAX)
+        segment = _Segment(path, data, None if header is None else files.cipher_of(header))
+        end = _read_segment(segment, header, builder, is_last=sequence == last_sequence)
+
+        if sequence == last_sequence:
+            _check_last_write(segment, end, files.allocated_bytes(sequence), builder)
+        elif sequence + 1 not in headers:
+            builder.on_gap(f"{files.path(sequence + 1)}: the segment is missing", math.inf)
+        else:
+            successor = headers[sequence + 1]
+            written = len(data.rstrip(b"\0")) if successor is None else successor.previous_end
+            if end < written:
+                builder.on_gap(segment.damage_at(end), segment.changes_max(end, written))
+    return builder.log
+
+
+class _LogBuilder:
+    """Applies records to `log`, like `journal_format.LogState`, but allows for gaps between them."""
+
+    def __init__(self) -> None:
+        self.log = SalvagedLog()
+
+    def on_gap(self, damage: str, changes_max: float) -> None:
+        """Pass over a gap that holds at most `changes_max` entries and truncations."""
+        self.log.damage.append(damage)
+        self.log.unreadable_tail_max += changes_max
+
+    def on_header(self, header: form.SegmentHeader) -> None:
+        self._set_last(EntryId(header.base_index, header.base_term))
+        self.log.term = header.term
+        self.log.commit_index = header.commit_index
+
+    def on_change(self, change: form.Change) -> None:
+        log = self.log
+        match change:
+            case LogEntry():
+                self._set_last(change.id)
+                log.entries[change.index] = change
+            case form.Truncation(last):
+                self._set_last(last)
+            case form.NewTerm(term):
+                log.term = term
+            case form.Commit(up_to) if not self._may_have_replaced_entries():
+                log.commit_index = up_to
+
+    def _may_have_replaced_entries(self) -> bool:
+        """Whether the gaps since the last entry have room for both a truncation and an entry."""
+        return self.log.unreadable_tail_max >= 2
+
+    def _set_last(self, last: EntryId) -> None:
+        log = self.log
+        if last.index <= log.last.index and last != log.last:
+            log.entries = {index: each for index, each in log.entries.items() if index < last.index or each.id == last}
+
+        if self._may_have_replaced_entries():
+            uncommitted = [entry for entry in log.entries.values() if entry.index > log.commit_index]
+            # An entry of the same term has the same leader, so it and all earlier ones are still in the log.
+            if all(entry.term != last.term for entry in uncommitted):
+                log.doubtful |= {entry.index: log.entries.pop(entry.index) for entry in uncommitted}
+
+        log.last = last
+        log.unreadable_tail_max = 0
+
+
+class _Segment(NamedTuple):
+    path: str
+    data: bytes
+    cipher: Cipher | None
+
+    def damage_at(self, position: int) -> str:
+        return f"{self.path}: an unreadable record at offset {position}"
+
+    def changes_max(self, start: int, end: int) -> int:
+        """How many entries and truncations fit into the unreadable bytes from `start` to `end`."""
+        record = form.record_at(self.data, start)
+        is_one_record = record.end == end
+        if is_one_record and (record.kind, end - start) == (form.KIND_GROUP, form.GROUP_RECORD_BYTES):
+            return 0
+        if self.cipher is not None or record.kind == form.KIND_SEALED:
+            return max(end - start - form.ENCRYPTION_OVERHEAD_BYTES, 0) // form.ENTRY_OVERHEAD_BYTES
+        count = (end - start) // form.ENTRY_OVERHEAD_BYTES
+        return min(count, 1) if is_one_record else count
+
+
+def _read_headers(disk: Disk, files: SegmentFiles) -> dict[int, form.SegmentHeader | None]:
+    """The header of each segment since the log last restarted, by sequence number. A damaged one is None."""
+    headers: dict[int, form.SegmentHeader | None] = {}
+    for sequence in reversed(files.sequences()):
+        path = files.path(sequence)
+        with closing(disk.open(path)) as file:
+            data = file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0)
+        try:
+            header, _ = form.decode_header(data, path, checks_padding=False)
+        except NewerFormat:
+            raise
+        except CorruptData:
+            headers[sequence] = None
+            continue
+
+        headers[sequence] = header
+        if header.flags & form.FLAG_STARTS_LOG:
+            break
+    return headers
+
+
+def _read_segment(segment: _Segment, header: form.SegmentHeader | None, builder: _LogBuilder, *, is_last: bool) -> int:
+    """Pass the records and the gaps of a segment to `builder`. Returns the offset after the last intact record."""
+    path, data, _ = segment
+    if header is None:
+        position = limits.SEGMENT_HEADER_BYTES
+        first_group = form.record_at(data, position)
+        builder.on_gap(f"{path}: an unreadable header", 0 if first_group.is_intact else math.inf)
+        if not first_group.is_intact:
+            return position
+        salt = first_group.body[: form.SALT_BYTES]
+    else:
+        _, position = form.decode_header(data, path, checks_padding=False)
+        salt = header.salt
+        builder.on_header(header)
+
+    while True:
+        record = form.record_at(data, position)
+        changes = form.decode_changes(data, record, segment.cipher, path)
+        if changes is not None:
+            for change in changes:
+                builder.on_change(change)
+            position = record.end
+            continue
+
+        if is_last and not record.is_intact and form.find_proof_of_durability(data, position, salt) is None:
+            return position  # the end, or a torn write that was never acknowledged
+
+        is_one_record = record.is_intact or form.record_at(data, record.end).is_intact
+        ends = (record.end if is_one_record else None, form.find_group(data, position, salt))
+        end = min((each for each in ends if each is not None), default=None)
+        if end is None:
+            return position
+        builder.on_gap(segment.damage_at(position), segment.changes_max(position, end))
+        position = end
+
+
+def _check_last_write(segment: _Segment, end: int, allocated_bytes: int, builder: _LogBuilder) -> None:
+    """Judge what follows the offset `end` of the last segment."""
+    try:
+        check_not_truncated(segment.data, end, allocated_bytes, segment.path)
+    except CorruptData as error:
+        builder.on_gap(f"{error.path}: {error.problem}", math.inf)
+    else:
+        if segment.data.count(0, end) < len(segment.data) - end:
+            builder.on_gap(f"{segment.path}: an incomplete last write at offset {end}, as after a power cut", 0)

@@ -1,0 +1,276 @@
+"""A recovery from several data directories: which log it chooses, which writes it adds, and what it refuses."""
+
+import random
+from contextlib import closing
+
+import pytest
+
+from kvstore.encryption.envelope import NO_KEYS
+from kvstore.model import commands
+from kvstore.model.commands import HintedDelete, Origin
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.primitives import Stamp
+from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, Bootstrap, open_directory
+from kvstore.node.hinted.records import WriteRecord
+from kvstore.node.recovery.log_replay import recover_state
+from kvstore.node.recovery.survivors import Unrecoverable
+from kvstore.state.new_cluster import REVISIONS_SKIPPED
+from kvstore.storage.entry import REGULAR_ENTRY
+from kvstore.testing.disk import SimDisk
+from tests.support.store.journal_model import record_starts
+from tests.support.store.machines import hint_put
+from tests.support.store.vaults import vault
+
+MEMBERS = {f"n{number}": f"host:{number}" for number in range(1, 6)}
+STAMP = Stamp(1_000, 0, "n1", 0)
+EPOCH = 1 << 32
+KEYS = vault(1)
+
+
+class Member:
+    """Writes the directory of a member, record by record. Entry 2 founds the cluster."""
+
+    def __init__(self, disk, name, keys=NO_KEYS, *, token="token", founded_ms=1):
+        bootstrap = Bootstrap(name, MEMBERS, token)
+        self.opened = open_directory(disk, name, bootstrap, random.Random(name), segment_bytes=12 << 10, vault=keys)
+        self.journal = self.opened.journal
+        self.append(commands.encode([commands.set_setting(FEATURE_LEVEL, LEVEL)], Stamp(founded_ms, 0, "n1", 0)), 1)
+        self.commit()
+
+    def append(self, command, term):
+        if term > self.journal.term:
+            self.journal.set_term(term, None)
+        self.journal.append(REGULAR_ENTRY + command, self.journal.last_index + 1, term)
+        self.journal.sync()
+        return self
+
+    def put(self, keys, term=1):
+        for key in keys:
+            self.append(commands.encode([commands.put(key.encode(), b"value of " + key.encode())], STAMP), term)
+        return self
+
+    def hand_off(self, node, sequence, key):
+        return self.append(commands.encode_hints([hint(key)], STAMP, Origin(node, EPOCH, 0, sequence, 5_000)), 1)
+
+    def accept(self, *ops, epoch=EPOCH):
+        hints = self.opened.hints
+        for sequence, op in enumerate(ops, 1):
+            hints.append(WriteRecord(epoch, sequence, op).encode(), hints.last_index + 1, 1)
+            hints.sync()
+        return self
+
+    def commit(self):
+        self.journal.set_commit(self.journal.last_index)
+        self.journal.sync(force_commit=True)
+        return self
+
+    def snapshot(self):
+        machine = self.opened.machine
+        for command, index, term in self.journal.log.entries_after(machine.applied_index):
+            machine.apply(index, term, commands.decode(command[1:]))
+        writer = self.opened.snapshots.writer(machine.applied_index, machine.applied_term, self.opened.initial)
+        for frame in machine.snapshot():
+            writer.add(frame)
+        writer.commit()
+        return self
+
+    def close(self):
+        self.journal.close()
+        self.opened.hints.close()
+
+
+@pytest.fixture
+def disk():
+    return SimDisk()
+
+
+def hint(key, ms=2_000):
+    return hint_put(key.encode(), b"value of " + key.encode(), ms)
+
+
+def segment(folder):
+    return f"{folder}/{1:016d}.seg"
+
+
+def damage(disk, folder, key):
+    disk.flip(segment(folder), disk.read(segment(folder)).index(b"value of " + key.encode()))
+
+
+def recover(disk, *names, **options):
+    """Recover with the directories in both orders, and check that nothing is written."""
+    operations = disk.operations
+    state, mirrored = (recover_state(disk, each, 5_000, KEYS, **options) for each in (names, names[::-1]))
+    assert state.machine.digest == mirrored.machine.digest
+    assert disk.operations == operations
+    return state
+
+
+def keys_of(state):
+    return b"".join(state.machine.names(b"", None)).decode()
+
+
+def test_longest_log_is_chosen_and_the_pending_writes_of_all_are_added(disk):
+    Member(disk, "n1").put("a").accept(hint("x")).close()
+    Member(disk, "n2", KEYS).put("abc").accept(hint("y")).close()
+    state = recover(disk, "n1", "n2")
+    assert (keys_of(state), state.log.reason) == ("abcxy", "it is the longest of the highest term")
+    # Their receipts still work, and their revisions cannot be those of lost writes.
+    assert all(state.machine.hint_result(name, EPOCH, 1).revision > REVISIONS_SKIPPED for name in ("n1", "n2"))
+
+
+def test_higher_term_wins_over_a_longer_log(disk):
+    Member(disk, "n1").put("abcd").close()
+    Member(disk, "n2").put("a").put("e", term=2).close()
+    state = recover(disk, "n1", "n2")
+    assert (keys_of(state), state.log.reason) == ("ae", "it ends with the highest term")
+
+
+@pytest.mark.parametrize("proof", [Member.commit, Member.snapshot])
+def test_committed_entry_wins_over_a_higher_term(disk, proof):
+    """Figure 8 of the Raft paper: a leader of term 4 has committed the entry of term 2."""
+    proof(Member(disk, "n1").put("a", term=2)).close()
+    Member(disk, "n2").put("bc", term=3).close()
+    state = recover(disk, "n1", "n2")
+    assert (keys_of(state), state.log.reason) == ("a", "n2 lacks the committed entry 3")
+
+
+def test_log_that_a_received_snapshot_was_about_to_replace_is_ignored(disk):
+    Member(disk, "n1").put("abcd").close()
+    Member(disk, "n2").put("e", term=2).snapshot().close()
+    (name,) = disk.list("n2/snapshots")
+    with closing(disk.open(f"n1/snapshots/{name}", create=True)) as file:
+        file.pwrite(disk.read(f"n2/snapshots/{name}"), 0)
+    assert keys_of(recover(disk, "n1")) == "e"
+
+
+def test_write_of_a_lost_node_is_taken_from_a_log_that_is_not_chosen(disk):
+    Member(disk, "n1").hand_off("n3", 1, "x").close()
+    Member(disk, "n2").put("a", term=2).close()
+    assert keys_of(recover(disk, "n1", "n2")) == "ax"
+
+
+def test_latest_of_the_pending_writes_of_a_key_wins(disk):
+    Member(disk, "n1").put("a").accept(hint("x", 2_000), hint("y", 2_003)).close()
+    deletes = (HintedDelete(key, ms, 0, None) for key, ms in ((b"a", 500), (b"x", 2_001), (b"y", 2_002)))
+    Member(disk, "n2").accept(*deletes).close()
+    assert keys_of(recover(disk, "n1", "n2")) == "ay"
+
+
+def test_write_is_applied_once_although_it_is_in_several_places(disk):
+    Member(disk, "n1").accept(hint("x"), hint("y")).accept(hint("y"), hint("z"), epoch=2 * EPOCH).close()
+    Member(disk, "n2").hand_off("n1", 1, "x").close()
+    state = recover(disk, "n1", "n2")
+    assert [state.machine.get(key).version for key in (b"x", b"y", b"z")] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("keys", [NO_KEYS, KEYS], ids=["plain", "encrypted"])
+def test_damage_in_any_record_that_the_snapshot_covers_is_passed_over(disk, keys):
+    member = Member(disk, "n1", keys).put("a").put("b", term=2).snapshot()
+    starts = [start for start, _ in record_starts(disk.read(segment("n1/journal")))]
+    member.put("cd", term=3).close()
+    for offset in range(starts[0], starts[-1], 3):
+        disk.flip(segment("n1/journal"), offset, offset % 8)
+        state = recover_state(disk, ["n1"], 5_000, keys)
+        assert (keys_of(state), bool(state.survivors[0].damage)) == ("abcd", True)
+        disk.flip(segment("n1/journal"), offset, offset % 8)
+
+
+def test_damage_in_the_last_entry_is_passed_over_if_the_snapshot_covers_it(disk):
+    Member(disk, "n1").put("ab").snapshot().close()
+    damage(disk, "n1/journal", "b")
+    assert keys_of(recover(disk, "n1")) == "ab"
+
+
+@pytest.mark.parametrize(("key", "loss"), [("b", "log entry 4"), ("c", "the end of the log of n1")])
+def test_unreadable_entry_is_named_or_taken_from_another_survivor(disk, key, loss):
+    Member(disk, "n1").put("abc").close()
+    damage(disk, "n1/journal", key)
+    with pytest.raises(Unrecoverable, match=rf"(?s){loss}.*--skip-bad-entries.*n1/journal/0+1.seg: .* offset \d+"):
+        recover(disk, "n1")
+    assert keys_of(recover(disk, "n1", skip_bad_entries=True)) == "abc".replace(key, "")
+
+    Member(disk, "n2").put("abc").close()
+    damage(disk, "n2/journal", "a")
+    assert keys_of(recover(disk, "n1", "n2")) == "abc"
+
+
+def test_unreadable_entry_is_not_replaced_by_that_of_a_deposed_leader(disk):
+    Member(disk, "n1").put("ab", term=2).close()
+    Member(disk, "n2").put("xyz").close()
+    damage(disk, "n1/journal", "a")
+    with pytest.raises(Unrecoverable, match="log entry 3"):
+        recover(disk, "n1", "n2")
+
+
+def test_entry_that_an_unreadable_group_has_replaced_is_not_trusted(disk):
+    member = Member(disk, "n1", KEYS).put("x")
+    member.journal.truncate(3)
+    member.put("a", term=2)
+    *_, (end, _) = record_starts(disk.read(segment("n1/journal")))
+    member.put("b", term=2).close()
+    disk.flip(segment("n1/journal"), end - 1)
+    with pytest.raises(Unrecoverable, match="log entry 3"):
+        recover(disk, "n1")
+
+    Member(disk, "n2").put("a", term=2).close()
+    assert keys_of(recover(disk, "n1", "n2")) == "ab"
+
+
+def test_unreadable_handoff_does_not_take_the_later_ones_with_it(disk):
+    Member(disk, "n1").hand_off("n3", 1, "x").hand_off("n3", 2, "y").commit().close()
+    damage(disk, "n1/journal", "x")
+    assert keys_of(recover(disk, "n1", skip_bad_entries=True)) == "y"
+
+
+@pytest.mark.parametrize("key", "xyz")
+def test_unreadable_pending_write_is_named_unless_it_was_handed_off(disk, key):
+    Member(disk, "n1").accept(*map(hint, "xyz")).close()
+    damage(disk, "n1/intents", key)
+    with pytest.raises(Unrecoverable, match=r"pending writes? of n1"):
+        recover(disk, "n1")
+    assert keys_of(recover(disk, "n1", skip_bad_entries=True)) == "xyz".replace(key, "")
+
+    Member(disk, "n2").hand_off("n1", 1, "x").hand_off("n1", 2, "y").hand_off("n1", 3, "z").close()
+    assert keys_of(recover(disk, "n1", "n2")) == "xyz"
+
+
+def test_damaged_snapshot_is_replaced_by_the_data_of_another_survivor(disk):
+    member = Member(disk, "n1").put("ab").snapshot()
+    member.journal.reset(4, 1, member.opened.initial)
+    member.put("c").close()
+    disk.flip(member.opened.snapshots.latest().path, 300)
+    with pytest.raises(Unrecoverable, match=r"snapshot that is damaged or missing; n1/snapshots/\S+: "):
+        recover(disk, "n1", skip_bad_entries=True)
+
+    Member(disk, "n2").put("a").snapshot().put("b").close()
+    assert keys_of(recover(disk, "n1", "n2")) == "abc"
+
+
+def test_snapshot_of_a_diverged_member_is_avoided(disk):
+    Member(disk, "n1").put("ab").snapshot().close()
+    Member(disk, "n2").put("a").snapshot().close()
+    disk.open(f"n1/{DIVERGED_MARKER_PREFIX}4", create=True).close()
+    state = recover(disk, "n1", "n2")
+    assert (keys_of(state), state.log.snapshot.index) == ("ab", 3)
+
+
+def test_damaged_identity_loses_nothing(disk):
+    Member(disk, "n1").put("ab").accept(hint("x")).close()
+    Member(disk, "n2").put("a").close()
+    disk.flip("n1/identity.json", 30)
+    assert keys_of(recover(disk, "n1", "n2")) == "abx"
+
+
+@pytest.mark.parametrize("other", [{"token": "other"}, {"founded_ms": 2}], ids=["id", "founding"])
+def test_directories_of_different_clusters_are_refused(disk, other):
+    Member(disk, "n1").put("a").snapshot().close()
+    Member(disk, "n2", **other).put("abc").close()
+    with pytest.raises(Unrecoverable, match=r"different clusters.*n1.*n2"):
+        recover(disk, "n1", "n2", skip_bad_entries=True)
+
+
+def test_members_that_have_committed_different_entries_are_refused(disk):
+    Member(disk, "n1").put("a").commit().close()
+    Member(disk, "n2").put("bc", term=2).commit().close()
+    with pytest.raises(Unrecoverable, match="different entries at index 3"):
+        recover(disk, "n1", "n2")
