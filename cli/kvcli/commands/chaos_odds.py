@@ -5,10 +5,11 @@ import json
 import math
 import shlex
 import time
+from collections.abc import Sequence
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
@@ -72,8 +73,8 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
     "--exhaustive", is_flag=True, help="Try every subset, with and without the leader. [default without --trials]"
 )
 @click.option(
-    "--fault", type=Choice(("kill", "pause", "isolate")), default="kill", show_default=True,
-    help="SIGKILL, SIGSTOP, or cut off from nodes and clients.",
+    "--fault", type=Choice(("kill", "pause", "isolate", "destroy")), default="kill", show_default=True,
+    help="SIGKILL, SIGSTOP, cut off, or lose the disk.",
 )  # fmt: skip
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Seed for random trials.")
 @click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Concurrent clusters.")
@@ -96,7 +97,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
               help="Mean time to failure of a node, with --over-time.")  # fmt: skip
 @click.option("--mttr", type=Seconds(1), default=15.0, show_default=True, metavar="SECONDS",
               help="Mean time to repair, with --over-time.")  # fmt: skip
-@click.option("--simulate", is_flag=True, help="Use simulated clusters, for thousands of trials.")
+@click.option("--simulate", is_flag=True, help="Simulate clusters, for thousands of trials.")
 @click.option(
     "--combinations", type=click.IntRange(1, limits.ODDS_COMBINED_FAULTS_MAX), metavar="K",
     help="With --simulate: try every combination of up to K faults of nodes, disks and links; with --trials, that many "
@@ -105,13 +106,14 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 @click.option("--mutant", metavar="NAME", help="Inject a bug that the trials must detect.  ['help' lists them]")
 @click.option(
     "--out", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="Directory for results (odds.json, odds.html); finished trials are not repeated.",
+    help="Directory for odds.json and odds.html; finished trials are not repeated.",
 )  # fmt: skip
 @global_options
 def odds(
-    nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: "Fault", seed: int, jobs: int,
-    budget: float, failovers: int, over_time: float | None, mttf: float, mttr: float, simulate: bool, out: Path | None,
-    combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None, mutant: str | None,
+    nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: "Fault | Literal['destroy']", seed: int,
+    jobs: int, budget: float, failovers: int, over_time: float | None, mttf: float, mttr: float, simulate: bool,
+    out: Path | None, combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None,
+    mutant: str | None,
 ) -> int:  # fmt: skip
     """Fail nodes of temporary clusters, and compare what each level serves with the availability formulas. See
     docs/internals/harness.md.
@@ -130,6 +132,9 @@ def odds(
     if combinations:
         _check_combination_options(nodes, simulate)
         return _try_combinations(nodes, combinations, trials, seed, jobs, budget, out, mutant)
+    if fault == "destroy":
+        _check_disk_loss_options(nodes, simulate)
+        return _try_disk_losses(nodes, simulate, seed, jobs, budget, out, mutant)
     forbid_with("--zones", "--over-time", "over time, only single nodes fail")
     check_zone_options()
     if zone_p is None:
@@ -175,7 +180,10 @@ def odds(
 def _exit_code(document: dict[str, Any]) -> int:
     """The exit code for a verdict. Warns if the trials missed an injected bug."""
     if document["mutant"] and document["verdict"] == "confirmed":
-        output.warn(f"no trial exposed the bug {document['mutant']}; all subsets of 4 nodes expose every mutant")
+        output.warn(
+            f"no trial exposed the bug {document['mutant']}; all subsets of 4 nodes expose every mutant, those of a "
+            "recovery with --fault destroy"
+        )
     return _EXIT_CODES[document["verdict"]]
 
 
@@ -212,7 +220,6 @@ def _try_combinations(
     from kvjepsen.odds.combinations.plan import plan_combinations
     from kvjepsen.odds.combinations.results import COLUMNS, CombinationResults, conclusion, problem_lines, table_rows
     from kvjepsen.odds.results import lock_folder
-    from kvstore.util.atomic_file import write_atomically
 
     plan = [each for n in nodes for each in plan_combinations(n, faults_max, seed, sample)]
     if not plan:
@@ -223,17 +230,62 @@ def _try_combinations(
             results.run(plan, jobs=jobs, budget_s=budget_s, each=progress.advance)
         document = results.document(plan, _command(budget_s))
         if out is not None:
-            write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
-            write_atomically(out / "odds.html", render_page(document))
+            _write_report(out, document, render_page(document))
+    summary = (*problem_lines(document), *document["setup_failures"], conclusion(document))
+    _print_table(document, COLUMNS, table_rows(document), summary)
+    return _exit_code(document)
+
+
+def _check_disk_loss_options(nodes: list[int], simulate: bool) -> None:
+    if nodes[0] < 2 or nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+        raise click.UsageError(f"--fault destroy supports 2 to {limits.ODDS_EXHAUSTIVE_NODES_MAX} nodes")
+    for flag in ("--p", "--zones", "--zone-p", "--trials", "--failovers", "--over-time", "--mttf", "--mttr"):
+        if is_given(flag):
+            raise click.UsageError(f"--fault destroy tries every subset of the disks, and takes no {flag}")
+    if not simulate:
+        reject_endpoints_flag("kv chaos odds")
+
+
+def _try_disk_losses(
+    nodes: list[int], simulate: bool, seed: int, jobs: int, budget_s: float, out: Path | None, mutant: str | None
+) -> int:
+    from kvjepsen.odds.disk_loss.results import COLUMNS, DiskLossResults, render_page, summary_lines, table_rows
+    from kvjepsen.odds.disk_loss.trial import plan_disk_losses
+    from kvjepsen.odds.results import lock_folder
+
+    plan = [loss for n in nodes for loss in plan_disk_losses(n)]
+    if not is_given("--budget"):
+        budget_s = math.inf
+
+    with lock_folder(out):
+        results = DiskLossResults(plan, out, seed=seed, simulated=simulate, mutant=mutant)
+        with Progress("simulated" if simulate else "ran", len(results.remaining), unit="trials") as progress:
+            results.run(jobs=jobs, budget_s=budget_s, each=progress.advance, progress=output.message)
+        document = results.document(_command(0))
+        if out is not None:
+            _write_report(out, document, render_page(document))
+    _print_table(document, COLUMNS, table_rows(document), summary_lines(document))
+    return _exit_code(document)
+
+
+def _write_report(out: Path, document: dict[str, Any], page: str) -> None:
+    from kvstore.util.atomic_file import write_atomically
+
+    write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
+    write_atomically(out / "odds.html", page)
+
+
+def _print_table(
+    document: dict[str, Any], columns: Sequence[str], rows: list[list[str]], summary: Sequence[str]
+) -> None:
     mode = output_mode()
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
-    else:
-        output.write_rows(COLUMNS, table_rows(document), mode)
-        output.flush()
-        for line in (*problem_lines(document), *document["setup_failures"], conclusion(document)):
-            output.message(line)
-    return _exit_code(document)
+        return
+    output.write_rows(columns, rows, mode)
+    output.flush()
+    for line in summary:
+        output.message(line)
 
 
 def _simulate(wanted: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
@@ -349,8 +401,7 @@ def _write_files(document: dict[str, Any], out: Path) -> None:
     from kvjepsen.odds.plots import render_svg
     from kvstore.util.atomic_file import write_atomically
 
-    write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
-    write_atomically(out / "odds.html", render_page(document))
+    _write_report(out, document, render_page(document))
     if document["cells"]:
         write_atomically(out / "odds.svg", render_svg(document))
 

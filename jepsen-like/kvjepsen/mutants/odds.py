@@ -1,8 +1,10 @@
-"""Mutants that change how many live nodes a consistency level needs. The availability trials must detect each.
+"""Mutants that change how many live nodes a consistency level needs, or what it survives. Trials must detect each.
 
     half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula predicts
     one-by-leader   ONE is acknowledged only by a node that knows a leader
     first-use-all   the feature level rises only at the first use of a feature, which therefore needs every member
+    drops-pending   a recovery leaves out the pending writes at ONE
+    longest-log     a recovery takes the longest log, whatever its term
 
 In a simulation, use `with MUTANTS[name]()`. For a real cluster, see kvjepsen.programs.mutant_server.
 """
@@ -21,6 +23,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
+from kvstore.node.recovery import log_replay
+from kvstore.node.recovery.survivors import MergedLog, Survivor, merge_logs
 from kvstore.node.store import NO_ACKS, Pending, Written
 from kvstore.node.writes.writes import Writes
 from kvstore.util.tasks import Tasks
@@ -91,8 +95,24 @@ def first_use_needs_all_members() -> Iterator[None]:
         yield
 
 
+def recovery_drops_pending_writes() -> Patch:
+    """A recovery leaves out the pending writes at ONE. It needs --fault destroy."""
+    return mock.patch.object(log_replay, "find_pending_writes", return_value=[])
+
+
+def recovery_takes_the_longest_log() -> Patch:
+    """A recovery takes the longest log, whatever its term. It needs --fault destroy."""
+
+    def merge_longest(survivors: Sequence[Survivor]) -> MergedLog:
+        return merge_logs([max(survivors, key=lambda each: each.last.index)])
+
+    return mock.patch.object(log_replay, "merge_logs", merge_longest)
+
+
 MUTANTS: Final[dict[str, Mutant]] = {
     "half-quorum": half_quorum,
     "one-by-leader": level_one_needs_a_leader,
     "first-use-all": first_use_needs_all_members,
+    "drops-pending": recovery_drops_pending_writes,
+    "longest-log": recovery_takes_the_longest_log,
 }

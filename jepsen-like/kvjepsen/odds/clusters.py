@@ -7,14 +7,14 @@ import random
 import statistics
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
 from kvcluster import lifecycle
-from kvcluster.supervisor import PROGRAM, Cluster
+from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
 from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
@@ -183,13 +183,15 @@ RealClusterFactory = Callable[[int], AbstractAsyncContextManager[RealCluster]]
 
 
 def real_cluster_factory(
-    fault: Fault, progress: Callable[[str], None], mutant: str | None = None
+    fault: Fault, progress: Callable[[str], None], mutant: str | None = None, settings: Mapping[str, str] = NO_ENV
 ) -> RealClusterFactory:
     """Return a function that starts a temporary cluster of n nodes, as an async context manager.
 
-    `mutant` names a bug to inject into the nodes. Entering the context raises SetupFailed unless they become healthy.
+    `mutant` names a bug to inject into the nodes, and `settings` has further variables for them. Entering the context
+    raises SetupFailed unless they become healthy.
     """
-    env, program = election_settings(), PROGRAM
+    env = {**election_settings(), **settings}
+    program = PROGRAM
     if mutant is not None:
         env[mutant_server.ENV_VARIABLE] = mutant
         program = mutant_server.PROGRAM
