@@ -353,6 +353,8 @@ def _open(path: Path | None) -> "Directory":
 
     directory = Directory.open(path or _only_directory())
     click.get_current_context().with_resource(directory.lock())
+    if directory.state.restore is not None and directory.state.restore.has_expired():
+        output.warn("the prepared restore has expired. Unless it was installed, repeat: kv cluster restore BACKUP")
     return directory
 
 
@@ -447,6 +449,8 @@ def _print_bundles(directory: "Directory", names: Sequence[str], message: str) -
     if output_mode() is Mode.JSON:
         bundles = [{"name": name, "host": host, "file": str(directory.bundle(name))} for name, host in hosts.items()]
         output.write_json({"dir": str(directory.path), "endpoints": directory.plan.endpoints(), "bundles": bundles})
+    if directory.state.restore is not None:
+        output.message("a restore is pending: the bundles contain its backup")
     output.message(message)
 
 

@@ -198,7 +198,7 @@ class _Adoption:
         directory.issue_client_certificates()
         # Kept changes keep their time, or they would override later ones on a host that is down now.
         directory.history = history | (self._old_history - history).restricted_to({*kept, entries.SOFTWARE})
-        directory.write(keep_restore=token == self._old_plan.token)
+        directory.write()
         for node in self._installed_members(plan).values():
             if node.host.call("trust", node.name, self._signer.pem):
                 self._report(f"{node.host.address}: added the CA of {directory.path} to those that {node.name} trusts")

@@ -85,7 +85,7 @@ class _Run:
             self._require_all_hosts()
             return
         self._confirm_replacement()
-        self._directory.write(keep_restore=True)
+        self._directory.write()
         self._install(changed)
         self._require_all_hosts()
         self._wait_for("not every member is a ready voter", self._health_problems)

@@ -383,15 +383,14 @@ class Directory:
                     "kv cluster adopt HOST"
                 )
 
-    def write(self, *, renew_days: int | None = None, keep_restore: bool = False) -> None:
+    def write(self, *, renew_days: int | None = None) -> None:
         """Save the plan and the state, add a generation if they have changed, and regenerate the other files. Missing
         certificates are issued; with `renew_days`, also all others of members and OWN_USERS. A backup stays in the
-        bundles only with `keep_restore`, so that no later change carries out a forgotten restore. Raises PlanError,
-        CertError, OSError.
+        bundles while its restore is pending. Raises PlanError, CertError, OSError.
         """
         self.check()
         self.issue_certificates(renew_days)
-        if self.state.restore is not None and not keep_restore:
+        if self.state.restore is not None and not self._is_pending(self.state.restore):
             self._backup.unlink(missing_ok=True)
             self.state.restore = None
         if self.previous_software is not None:
@@ -407,6 +406,14 @@ class Directory:
                 self.write_bundle(file, name)
         self._write_profile()
         self._write_prometheus()
+
+    def _is_pending(self, restore: manifest.Restore) -> bool:
+        """Whether a restore is not cancelled, expired, or known to be installed on every host."""
+        is_planned = restore.token_digest == summary.digest(self.plan.token)
+        return is_planned and not restore.has_expired() and any(map(self._needs_backup, self.plan.members.values()))
+
+    def _needs_backup(self, member: Member) -> bool:
+        return member.origin == "restore" and member.data_id not in self.state.installed
 
     def save_state(self) -> None:
         """Save only the state."""
@@ -424,8 +431,7 @@ class Directory:
             manifest.HISTORY_FILE: self.history.encode().encode(),
             manifest.TOKEN_FILE: f"{self.plan.token}\n".encode(),
         }
-        needs_backup = member.origin == "restore" and member.data_id not in self.state.installed
-        restore = self.state.restore if needs_backup else None
+        restore = self.state.restore if self._needs_backup(member) else None
         if restore is not None:
             if not self._backup.exists():
                 raise PlanError(f"{self._backup} is missing; repeat: kv cluster restore BACKUP")
@@ -470,7 +476,7 @@ class Directory:
             if name not in self.plan.members or self.plan.members[name].host != member.host:
                 self.retire(name, member)
         self.state.restore = manifest.Restore(time.time(), last_index, summary.digest(self.plan.token))
-        self.write(keep_restore=True)
+        self.write()
         return copy
 
     def retire(self, name: str, member: Member) -> None:

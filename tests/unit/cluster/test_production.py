@@ -166,10 +166,20 @@ def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
     assert "replaced-" not in install(kv)
 
 
-def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
+@pytest.mark.parametrize("change", [("set", "workers=1"), ("renew",)])
+def test_pending_restore_survives_other_changes(kv: Kv, change: tuple[str, ...]) -> None:
+    kv("cluster", "restore", str(BACKUP))
+    kv("cluster", *change)
+    assert b"a restore is pending" in kv.output[-1]
+    assert "restore the bundle's backup" in install(kv)
+
+
+def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
     install(kv)
     kv("cluster", "restore", str(BACKUP))
+    monkeypatch.setattr(limits, "RESTORE_AGE_S_MAX", -1)
     kv("cluster", "renew")
+    assert b"restore has expired" in kv.output[-1]
     before = files_below("host")
     install(kv, "--replace-data", code=4)
     assert b"kv cluster restore BACKUP" in kv.output[-1]
@@ -182,6 +192,7 @@ def test_only_the_directorys_own_copy_of_a_backup_is_deleted(kv: Kv) -> None:
     kv("cluster", "renew")
     kv("cluster", "restore", str(path.rename("mine.kvsnap")))
     assert path.exists()
+    next(Path("kv-production").glob("cluster-until-*.json")).rename("kv-production/cluster.json")
     kv("cluster", "renew")
     assert not path.exists()
 

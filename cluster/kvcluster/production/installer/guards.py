@@ -214,7 +214,7 @@ def _check_first_use(node: Node, bundle: Bundle) -> None:
         )
     if manifest.restore is None:
         return
-    if time.time() - manifest.restore.prepared_s > limits.RESTORE_AGE_S_MAX:
+    if manifest.restore.has_expired():
         raise InstallError(
             f"this restore was prepared at {format_time(manifest.restore.prepared_s)}, and has expired. If the "
             f"restored cluster runs: kv cluster replace {node.name}. Otherwise: kv cluster restore BACKUP"

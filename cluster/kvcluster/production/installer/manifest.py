@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+from kvcluster import limits
 from kvcluster.production.installer.history import History
 from kvcluster.production.installer.system import InstallError
 
@@ -42,6 +43,10 @@ class Restore(NamedTuple):
     prepared_s: float
     last_index: int
     token_digest: str
+
+    def has_expired(self) -> bool:
+        """Whether it is too old to install. Otherwise any later change could carry out a forgotten restore."""
+        return time.time() - self.prepared_s > limits.RESTORE_AGE_S_MAX
 
 
 class Manifest(NamedTuple):

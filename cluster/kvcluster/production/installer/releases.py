@@ -22,7 +22,15 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.production.installer.manifest import Bundle
-from kvcluster.production.installer.system import InstallError, Report, create_folder, read_text, run, write_text
+from kvcluster.production.installer.system import (
+    InstallError,
+    Report,
+    create_folder,
+    read_text,
+    run,
+    sync_folder,
+    write_text,
+)
 
 _STAMP_FILE: Final = "bundle-wheel"
 _PIN: Final = r"[\w.-]+==\S+"
@@ -79,13 +87,14 @@ class Releases:
             return
         if current and not self.kv.is_symlink():  # the environment of 0.11; its script works from any folder
             create_folder(self._folder(current) / "bin")
-            shutil.copy(self.kv, self._folder(current) / "bin/kv")
+            write_text(self._folder(current) / "bin/kv", read_text(self.kv), 0o755)
             write_text(self._folder(current) / _STAMP_FILE, current)
         create_folder(self.kv.parent)
         link = self.kv.with_name(".kv.new")
         link.unlink(missing_ok=True)
         link.symlink_to(self._folder(stamp) / "bin/kv")
         link.replace(self.kv)
+        sync_folder(self.kv.parent)
         # Otherwise a bundle of 0.11 would take its software for the current one.
         (self.path / _STAMP_FILE).unlink(missing_ok=True)
 

@@ -115,6 +115,16 @@ def write_text(path: Path, content: str, mode: int = 0o644, group: int = -1) -> 
         os.replace(temporary, path)
     finally:
         Path(temporary).unlink(missing_ok=True)
+    sync_folder(path.parent)
+
+
+def sync_folder(path: Path) -> None:
+    """Make the entries of a folder durable. The record of a finished step may be on another disk than its result."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def create_folder(path: Path, mode: int = 0o755, owner: Owner = CURRENT_USER) -> None:
@@ -128,6 +138,7 @@ def create_folder(path: Path, mode: int = 0o755, owner: Owner = CURRENT_USER) ->
     os.chown(temporary, *owner)
     os.chmod(temporary, mode)
     os.rename(temporary, path)
+    sync_folder(path.parent)
 
 
 def run(command: Sequence[str], advice: str = "", owner: Owner = CURRENT_USER, timeout_s: float | None = None) -> str:
