@@ -38,13 +38,13 @@ class Process(NamedTuple):
 def identify(pid: int) -> Process | None:
     """The identity of the process that currently has `pid`; None if there is no such process."""
     stat = _read_stat(pid)
-    return None if stat is None else Process(pid, stat[1], _boot_id())
+    return None if stat is None else Process(pid, stat[1], boot_id())
 
 
 def state(process: Process) -> State:
     """The state of `process`. A zombie counts as dead."""
     stat = _read_stat(process.pid)
-    if stat is None or stat[1] != process.started or process.boot != _boot_id() or stat[0] in "ZXx":
+    if stat is None or stat[1] != process.started or process.boot != boot_id() or stat[0] in "ZXx":
         return "dead"
     return "paused" if stat[0] in "Tt" else "running"
 
@@ -155,5 +155,6 @@ def _run_ps(pid: int) -> tuple[str, int] | None:
     return listed[0], 0 if started is None else calendar.timegm(started)  # a zombie may have no start time
 
 
-def _boot_id() -> str:
+def boot_id() -> str:
+    """The id of this boot of the machine; "" without /proc."""
     return _BOOT_ID.read_text().strip() if _HAS_PROC else ""

@@ -7,7 +7,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +16,7 @@ import structlog
 from aiohttp import web
 
 from kvcluster import processes
+from kvfleet.agent.address import detect_address
 from kvfleet.agent.api import AgentApi
 from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.agent.http_server import HttpServer
@@ -24,7 +25,6 @@ from kvfleet.agent.settings import (
     Settings,
     configured_instance,
     frontend_settings,
-    local_address_for,
     local_assignments,
     parse_listener,
 )
@@ -45,7 +45,7 @@ from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.firewall import Firewall
 from kvfleet.proxy.proxy import HAPROXY_TASK_ID as PROXY_TASK
 from kvfleet.proxy.proxy import Proxy
-from kvfleet.registry.agent import Agent
+from kvfleet.registry.agent import Agent, saved_address
 from kvfleet.registry.checks import truncate_line
 from kvfleet.registry.rows import Roles
 from kvstore.client import AsyncClient
@@ -74,7 +74,8 @@ async def serve(
     registered; SIGQUIT first stops everything that the agent has started.
 
     `ready` is called with the agent's name, address and listeners. `client_for_token` creates a store client from a
-    caller's token (None if the caller sent none). Raises InvalidSettings, and the exception of an essential task.
+    caller's token (None if the caller sent none). Raises InvalidSettings, UnknownAddress, and the exception of an
+    essential task.
     """
     stop_requested, stop_tasks_too = asyncio.Event(), asyncio.Event()
     failures: list[Exception] = []
@@ -92,7 +93,9 @@ async def serve(
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
     name = settings.name or socket.gethostname()
-    settings = msgspec.structs.replace(settings, address=settings.address or local_address_for(client.endpoints[0]))
+    if not settings.address:
+        address = detect_address(client.endpoints, saved_address(Path(settings.data_dir), name))
+        settings = msgspec.structs.replace(settings, address=address)
     try:
         roles = Roles(settings.labels, settings.events, settings.schedules)
         agent = Agent(client, Path(settings.data_dir), name=name, address=settings.address, roles=roles)
@@ -100,6 +103,7 @@ async def serve(
         raise InvalidSettings(f"name: {error}") from None
     async with AsyncExitStack() as stack:
         stack.enter_context(_lock_data_dir(Path(settings.data_dir)))
+        _check_task_owners(Path(settings.data_dir))
         _warn_of_unusable_user(settings.user, Path(settings.data_dir).absolute())
         await agent.start()
         stack.push_async_callback(agent.stop)
@@ -127,6 +131,15 @@ async def serve(
         if stop_tasks_too.is_set():
             await assignments.stop()
             await runner.stop_all_tasks()
+
+
+def _check_task_owners(directory: Path) -> None:
+    """Raises InvalidSettings if tasks are left from an agent with another user. This agent could never stop them."""
+    if foreign := Supervisor(directory / TASKS_DIR).foreign_tasks():
+        raise InvalidSettings(
+            f"{', '.join(foreign)}: still running as the user of an earlier agent. Stop these processes, and start the "
+            "agent again. With systemd: systemctl kill kv-agent"
+        )
 
 
 def _warn_of_unusable_user(name: str, directory: Path) -> None:
@@ -223,7 +236,7 @@ async def _start_event_components(
 
     def report(status: HostStatus) -> HostStatus:
         problems = {duty: truncate_line(component.problem) for duty, component in duties.items() if component.problem}
-        return msgspec.structs.replace(status, problems=problems)
+        return msgspec.structs.replace(status, problems=status.problems | problems)
 
     if duties:
         assignments.reporters.append(report)
@@ -262,8 +275,9 @@ def _lock_data_dir(directory: Path) -> Iterator[None]:
     file = os.open(directory / _PID_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.ftruncate(file, 0)
-        os.write(file, msgspec.json.encode(processes.identify(os.getpid())))
+        # Truncating first would free the file's block, which a full disk may not give back.
+        length = os.write(file, msgspec.json.encode(processes.identify(os.getpid())))
+        os.ftruncate(file, length)
         yield
     except BlockingIOError:
         raise InvalidSettings(f"data_dir: another agent is using {directory}") from None
@@ -288,10 +302,12 @@ async def _register_external_services(agent: Agent, settings: Settings, services
     }
     for each in agent.instances:
         if each.configured and each.id not in wanted:
-            await agent.deregister(each.id)
+            with suppress(OSError):  # the agent saves its state once the disk has room
+                await agent.deregister(each.id)
     for each in wanted.values():
         try:
-            await agent.register(each, trusted=True)
+            with suppress(OSError):
+                await agent.register(each, trusted=True)
         except BadRequest as error:
             raise InvalidSettings(f"[service.{each.service_name}]: {error}") from None
 

@@ -12,12 +12,10 @@ check = {http = "/up"}
 
 import ipaddress
 import os
-import socket
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -196,20 +194,6 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
             raise InvalidSettings(f"{each!r} is not NAME=COMMAND")
         services[name] = LocalService(command=command)
     return services
-
-
-def local_address_for(endpoint: str) -> str:
-    """The local IP address that this host would use to connect to the store node `endpoint`. Other hosts are assumed to
-    reach this host on the same network. No packet is sent.
-    """
-    parts = urlsplit(endpoint)
-    try:
-        family, _, _, _, remote = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(remote)
-            return str(probe.getsockname()[0])
-    except OSError:
-        return "127.0.0.1"
 
 
 def parse_listener(setting: str, text: str) -> Address | None:

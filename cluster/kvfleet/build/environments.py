@@ -16,10 +16,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from kvcluster import processes
 from kvfleet import limits
-from kvfleet.build import installers
+from kvfleet.build import installers, markers
 from kvfleet.build.installers import PYTHON, CannotInstall, without_credentials
 from kvfleet.process.program import User
+from kvstore.util.atomic_file import write_atomically
 
 __all__ = ["BUNDLE_URL_PREFIX", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
 
@@ -30,7 +32,8 @@ BUNDLE_URL_PREFIX: Final = "bundle:"
 _SEARCH_ALL_INDEXES_FLAG: Final = "--index-strategy=unsafe-best-match"
 _CACHE_DIR_PREFIX: Final = "cache-"
 _PYTHON_DOWNLOADS_DIR_PREFIX: Final = "python-"
-_READY_FILE: Final = "ready"
+_UNSYNCED_FILE: Final = "unsynced"
+"""Exists while the download caches may have unsynced files. It holds the id of the boot that wrote them."""
 
 
 async def lock(package: str, user: User | None = None, python: str = PYTHON) -> str:
@@ -108,7 +111,7 @@ class Environments:
 
     def is_complete(self, environment: Environment) -> bool:
         """Whether `make` has finished building the environment."""
-        return (self.path(environment) / _READY_FILE).exists()
+        return markers.is_complete(self.path(environment))
 
     async def make(
         self, environment: Environment, wheels: Path | None = None, indexes: Mapping[str, str] | None = None
@@ -119,24 +122,32 @@ class Environments:
         """
         async with self._lock:  # one at a time: concurrent builds would compete for disk and network
             venv = self.path(environment)
-            if (venv / _READY_FILE).exists():
-                os.utime(venv / _READY_FILE)
+            if markers.is_complete(venv):
+                os.utime(venv / markers.READY_FILE)
                 return venv / "bin"
             self._directory.mkdir(parents=True, exist_ok=True)
-            if self._free_bytes() < limits.FLEET_DISK_FREE_BYTES_MIN:  # downloads can be repeated
+            if self._caches_may_be_damaged() or self._free_bytes() < limits.FLEET_DISK_FREE_BYTES_MIN:
                 for cache in self._directory.glob(f"{_CACHE_DIR_PREFIX}*"):
                     await asyncio.to_thread(shutil.rmtree, cache, ignore_errors=True)
             if (free := self._free_bytes()) < limits.FLEET_DISK_FREE_BYTES_MIN:
                 raise CannotInstall(f"not enough disk space: {free >> 20} MiB are free at {self._directory}")
             await asyncio.to_thread(shutil.rmtree, venv, ignore_errors=True)
+
+            await asyncio.to_thread(write_atomically, self._directory / _UNSYNCED_FILE, processes.boot_id())
             try:
                 await self._install(venv, environment, wheels, indexes or {})
-                # The service's user can write in this directory, so no link is followed.
-                os.close(os.open(venv / _READY_FILE, os.O_CREAT | os.O_EXCL, 0o644))
             except BaseException:
                 await asyncio.to_thread(shutil.rmtree, venv, ignore_errors=True)
                 raise
+
+            await markers.mark_complete(venv)
+            (self._directory / _UNSYNCED_FILE).unlink()
             return venv / "bin"
+
+    def _caches_may_be_damaged(self) -> bool:
+        """Whether the host went down before the caches were synced. uv would install their empty files unchecked."""
+        unsynced = self._directory / _UNSYNCED_FILE
+        return unsynced.exists() and unsynced.read_text() != processes.boot_id()
 
     def _free_bytes(self) -> int:
         return shutil.disk_usage(self._directory).free
@@ -201,12 +212,13 @@ class Environments:
             await asyncio.to_thread(self._prune, used)
 
     def _prune(self, used: Sequence[Path]) -> None:
-        ready = sorted(self._directory.glob(f"*/{_READY_FILE}"), key=lambda path: path.lstat().st_mtime, reverse=True)
+        ready = list(self._directory.glob(f"*/{markers.READY_FILE}"))
+        ready.sort(key=lambda path: path.lstat().st_mtime, reverse=True)
         unused = [path.parent for path in ready if path.parent / "bin" not in used]
         venvs = {
             each
             for each in self._directory.iterdir()
-            if not each.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
+            if each.is_dir() and not each.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
         }
         for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready})):
-            shutil.rmtree(venv, ignore_errors=True)
+            markers.remove_directory(venv)

@@ -1,8 +1,10 @@
 """The state of every deployed service at a glance, for `kv deploy status`, `kv doctor` and the agent's API."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+import msgspec
 
 from kvfleet.deploy.deployments import deployment_to_json
 from kvfleet.deploy.release_store import ReleaseStore
@@ -24,7 +26,7 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.deploy.scaling import aggregate_metrics
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.rows import hosts_table
+from kvfleet.registry.rows import hosts_table, instances_table
 from kvstore.client import AsyncClient
 
 
@@ -106,7 +108,7 @@ async def overview(client: AsyncClient) -> Overview:
     store = ReleaseStore(client)
     rows, instances = await store.all_services(), _instances_by_service(statuses)
     services: dict[str, ServiceOverview] = {}
-    problems: list[Problem] = []
+    problems = await _proxy_problems(client, statuses, alive)
     for name, (service, rollout) in rows.items():
         if rollout.deployments:
             good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
@@ -156,11 +158,42 @@ async def _describe_scaling(
 
 
 def _instances_by_service(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:
+    """The deployed instances. One that fails the check of an HAProxy is not ready, whatever its own host reports."""
+    down = {task_id for status in statuses.values() if status.proxy is not None for task_id in status.proxy.down}
     instances: dict[str, list[Instance]] = {}
     for host, status in sorted(statuses.items()):
         for task_id, task in sorted(status.tasks.items()):
-            instances.setdefault(task.service_name, []).append(Instance(task_id, host, task))
+            checked = msgspec.structs.replace(task, ready=task.ready and task_id not in down)
+            instances.setdefault(task.service_name, []).append(Instance(task_id, host, checked))
     return instances
+
+
+async def _proxy_problems(
+    client: AsyncClient, statuses: Mapping[str, HostStatus], alive: Container[str]
+) -> list[Problem]:
+    """A problem for each instance, deployed or not, that is healthy on its host but fails the check of an HAProxy."""
+    failures = {
+        instance_id: f"fails the check of HAProxy on {host}: {reason}"
+        for host, status in sorted(statuses.items())
+        if status.proxy is not None
+        for instance_id, reason in status.proxy.down.items()
+    }
+    if not failures:
+        return []
+
+    # HAProxy reports only ids, and an instance that is not deployed may have the same id on several hosts.
+    places: dict[tuple[str, str], list[str]] = {}
+    async for entry in instances_table(client).scan():
+        for each in entry.row.instances:
+            if entry.key in alive and each.healthy and each.id in failures:
+                place = f"{entry.key} ({each.host}, port {each.port})"
+                places.setdefault((each.service_name, each.id), []).append(place)
+
+    remedy = "check that host's firewall, and 'address' in its agent's configuration file"
+    return [
+        Problem(service, f"{instance_id} on {' or '.join(hosts)} {failures[instance_id]}", remedy)
+        for (service, instance_id), hosts in places.items()
+    ]
 
 
 def _secret_access_problems(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:

@@ -285,11 +285,7 @@ class AssignmentSync:
 
     async def _apply_assignments(self) -> None:
         """Start preparing the assigned releases, and pass the instances whose release is prepared to the runner."""
-        state = self._file.state
         self._preparer.update()
-        for task_id, each in state.run.tasks.items():
-            if state.releases[each.key].spec.single and self._singleton_deadline_s() > _boottime_s():
-                self._runner.supervisor.set_lease_deadline(task_id, self._singleton_deadline_s())
         self._runner.set_desired(self._runnable_assignments())
         await self._one_offs.update()
         await self._preparer.remove_unused()
@@ -305,15 +301,24 @@ class AssignmentSync:
         return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S if current else 0.0
 
     def _runnable_assignments(self) -> dict[str, Assignment]:
-        """The runner's assignments for all instances that can run now, by instance id."""
-        state, may_start = self._file.state, self._singleton_deadline_s() > _boottime_s() + limits.FLEET_LEASE_S
-        runnable, file_errors = dict(self._local), dict[str, str]()
+        """The runner's assignments for all instances that can run now, by instance id. Also extends the leases of
+        `single` instances.
+        """
+        state = self._file.state
+        deadline_s = self._singleton_deadline_s()
+        may_start = deadline_s > _boottime_s() + limits.FLEET_LEASE_S
+
+        runnable = dict(self._local)
+        file_errors = {}
         for task_id, each in state.run.tasks.items():
             if self._preparer.results.get(each.key) != "":
                 continue
-            if state.releases[each.key].spec.single and not may_start and not self._runner.is_running(task_id):
+            single = state.releases[each.key].spec.single
+            if single and not may_start and not self._runner.is_running(task_id):
                 continue
             try:
+                if single and deadline_s > _boottime_s():
+                    self._runner.supervisor.set_lease_deadline(task_id, deadline_s)
                 runnable[task_id] = self._runner_assignment(task_id, each)
             except OSError as error:  # its files cannot be written; if it runs already, it continues unchanged
                 file_errors[task_id] = str(error)

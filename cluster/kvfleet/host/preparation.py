@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from kvfleet import limits
-from kvfleet.build import bundles, installers
+from kvfleet.build import bundles, installers, markers
 from kvfleet.build.environments import CannotInstall, Environment, Environments
 from kvfleet.deploy.configuration import configurations_table, has_secrets
 from kvfleet.deploy.releases import Release, validate_spec
@@ -210,7 +210,7 @@ class ReleasePreparer:
             await self._make_environment(key, None)
             return
         async with self._release_dirs.lock:
-            if not (complete := self._release_dirs.is_complete(release_dir)):
+            if not (complete := markers.is_complete(release_dir)):
                 archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
                 await asyncio.to_thread(
                     self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
@@ -219,7 +219,8 @@ class ReleasePreparer:
             task = self.command_task(key, release.spec.build or release.spec.command)
             if release.spec.build and not complete:
                 await _run_build_command(task)
-            self._release_dirs.mark_complete(release_dir)
+            if not complete:
+                await markers.mark_complete(release_dir)
 
     async def _make_environment(self, key: str, wheels: Path | None) -> None:
         if (environment := self._environment(key)) is not None:
@@ -275,7 +276,7 @@ class ReleasePreparer:
                 return False
             self._settings[key] = self._keys.decrypt(state.owner(key), configuration)
         environment, release_dir = self._environment(key), self._release_dir(key)
-        unpacked = release_dir is None or self._release_dirs.is_complete(release_dir)
+        unpacked = release_dir is None or markers.is_complete(release_dir)
         return unpacked and (environment is None or self._environments.is_complete(environment))
 
     def _paths_in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:

@@ -6,6 +6,7 @@ updates the registry accordingly.
 2. A process whose assignment is unchanged is left alone, even if an earlier agent started it.
 3. Before an instance is stopped it is drained: it gets no new requests, and has time to finish those in flight.
 4. A process is started only on a free port, so that its health check cannot reach another process.
+5. A registration that the agent cannot save (OSError) is in effect nevertheless, and delays no start or stop.
 """
 
 import asyncio
@@ -217,12 +218,14 @@ class Runner:
         registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
         self.supervisor.task_dir(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
         wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
-        instance = await self._agent.register(wanted, trusted=True)
-        if instance.maintenance == _DRAINING_REASON:  # the agent was killed while it was draining this instance
-            await self._agent.maintain(task_id, "")
+        with suppress(OSError):  # rule 5
+            await self._agent.register(wanted, trusted=True)
+        if registered is not None and registered.maintenance == _DRAINING_REASON:  # the agent was killed in a drain
+            with suppress(OSError):
+                await self._agent.maintain(task_id, "")
         if status.state == "ended":
             if self.before_start is not None:
-                await self.before_start(instance, [port, *map(int, extra.values())])
+                await self.before_start(wanted, [port, *map(int, extra.values())])
             log.info("starting task", task=task_id, port=port)
             self.supervisor.start(task_id, task)
         self._started_assignments[task_id] = assignment
@@ -310,14 +313,15 @@ class Runner:
         """Drain an instance, stop its process, and deregister it."""
         kept = self._started_assignments.pop(task_id, None)
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
-            await self._agent.maintain(task_id, _DRAINING_REASON)
+            with suppress(OSError):  # rule 5
+                await self._agent.maintain(task_id, _DRAINING_REASON)
             await self._drain(instance.port, _DRAIN_TIMEOUT_S if kept is None else kept.drain_s)
         if status.state != "ended":
             log.info("stopping task", task=task_id)
         await self.supervisor.stop(task_id)
         self._exits.pop(task_id, None)
         self._last_heartbeat_s.pop(task_id, None)
-        with suppress(NotFound):
+        with suppress(NotFound, OSError):
             await self._agent.deregister(task_id)
 
     async def _drain(self, port: int, timeout_s: float) -> None:

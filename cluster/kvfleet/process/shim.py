@@ -17,6 +17,8 @@ There is one shim per service, so it imports only a small part of the standard l
 6. The shim adopts the service's orphans, so it also finds processes that have started a session of their own. None of
    them outlives the main process for longer than rule 4 allows.
 7. With `once`, the service is not restarted: the shim records its exit status, and exits.
+8. On a full disk, the status and the lease are overwritten in place. If even that fails, as with copy-on-write, the
+   shim exits instead of starting the service. The agent then reports the failure, so that the instance is moved.
 """
 
 import fcntl
@@ -252,6 +254,8 @@ class Shim:
         self._status |= {"process": process_identity(pid), "since_ms": time.time_ns() // 1_000_000}
         if self._write_status():
             os.write(set_go, b".")
+        else:
+            self._shut_down("its status cannot be written")
         os.close(ready)
         os.close(set_go)
 
@@ -315,13 +319,34 @@ class Shim:
         """
         path = os.path.join(self._directory, _STATUS_FILE)
         try:
-            with open(path + ".new", "w") as file:
-                json.dump(self._status, file)
-            os.rename(path + ".new", path)
+            write_record(path, json.dumps(self._status).encode())
         except OSError as error:
             self._log.write_shim_message(f"{path}: {error.strerror}")
             return False
         return True
+
+
+def write_record(path: str, content: bytes) -> None:
+    """Replace a file of less than one block, whose readers ignore trailing spaces. Raises OSError."""
+    try:
+        with open(path + ".new", "wb") as new:
+            new.write(content)
+        os.rename(path + ".new", path)
+    except OSError:
+        if not os.path.exists(path):
+            raise
+        with open(path, "r+b") as file:  # this needs no new block
+            file.write(content.ljust(os.path.getsize(path)))
+
+
+def read_record(path: str) -> bytes:
+    """Read a file of `write_record`. Two reads must agree, because a write in place is not atomic. Raises OSError."""
+    with open(path, "rb", buffering=0) as file:
+        previous = None
+        while (content := file.read()) != previous:
+            previous = content
+            file.seek(0)
+        return content
 
 
 def execute(task: dict[str, Any], output: int) -> NoReturn:
@@ -433,8 +458,7 @@ def pss_bytes(pid: int) -> int:
 def lease_left_s(directory: str) -> float:
     """The seconds left on the task's lease."""
     try:
-        with open(os.path.join(directory, _LEASE_FILE)) as file:
-            return float(file.read()) - time.clock_gettime(time.CLOCK_BOOTTIME)
+        return float(read_record(os.path.join(directory, _LEASE_FILE))) - time.clock_gettime(time.CLOCK_BOOTTIME)
     except (OSError, ValueError):
         return 0.0
 

@@ -25,7 +25,6 @@ from kvcluster.processes import Process
 from kvfleet.process import shim
 from kvfleet.process.logs import LOG_FILE
 from kvfleet.process.program import Task, task_to_json
-from kvstore.util.atomic_file import write_atomically
 
 _LOCK_FILE: Final = "lock"
 _STATUS_FILE: Final = "status"
@@ -105,6 +104,11 @@ class Supervisor:
         """
         task_dir = self.task_dir(task_id)
         task_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+        # A shim cannot report that its status is unwritable, so fail here. A trailing space changes no JSON.
+        with open(task_dir / _STATUS_FILE, "ab") as status_file:
+            status_file.write(b" ")
+
         with open(task_dir / LOG_FILE, "ab", opener=partial(os.open, mode=0o600)) as log_file:
             child = subprocess.Popen(
                 [sys.executable, "-I", "-S", shim.__file__, str(task_dir)],
@@ -145,6 +149,15 @@ class Supervisor:
             return None
         return None if processes.state(status_file.process) == "dead" else status_file.process
 
+    def foreign_tasks(self) -> list[str]:
+        """The tasks whose shims are running as a user that this process may not signal."""
+        shims = {task_id: file.shim for task_id in self._task_ids() if (file := self._read_status_file(task_id))}
+        return [
+            task_id
+            for task_id, process in shims.items()
+            if not shim.signal_process(process.pid, 0) and processes.state(process) != "dead"
+        ]
+
     def remove(self, task_id: str) -> bool:
         """Remove the directory of an ended task, including its logs. Returns False, and removes nothing, if a shim
         still holds the directory's lock.
@@ -164,10 +177,10 @@ class Supervisor:
         return True
 
     def set_lease_deadline(self, task_id: str, boot_s: float) -> None:
-        """Allow a task with a lease to run until `boot_s`, a time on CLOCK_BOOTTIME."""
+        """Allow a task with a lease to run until `boot_s`, a time on CLOCK_BOOTTIME. Raises OSError."""
         path = self.task_dir(task_id) / _LEASE_FILE
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(path, repr(boot_s), durable=False)
+        shim.write_record(str(path), repr(boot_s).encode())
 
     def task_dir(self, task_id: str) -> Path:
         """The path of a task's directory, which contains its logs."""
@@ -181,6 +194,6 @@ class Supervisor:
 
     def _read_status_file(self, task_id: str) -> _StatusFile | None:
         try:
-            return msgspec.json.decode((self.task_dir(task_id) / _STATUS_FILE).read_bytes(), type=_StatusFile)
+            return msgspec.json.decode(shim.read_record(str(self.task_dir(task_id) / _STATUS_FILE)), type=_StatusFile)
         except (OSError, msgspec.DecodeError):
             return None  # not written yet, or damaged by a power loss

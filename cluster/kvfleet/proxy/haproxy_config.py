@@ -119,7 +119,13 @@ class Backend(NamedTuple):
         """The server names of slot `number` (counted from 1): sN, and also the backup server bN if the route has a
         circuit breaker.
         """
-        return [f"s{number}", f"b{number}"] if self.route.errors_max else [f"s{number}"]
+        server, backup = slot_names(number)
+        return [server, backup] if self.route.errors_max else [server]
+
+
+def slot_names(number: int) -> tuple[str, str]:
+    """The names of the server and of the backup server in slot `number`."""
+    return f"s{number}", f"b{number}"
 
 
 def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -> list[Server]:

@@ -2,7 +2,8 @@
 
 1. Instances are added and removed without reloading HAProxy. A reload is needed only when routes or certificates
    change, or when a backend needs more server slots.
-2. The file on disk is always current, so that HAProxy can restart from it, even without an agent or a store.
+2. The file on disk is kept current, so that HAProxy can restart from it, even without an agent or a store. While it
+   cannot be written, servers are still updated, and only the changes that need a reload wait.
 3. The results of HAProxy's own health checks are added to the host's status (`report`), because a deployment waits
    until its instances pass them.
 4. A canary or blue-green release with too high an error rate loses its traffic at once, even if the store is
@@ -50,6 +51,7 @@ from kvfleet.proxy.haproxy_config import (
     parse_server_slots,
     render_config,
     slot_commands,
+    slot_names,
     structure_digest,
 )
 from kvfleet.proxy.request_counts import RequestCounts
@@ -141,6 +143,7 @@ class Proxy:
         self._text = self._file.read_text() if self._file.exists() else ""
         self._slots = parse_server_slots(self._text)
         self._loaded_digest = ""
+        self._write_error = ""
         self._resolver = Resolver()
         self._check_results = HealthCheckResults()
         self._frozen = FrozenServers()
@@ -171,7 +174,8 @@ class Proxy:
         """
         runs = self._runner.supervisor.status(HAPROXY_TASK_ID).state == "running"
         own = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
-        return msgspec.structs.replace(status, proxy=own if runs else None)
+        problems = {"configuring HAProxy": self._write_error} if self._write_error else {}
+        return msgspec.structs.replace(status, proxy=own if runs else None, problems=status.problems | problems)
 
     async def start(self) -> None:
         """Start following the registry."""
@@ -199,7 +203,8 @@ class Proxy:
                     await self._update(full_sync)
                     applied, update_at = inputs, clock() + _MISSING_SERVER_GRACE_S
                 await self._poll_stats()
-                full_sync, self.problem = False, ""
+                full_sync = False
+                self.problem = self._write_error
             except (LocalError, OSError) as error:
                 full_sync = True
                 await asyncio.sleep(_POLL_S if self._is_starting() else self._record_failure(str(error)))
@@ -294,12 +299,26 @@ class Proxy:
         between the two steps reads the new configuration.
         """
         text = self._render_config(backends, slots)
+        full_sync = full_sync or bool(self._write_error)  # HAProxy may have restarted from the outdated file
         if text == self._text and not full_sync:
             return
-        if (digest := structure_digest(text)) != structure_digest(self._text):
-            await self._validate_config(text)
-        self._write_config(text)
-        before, self._slots = self._slots, slots
+
+        digest = structure_digest(text)
+        needs_reload = digest != structure_digest(self._text)
+        try:
+            if needs_reload:
+                await self._validate_config(text)
+            self._write_config(text)
+            self._write_error = ""
+        except OSError as error:
+            self._write_error = f"{self._file} cannot be written: {error.strerror}"
+            if needs_reload:
+                await self._update_loaded_slots(slots)
+                # No checks are reported then, so no deployment completes without its routes and access rules.
+                raise ProxyUnavailable(self._write_error) from None
+
+        before = self._slots
+        self._slots = slots
         if full_sync or digest != self._loaded_digest:
             await self._reload(digest)
         await self._api.execute(
@@ -309,6 +328,25 @@ class Proxy:
             if full_sync or [server] != before.get(backend.name, [])[at : at + 1]
             for name in backend.server_names(at + 1)
             for command in slot_commands(f"{backend.name}/{name}", server)
+        )
+
+    async def _update_loaded_slots(self, slots: Mapping[str, list[Server]]) -> None:
+        """Update only the server slots that the running HAProxy has already."""
+        loaded = parse_server_slots(self._text)
+        self._slots = {
+            name: slots[name][: len(servers)] if name in slots else [Server()] * len(servers)
+            for name, servers in loaded.items()
+        }
+
+        _, stats, _ = await self._api.stats()
+        existing = {(each.backend, each.server) for each in stats}
+        await self._api.execute(
+            command
+            for backend, servers in self._slots.items()
+            for number, server in enumerate(servers, 1)
+            for name in slot_names(number)
+            if (backend, name) in existing
+            for command in slot_commands(f"{backend}/{name}", server)
         )
 
     async def _reload(self, digest: str) -> None:

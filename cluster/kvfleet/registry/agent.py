@@ -1,7 +1,7 @@
 """The agent of one host: it registers instances, checks their health, and publishes them to the store.
 
 1. A registration or deregistration is acknowledged once it is on this host's disk. As soon as the store is reachable,
-   the current state is published; intermediate states are not.
+   the current state is published; intermediate states are not. A change takes effect even if it cannot be saved.
 2. The host's list of instances is written to the store only if it has changed, and at most five times a second. The
    write has two conditions: this agent holds the host's lease, and the stored list is unchanged since this agent's last
    write. So a replaced or paused agent overwrites nothing.
@@ -16,6 +16,7 @@ import time
 import uuid
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
@@ -161,6 +162,7 @@ class Agent:
             (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),
             (self._renew_lease, limits.FLEET_LEASE_S / 3),
             (self._publish, limits.FLEET_PUBLISH_S_MIN),
+            (self._retry_save, _SAVE_REGISTRY_INTERVAL_S),
             (self._save_registry, _SAVE_REGISTRY_INTERVAL_S),
         ):
             self._tasks.start(self._run_periodically(work, every_s))
@@ -174,8 +176,9 @@ class Agent:
         await self._hosts.end()
         await self._instance_rows.end()
         await self._checker.close()
-        await self._save_state()
-        await self._save_registry()
+        with suppress(OSError):  # as after a kill, the next agent resumes from the older files
+            await self._save_state()
+            await self._save_registry()
         self._disk_executor.shutdown()
 
     async def _run_periodically(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
@@ -217,7 +220,7 @@ class Agent:
     async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
         """Register an instance, replacing any with the same id, and return it as registered. `trusted` means that the
         instance comes from this host's own configuration; only then may its health check run a command. Raises
-        BadRequest, Overloaded.
+        BadRequest, Overloaded, and OSError if the instance is registered but not saved.
         """
         validate_instance(instance)
         if self.name_conflict and not trusted:
@@ -230,8 +233,7 @@ class Agent:
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
         if before is not None and _is_same_registration(before, instance):
-            if self._unsaved:
-                await self._save_state()
+            await self._retry_save()
             return next(each for each in self.instances if each.id == instance.id)
         same_address = before is not None and (before.host, before.port) == (instance.host, instance.port)
         instance = msgspec.structs.replace(
@@ -246,8 +248,7 @@ class Agent:
         if before is None or not same_address or before.check != instance.check:
             self._stop_check(instance.id)
             self._start_check(instance, replaced=True)
-        await self._save_state()
-        self._changed.set()
+        await self._save_and_publish()
         return instance
 
     async def deregister(self, instance_id: str) -> None:
@@ -255,8 +256,7 @@ class Agent:
         if instance_id not in self._state.instances:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._remove_instance(instance_id)
-        await self._save_state()
-        self._changed.set()
+        await self._save_and_publish()
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
         """Put an instance in maintenance, so that it gets no requests. An empty `reason` ends the maintenance. Raises
@@ -266,8 +266,7 @@ class Agent:
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=reason)
-        await self._save_state()
-        self._changed.set()
+        await self._save_and_publish()
         return next(each for each in self.instances if each.id == instance_id)
 
     def beat(self, instance_id: str, problem: str | None = None) -> None:
@@ -369,8 +368,7 @@ class Agent:
         if (await self._client.txn([unchanged], [table.step(self.name, self._host_row(), lease=lease)])).succeeded:
             self._state.lease = lease
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
-            await self._save_state()
-            self._changed.set()
+            await self._save_and_publish()
 
     def _is_host_row_current(self, entry: Entry[Host] | None) -> bool:
         """Whether `entry`, the host's record in the store, has this agent's current lease and settings. The record can
@@ -493,6 +491,16 @@ class Agent:
 
     # -- persistence
 
+    async def _save_and_publish(self) -> None:
+        try:
+            await self._save_state()
+        finally:
+            self._changed.set()
+
+    async def _retry_save(self) -> None:
+        if self._unsaved:
+            await self._save_state()
+
     async def _save_state(self) -> None:
         """Write the agent's state to disk, and wait until the write has finished."""
         self._state.instances = {each.id: each for each in self.instances}
@@ -503,7 +511,7 @@ class Agent:
     async def _save_registry(self) -> None:
         if not self._watching or self.registry.index == self._saved_index:
             return
-        self._saved_index = self.registry.index
+        index = self.registry.index
         snapshot = SavedRegistry(
             {name: entry.row for name, entry in self._hosts.items()},
             {name: entry.row for name, entry in self._instance_rows.items()},
@@ -511,10 +519,17 @@ class Agent:
             wall_ms() - int(1000 * self.age_s()),
         )
         await self._write_file(_REGISTRY_FILE, snapshot)
+        self._saved_index = index
 
     async def _write_file(self, name: str, content: msgspec.Struct) -> None:
         write = partial(write_atomically, self._directory / name, msgspec.json.encode(content).decode(), mode=0o600)
         await asyncio.get_running_loop().run_in_executor(self._disk_executor, write)
+
+
+def saved_address(directory: Path, name: str) -> str:
+    """The address of the host `name` in the registry that an agent has saved in `directory`; "" if there is none."""
+    saved = _read_json_file(directory / _REGISTRY_FILE, SavedRegistry)
+    return saved.hosts[name].address if saved is not None and name in saved.hosts else ""
 
 
 def _default_redaction(instance: ServiceInstance, problem: str) -> str:

@@ -750,6 +750,13 @@ def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
             check_user(program, agent_user)
 
 
+def test_deployer_cannot_choose_the_user_of_a_node() -> None:
+    program = ServiceSpec(command="id", user="kvstore")
+    check_user(program, "kvstore")
+    with pytest.raises(BadRequest, match="runs nothing as kvstore"):
+        check_user(program, "nobody")
+
+
 @pytest.mark.parametrize(
     ("spec", "message"),
     [

@@ -13,7 +13,9 @@ from kvfleet.deploy.configuration import Value
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import overview
 from kvfleet.deploy.releases import Deployment, DeploymentStatus, HostStatus, Rollout, find_statuses
+from kvfleet.deploy.reports import ProxyStatus
 from kvfleet.process import shim
+from kvfleet.registry.agent import saved_address
 from kvstore.errors import BadRequest
 from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
 from tests.support.steady import eventually
@@ -71,6 +73,30 @@ async def test_problem_of_a_host_with_schedules_is_in_the_overview(client, hosts
     (problem,) = (await overview(client)).problems
     assert problem.detail == "'one' has a problem with starting schedules: not allowed"
     assert "kv agent admit one" in problem.remedy
+
+
+async def test_instance_that_a_proxy_cannot_reach_is_in_the_overview(client, hosts) -> None:
+    host = await hosts("one")
+    deployments = Deployments(client)
+    await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER))
+    proxy = ProxyStatus(down={"shop-1-1": "the connection is refused"})
+    host.assignments.reporters.append(lambda status: msgspec.structs.replace(status, proxy=proxy))
+
+    async def is_reported() -> bool:
+        return "fails the check of HAProxy on one: the connection is refused" in str((await overview(client)).problems)
+
+    await eventually(is_reported)
+    fleet = await overview(client)
+    assert fleet.problems[0].detail.startswith("shop-1-1 on one (127.0.0.1, port ")
+    assert fleet.services["shop"].ready == 0
+
+
+async def test_next_agent_finds_the_previous_address(hosts, tmp_path) -> None:
+    assert saved_address(tmp_path / "one", "one") == ""
+    host = await hosts("one")
+    await eventually(lambda: host.agent._watching and "one" in host.agent._hosts)
+    await host.stack.aclose()
+    assert saved_address(tmp_path / "one", "one") == "127.0.0.1"
 
 
 def test_every_status_of_a_deployment_is_published() -> None:
