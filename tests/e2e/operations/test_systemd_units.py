@@ -1,5 +1,6 @@
 """The shipped systemd units work under a real systemd."""
 
+import json
 import re
 import sys
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from tests.support.steady import wait_for
 # The units hide these from what they start.
 PATHS_HIDDEN_BY_UNITS = tuple(map(Path, ("/home", "/root", "/tmp", "/run")))
 KV_WRAPPER = f'#!/bin/sh\nPYTHONPATH="{SOURCES}" exec "{sys.executable}" -m kvcli "$@"\n'
+AGENT_UNIT = (DEPLOY / "systemd" / "kv-agent.service").read_text()
 AGENT_CONFIG = """
 [service.clock]
 command = "mktemp; while date; do sleep 1; done"
@@ -53,6 +55,7 @@ def install_units(machine: Machine) -> None:
     machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", stdin=KV_WRAPPER)
     machine.run("chmod 755 /opt/kvstore/bin/kv")
     machine.run("id kvstore || useradd --system --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore")
+    machine.run("id kv-agent || " + re.search(r"(?m)^#   (useradd .*)$", AGENT_UNIT)[1])
     for unit in ("kvstore@.service", "kv-agent.service"):
         machine.run(f"cat > /etc/systemd/system/{unit}", stdin=(DEPLOY / "systemd" / unit).read_text())
 
@@ -107,3 +110,39 @@ def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -
     wait_for(healthy)
     machine.run("systemctl reload kvstore@n1; systemctl restart kvstore@n1; systemctl is-active kvstore@n1")
     wait_for(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))
+
+
+@pytest.mark.long
+def test_upgraded_agent_keeps_its_state_and_its_services_cannot_read_the_nodes_files(machine: Machine) -> None:
+    files = ["/var/lib/kvstore/n1/identity.json", "/var/backups/kvstore/backup", "/etc/kvstore/n1/node-key.pem"]
+    command = f"echo $USER reads $(find {' '.join(files)} -readable 2>/dev/null); exec sleep 1000"
+    install_units(machine)
+    machine.run("cat > /etc/kvstore/agent.toml", stdin=f'[service.reader]\ncommand = "{command}"\n')
+    machine.run("echo KV_ENDPOINTS=http://127.0.0.1:8480 > /etc/kvstore/agent.env; touch /etc/kvstore/n1.env")
+    machine.run(f"install -D -m 644 /dev/null {files[1]}; install -D -m 640 -g kvstore /dev/null {files[2]}")
+
+    def install_agent(unit: str) -> None:
+        machine.run("cat > /etc/systemd/system/kv-agent.service", stdin=unit)
+        machine.run("systemctl daemon-reload; systemctl start kvstore@n1; systemctl restart kv-agent")
+
+    def readable_by(user: str) -> list[str]:
+        search = f"grep '^{user} reads' /var/lib/kv-agent/tasks/reader-1/log"
+        return wait_for(lambda: machine.run(search, code=None)).split()[2:]
+
+    def agent_id() -> str:
+        return json.loads(machine.run("cat /var/lib/kv-agent/agent.json"))["agent"]
+
+    # The unit of 0.15.
+    install_agent(re.sub(r"(?m)^(User|Group)=.*", r"\1=kvstore", AGENT_UNIT).replace("InaccessiblePaths", "#"))
+    assert readable_by("kvstore") == files
+    before = agent_id()
+
+    # The new agent refuses to start while services still run as the node's user.
+    install_agent(AGENT_UNIT)
+    wait_for(lambda: agent_state(machine)[0] == "failed")
+    machine.run("systemctl kill kv-agent")
+    wait_for(lambda: not machine.run(LIST_SERVICE_PIDS, code=None))
+
+    machine.run("systemctl start kv-agent")
+    assert readable_by("kv-agent") == []
+    assert agent_id() == before

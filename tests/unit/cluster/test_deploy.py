@@ -163,6 +163,12 @@ def test_systemd_unit_uses_an_existing_command_and_settings() -> None:
     assert "\nReadWritePaths=-/var/backups/kvstore\n" in unit
 
 
+def test_agent_and_node_share_neither_user_nor_group() -> None:
+    for name, account in (("kvstore@.service", "kvstore"), ("kv-agent.service", "kv-agent")):
+        unit = (DEPLOY / "systemd" / name).read_text()
+        assert re.findall(r"(?m)^(?:User|Group|SupplementaryGroups)=(.*)$", unit) == [account, account]
+
+
 def test_agent_interrupted_during_startup_is_not_a_failure() -> None:
     assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / "kv-agent.service").read_text()
 
