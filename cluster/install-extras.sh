@@ -32,6 +32,8 @@
 # With --project-tools DIR nothing but Poetry and Pipenv, in an environment in DIR.
 #
 # With --kubernetes DIR nothing but Kubernetes' control plane and kubectl, from conda-forge by micromamba, in DIR.
+#
+# With --image DIR nothing but buildah, and in DIR a root file system of Debian 12 with Python, made by mmdebstrap.
 set -euo pipefail
 
 install() {
@@ -94,6 +96,14 @@ if [ "${1:-}" = --kubernetes ]; then
     elif ! micromamba create -y -q -p "$2" -c conda-forge --override-channels kubernetes-server=1.34 kubernetes-client=1.34; then
         echo "Skipped: Kubernetes could not be fetched."
     fi
+    exit
+fi
+
+if [ "${1:-}" = --image ]; then
+    { command -v buildah && command -v mmdebstrap; } >/dev/null || install buildah mmdebstrap || exit 0
+    mkdir -p "$2"
+    mmdebstrap --quiet --variant=essential --include=passwd,python3-venv,python-is-python3 bookworm "$2/partial.tar"
+    mv "$2/partial.tar" "$2/debian.tar"
     exit
 fi
 

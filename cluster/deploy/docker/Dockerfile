@@ -2,8 +2,7 @@
 #
 #   docker build -f cluster/deploy/docker/Dockerfile -t kvstore .
 #
-# Checked here: a parser reads it, and what it copies and calls is there (tests/unit/cluster/test_deploy.py). Not built and not
-# run here: there is no Docker where this was made.
+# tests/e2e/operations/test_image.py builds it with buildah, on Debian's Python in place of this base image, and runs it.
 FROM python:3.11-slim-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml requirements-image.lock README.md LICENSE ./

@@ -14,7 +14,7 @@
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
 # Once all pods are ready, make each later pod with an empty volume join this cluster. Otherwise, if the first three lost
-# their volumes, they would found a second, empty one. With auth, a joining pod needs a user of its name, as shown below.
+# their volumes, they would found a second, empty one.
 #
 #   kubectl set env statefulset/kvstore KV_JOIN=https://kvstore:8480
 #
@@ -44,15 +44,7 @@
 # To encrypt what is on the disk, `kv keyring add keys`, `kubectl create secret generic kvstore-keys --from-file=keys`, mount
 # that Secret as the other one, with defaultMode 0440, at /keys, and set KV_ENCRYPTION_KEY_FILE to /keys/keys.
 #
-# Raising `replicas` alone does not add a member. To add kvstore-3, make its certificate as above, and add that to the
-# Secret. The new pod logs in with it to join, so it needs a user of its name. Set KV_JOIN, leave KV_PEERS, and run:
-#
-#   kv user add kvstore-3 --no-password
-#   kv member add kvstore-3 kvstore-3.kvstore-peers:8481
-#   kubectl scale statefulset/kvstore --replicas=4
-#
-# tests/e2e/operations/test_named_nodes.py runs nodes with these certificates, variables, probes and `kv` commands.
-# Restarts are tested with a real control plane, but the pods have not run on Kubernetes itself.
+# To grow or shrink the cluster, replace a lost volume, or restore a backup, see docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -95,6 +87,8 @@ metadata:
   name: kvstore
 spec:
   maxUnavailable: 1
+  # Otherwise, with two pods not ready, neither could be evicted to get a corrected template.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: kvstore}
 ---
@@ -105,6 +99,7 @@ metadata:
   labels: {app: kvstore}
 spec:
   serviceName: kvstore-peers
+  # The number of members. Change it only in this file: the next `kubectl apply` would undo a `kubectl scale`.
   replicas: 3
   # All at once: the first election of a new cluster needs every first member.
   podManagementPolicy: Parallel
@@ -143,6 +138,8 @@ spec:
           image: kvstore:latest
           # One that was loaded onto the machines is good; "latest" alone would be pulled at each start.
           imagePullPolicy: IfNotPresent
+          # The image's own command. It is named so that `kubectl apply` puts it back after a restore.
+          command: [kv, serve]
           env:
             - name: KV_NAME
               valueFrom:

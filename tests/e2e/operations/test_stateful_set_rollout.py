@@ -1,87 +1,125 @@
-"""Changes of the StatefulSet on a real control plane. Its pods run nothing: the test decides when they are ready."""
+"""`restart.sh` and the procedures of docs/operations/kubernetes.md, with a real control plane and real nodes."""
 
+import json
 import re
+import shutil
 import subprocess
-from contextlib import closing
 
 import pytest
 
-from tests.support.commands import ROOT, environment
-from tests.support.programs.kubernetes import WAIT_S, ControlPlane, wait_for
+from tests.alerts.rules import DEPLOY
+from tests.support.cluster.named_nodes import hosts
+from tests.support.programs.kubernetes import WAIT_S, ControlPlane, manual_commands
+from tests.support.programs.stateful_set_kubelet import Kubelet
+from tests.support.steady import wait_for
 
-pytestmark = pytest.mark.long
+__all__ = ["hosts"]
 
-MANIFEST = (ROOT / "cluster/deploy/kubernetes/statefulset.yml").read_text()
-PODS = "/api/v1/namespaces/default/pods"
-BUDGET = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/kvstore"
-NAMES = ["kvstore-0", "kvstore-1", "kvstore-2"]
+pytestmark = [pytest.mark.long, pytest.mark.root]
+
+MANIFEST = (DEPLOY / "kubernetes/statefulset.yml").read_text()
+APPLY = "kubectl apply -f statefulset.yml"
+
+
+class Operator:
+    """Works in a folder with copies of the manifest and the script."""
+
+    def __init__(self, kubelet, folder):
+        self.kubelet = kubelet
+        self.manifest = folder / "statefulset.yml"
+        shutil.copy(DEPLOY / "kubernetes/restart.sh", folder)
+
+    def run(self, script, code=0):
+        options = {"cwd": self.manifest.parent, "env": self.kubelet.env, "timeout": 2 * WAIT_S}
+        done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, **options)
+        assert code in (None, done.returncode), (script, done.stdout, done.stderr)
+        return done.stderr if code else done.stdout
+
+    def set_replicas(self, count):
+        with_auth = MANIFEST.replace('KV_AUTH_REQUIRED, value: "false"', 'KV_AUTH_REQUIRED, value: "true"')
+        self.manifest.write_text(with_auth.replace("replicas: 3", f"replicas: {count}"))
+
+    def pod_uids(self):
+        return self.run("kubectl get pods -o 'jsonpath={.items[*].metadata.uid}'").split()
+
+    def wait_for_voters(self, count):
+        def voters():
+            return sum(each["voter"] for each in json.loads(self.run("kv status -o json", None))["members"])
+
+        wait_for(lambda: all(map(self.kubelet.is_ready, range(count))) and voters() == count, WAIT_S)
 
 
 @pytest.fixture
-def plane(steady_cluster, kubernetes_bin, tmp_path):
+def operator(hosts, steady_cluster, kubernetes_bin, tmp_path):
+    """Three pods with auth, and a key. KV_JOIN is in the template, but not yet in the pods."""
     (node,) = steady_cluster(1, etcd=True).topology.nodes
-    with ControlPlane(kubernetes_bin, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"]) as plane:
-        yield plane
+    plane = ControlPlane(kubernetes_bin, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
+    with plane, Kubelet(plane, hosts, tmp_path) as kubelet:
+        operator = Operator(kubelet, tmp_path)
+        operator.set_replicas(3)
+        # Up to 0.14, the manifest had the default strategy.
+        operator.run("grep -v updateStrategy statefulset.yml | kubectl apply -f -")
+        operator.run(APPLY)
+        operator.wait_for_voters(3)
+        operator.run("kv put color red")
+        operator.run(" ".join(kubelet.stateful_set.command("kubectl set env")))
+        yield operator
 
 
-@pytest.fixture
-def api(plane):
-    with closing(plane.api()) as api:
-        yield api
+@pytest.mark.parametrize("hosts", [4], indirect=True)
+def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
+    operator.set_replicas(4)
+    operator.run(manual_commands("kv member add kvstore-3"))
+    operator.wait_for_voters(4)
+
+    # An outdated file stops a voter. All pods are then ready, so the budget would allow an eviction.
+    operator.set_replicas(3)
+    operator.run(APPLY)
+    wait_for(lambda: not operator.kubelet.is_ready(3))
+    before = operator.pod_uids()
+    assert "4 voters, but the StatefulSet only 3 pods" in operator.run("sh restart.sh", 1)
+    assert operator.pod_uids() == before
+
+    operator.set_replicas(4)
+    operator.run(APPLY)
+    operator.wait_for_voters(4)
+    operator.set_replicas(3)
+    operator.run(manual_commands("kv member remove kvstore-3"))
+    operator.wait_for_voters(3)
+
+    # A pod that does not recover is the only one to be restarted, even if the budget allows more.
+    operator.run("""kubectl patch poddisruptionbudget/kvstore --patch '{"spec": {"maxUnavailable": 3}}'""")
+    hosts[1].unplug()
+    wait_for(lambda: not operator.kubelet.is_ready(1))
+    error = operator.run("sh restart.sh 15", 1)
+    assert re.search("take the majority away.*Not ready: kvstore-1. Not restarted: kvstore-0 kvstore-2", error), error
+    assert operator.pod_uids()[::2] == before[::2]
+
+    hosts[1].plug()
+    operator.run(APPLY)
+    operator.run("for n in 0 1 2; do kv user add kvstore-$n --no-password; done")
+    operator.run("kubectl set env statefulset/kvstore KV_METRICS_PRIVATE=true")
+    before = operator.pod_uids()
+    operator.run("sh restart.sh")
+    assert set(operator.pod_uids()).isdisjoint(before)
+    assert operator.kubelet.fewest_ready == 2
+    assert operator.run("kv get color") == "red"
 
 
-def instruction(beginning):
-    return re.search(rf"(?m)^#   ({re.escape(beginning)}.*)$", MANIFEST)[1].split()
+def test_volume_is_replaced_and_backup_restored(operator, hosts, tmp_path):
+    old_volume = hosts[1].directory / "kv" / "old-volume"
+    old_volume.touch()
+    operator.run(manual_commands("kv member remove kvstore-1"))
+    wait_for(lambda: not old_volume.exists(), WAIT_S)
+    operator.wait_for_voters(3)
 
+    operator.run(f"kv snapshot save {tmp_path}/monday.kvsnap; kv put color blue --level all")
+    operator.run(manual_commands("kubectl patch"))
+    wait_for(lambda: operator.run("kubectl get pods").count("Running") == 3, WAIT_S)
 
-def pods(api):
-    """All three pods by name, once the controller has created those that are missing."""
-    items = wait_for("the pods", lambda: len(found := api.request_ok("GET", PODS)["items"]) == len(NAMES) and found)
-    return {pod["metadata"]["name"]: pod for pod in items}
-
-
-def updated_pods(api):
-    return {name for name, pod in pods(api).items() if "KV_JOIN" in str(pod["spec"])}
-
-
-def set_ready(api, name, ready):
-    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]}
-    api.request_ok("PATCH", f"{PODS}/{name}/status", {"status": status})
-
-
-@pytest.mark.parametrize(("down", "is_upgrade"), [("kvstore-0", False), ("kvstore-1", True)])
-def test_change_never_stops_a_second_pod(plane, api, tmp_path, down, is_upgrade):
-    env, log = environment() | plane.environment(), tmp_path / "restart.log"
-
-    def run(*command, stdin=""):
-        subprocess.run(command, input=stdin, text=True, env=env, timeout=WAIT_S, check=True)
-
-    def wait_for_a_whole_round_of_refusals():
-        before = log.read_text().count("waiting")
-        wait_for("refusals", lambda: log.read_text().count("waiting") >= before + 2 or restart.poll() is not None)
-
-    if is_upgrade:  # up to 0.14, the manifest had the default strategy
-        run("kubectl", "apply", "-f", "-", stdin=re.sub(r"(?m)^  updateStrategy:.*\n", "", MANIFEST))
-    run("kubectl", "apply", "-f", "-", stdin=MANIFEST)
-    for name in pods(api):
-        set_ready(api, name, name != down)
-    wait_for("the budget", lambda: api.request_ok("GET", BUDGET)["status"]["currentHealthy"] == 2)
-
-    run(*instruction("kubectl set env"))
-    with log.open("w") as output:
-        restart = subprocess.Popen(instruction("sh "), cwd=ROOT, env=env, stdout=output)
-    try:
-        recovered = set()
-        while len(recovered) < len(NAMES):
-            wait_for("the next restart", lambda: updated_pods(api) - recovered)
-            if len(recovered) < len(NAMES) - 1:
-                wait_for_a_whole_round_of_refusals()
-            (stopped,) = updated_pods(api) - recovered
-            assert recovered or stopped == down
-            assert restart.poll() is None
-            set_ready(api, stopped, True)
-            recovered.add(stopped)
-        assert restart.wait(WAIT_S) == 0
-    finally:
-        restart.kill()
-        restart.wait()
+    # No pod is ready, and `restart.sh` must still deliver the new template.
+    operator.run(manual_commands("kv snapshot restore") + manual_commands("KV_CLUSTER_TOKEN"))
+    operator.wait_for_voters(3)
+    assert operator.run("kv get color") == "red"
+    assert "livenessProbe" in operator.run("kubectl get pod/kvstore-0 -o 'jsonpath={.spec}'")
+    assert all((host.directory / "before-tuesday" / "identity.json").exists() for host in hosts)

@@ -34,6 +34,12 @@ def install(directory: Path) -> Path:
     return directory / "bin"
 
 
+def manual_commands(part: str) -> str:
+    """The block of docs/operations/kubernetes.md that contains `part`."""
+    (text,) = (block.text for block in blocks("docs/operations/kubernetes.md") if part in block.text)
+    return text
+
+
 def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
     """Runs the commands of docs/operations/kubernetes.md in `directory`. Returns the API server's flags for
     `cluster`.
@@ -47,7 +53,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
         "KV_NEW_PASSWORD": "of root 123",
     }
     # `Cluster` polls the nodes' status as the user "admin".
-    script = "kv user add admin --no-password\n" + blocks("docs/operations/kubernetes.md")[0].text
+    script = "kv user add admin --no-password\n" + manual_commands("kv cert client kube-apiserver")
     env = environment_with_kv(directory) | variables
     subprocess.run(
         ["bash", "-ec", script], env=env, cwd=directory, stdout=subprocess.DEVNULL, timeout=WAIT_S, check=True

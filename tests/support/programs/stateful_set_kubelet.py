@@ -1,0 +1,113 @@
+"""A stand-in for the kubelet that runs the pods of the StatefulSet as real nodes, each on a host of its own."""
+
+import shlex
+import shutil
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.support.cluster.named_nodes import StatefulSet
+from tests.support.cluster.namespaces import DISK
+
+PODS = "/api/v1/namespaces/default/pods"
+CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
+
+# `kubectl exec [-i] POD ... -- COMMAND` runs the script POD, with the host's disk for the volume.
+_KUBECTL = r"""#!/bin/bash
+[ "$1" = exec ] || exec {kubectl} "$@"
+[ "$2" != -i ] || shift
+pod=$2
+while [ "$1" != -- ]; do shift; done
+shift
+exec sh {programs}/$pod "${{@//\/data\//{disk}/}}"
+"""
+
+
+class Kubelet:
+    """A context manager. `env` has a `kubectl` whose `exec` works, and a `kv` that is logged in as root.
+
+    `fewest_ready` is the lowest number of nodes that were left ready when a pod was stopped.
+    """
+
+    def __init__(self, plane, hosts, folder):
+        self.stateful_set = StatefulSet(hosts, folder)
+        self.fewest_ready = len(hosts)
+        self._api = plane.api()
+        self._hosts = hosts
+        self._pod_uids = {}
+        self._claim_uids = {}
+        self._processes = {}
+        self._stopped = threading.Event()
+        self._thread = ThreadPoolExecutor(1)
+
+        self._programs = folder / "operator"
+        self._programs.mkdir()
+        kubectl = _KUBECTL.format(kubectl=plane.programs / "kubectl", programs=self._programs, disk=DISK)
+        (self._programs / "kubectl").write_text(kubectl)
+        (self._programs / "kubectl").chmod(0o755)
+        self._write_script("kv", hosts[0], self.stateful_set.root | {"KV_ENDPOINTS": "https://localhost:8480"}, "kv")
+        self.env = plane.environment()
+        self.env["PATH"] = f"{self._programs}:{self.env['PATH']}"
+
+    def __enter__(self):
+        self._loop = self._thread.submit(self._run)
+        return self
+
+    def __exit__(self, *_):
+        self._stopped.set()
+        self._thread.shutdown()
+        self._api.close()
+        self._loop.result()
+
+    def is_ready(self, number):
+        probe = ["curl", "--fail", "--insecure", "--max-time", "10", "--noproxy", "*", "https://localhost:8480/readyz"]
+        return subprocess.run(self._hosts[number].command(probe), capture_output=True).returncode == 0
+
+    def _run(self):
+        while not self._stopped.wait(2):
+            pods = self._by_number(PODS)
+            claims = self._by_number(CLAIMS)
+            for number, uid in list(self._pod_uids.items()):
+                if number not in pods or pods[number]["metadata"]["uid"] != uid:
+                    self._stop(number)
+            for number in pods.keys() & claims.keys():
+                if "deletionTimestamp" not in claims[number]["metadata"]:
+                    self._keep_running(number, pods[number], claims[number]["metadata"]["uid"])
+                    self._report(number, pods[number])
+
+    def _by_number(self, path):
+        return {int(each["metadata"]["name"][-1]): each for each in self._api.request_ok("GET", path)["items"]}
+
+    def _stop(self, number):
+        del self._pod_uids[number]
+        self.fewest_ready = min(self.fewest_ready, sum(map(self.is_ready, self._pod_uids)))
+        self._hosts[number].run("sh", "-c", "kill $(cat node.pid)", code=None)  # it may have exited
+        self._processes.pop(number).wait()
+
+    def _keep_running(self, number, pod, claim_uid):
+        if number in self._processes and self._processes[number].runs:
+            return
+
+        host = self._hosts[number]
+        if self._claim_uids.get(number) != claim_uid:
+            shutil.rmtree(host.directory / "kv", ignore_errors=True)
+        self._claim_uids[number] = claim_uid
+        self._pod_uids[number] = pod["metadata"]["uid"]
+
+        (container,) = pod["spec"]["containers"]
+        templates = {each["name"]: each.get("value", "$(KV_NAME)") for each in container["env"]}
+        env = self.stateful_set.pod_environment(number, templates)
+        self._write_script(pod["metadata"]["name"], host, env)
+        self._processes[number] = host.start("node", *container["command"], env=env)
+
+    def _report(self, number, pod):
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(self.is_ready(number))}]}
+        # With the uid, the patch fails if the pod has been replaced.
+        patch = {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status}
+        self._api.request("PATCH", f"{PODS}/{pod['metadata']['name']}/status", patch)
+
+    def _write_script(self, name, host, env, *command):
+        variables = [f"{key}={value}" for key, value in env.items() if key.startswith(("KV_", "PATH", "PYTHONPATH"))]
+        script = self._programs / name
+        script.write_text(f'#!/bin/sh\nexec {shlex.join(host.command([*variables, *command]))} "$@"\n')
+        script.chmod(0o755)
