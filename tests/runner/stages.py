@@ -106,6 +106,7 @@ _ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
 _CLIENT_FAULTS: Final = "tests/sim/client/test_client_faults.py"
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
 _HOSTS: Final = {
+    "image": "tests/e2e/operations/test_image.py",
     "runbooks": "tests/e2e/manual/test_production_pages.py",
     "replaced": "tests/e2e/manual/test_replaced_hosts.py",
     "apply": "tests/e2e/operations/test_apply.py",
