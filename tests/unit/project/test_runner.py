@@ -61,7 +61,7 @@ def test_each_commit_has_four_thousand_seeds_of_its_own():
 
 def test_stages_are_selected_by_name_or_prefix_in_their_usual_order():
     chosen = select(all_stages("abc"), ["seeds-1", "long-hosts", "unit"])
-    hosts = ["long-hosts-runbooks", "long-hosts-replaced", "long-hosts-apply"]
+    hosts = ["long-hosts-image", "long-hosts-runbooks", "long-hosts-replaced", "long-hosts-apply"]
     assert [stage.name for stage in chosen] == ["unit", *hosts, "seeds-1"]
     with pytest.raises(KeyError, match="uni"):
         select(all_stages("abc"), ["uni"])
