@@ -49,7 +49,7 @@ def _module(name: str, *arguments: str) -> tuple[str, ...]:
 
 def _tests(name: str, *paths: str, processes: int, marks: str = "not long") -> Stage:
     """A pytest stage. Tests that wait for sockets or clusters part of their time keep three processes busy."""
-    options = (f"--basetemp={SCRATCH}/pytest", "--durations=15", "--durations-min=1", "--dist=worksteal")
+    options = (f"--basetemp={SCRATCH}/pytest", f"--cpu-report=.test-cpu/{name}.txt", "--dist=worksteal")
     return Stage(name, _module("pytest", *options, f"-n{processes}", "-m", marks, *paths))
 
 
