@@ -1,7 +1,7 @@
 """Runs the project's checks and tests in stages: style and layers, then the tests, with types in the background.
 
   ./tests/run.sh                  the stages that belong in every change; ends at the first failure
-  ./tests/run.sh --changed        the checks, and the in-process tests of the packages with uncommitted changes
+  ./tests/run.sh --changed        the checks, and the tests that depend on uncommitted changes
   ./tests/run.sh --long           every stage that has not passed on this commit yet: several hours on two cores
   ./tests/run.sh unit seeds-1     these stages; `long`, `fuzz` and `seeds` stand for all that begin so
   ./tests/run.sh --long seeds     of these stages, those that have not passed on this commit yet

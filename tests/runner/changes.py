@@ -1,8 +1,12 @@
-"""Chooses the tests of the packages that have changed. It is a quick check, and no substitute for the whole run."""
+"""Chooses the tests for changed files: those of their packages, and all that import them.
+
+It errs toward more, but is no substitute for the whole run.
+"""
 
 import re
 import subprocess
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -10,25 +14,30 @@ from typing import Final
 TESTS_BY_FOLDER: Final = {
     ".": "unit/project docs",
     "docs": "docs",
-    "kvstore": "unit/server integration/server",
+    "kvstore": "unit integration sim",
     "kvstore/auth": "unit/server integration/auth property/test_auth*",
-    "kvstore/client": "unit/client integration/client sim/tables property/test_client*",
+    "kvstore/availability": "unit/harness sim/harness",
+    "kvstore/client": "unit/client integration/client sim/client sim/tables property/test_client*",
+    "kvstore/config": "unit/server unit/project unit/cli integration/server",
     "kvstore/encryption": "unit/storage sim/storage",
     "kvstore/etcd": "unit/etcd integration/etcd integration/auth",
-    "kvstore/http": "unit/http integration/http integration/auth",
-    "kvstore/model": "unit/state property/test_machine*",
+    "kvstore/http": "unit/http integration/http integration/auth sim/tables",
+    "kvstore/model": "unit/state unit/node sim property/test_machine*",
     "kvstore/net": "unit/net integration/http integration/etcd",
-    "kvstore/node": "unit/node sim/store sim/storage",
-    "kvstore/raft": "unit/raft sim/raft",
+    "kvstore/node": "unit/node sim integration/server",
+    "kvstore/raft": "unit/raft sim",
     "kvstore/redis": "unit/redis integration/redis integration/auth sim/redis property/test_redis*",
+    "kvstore/runtime": "unit/server integration/server sim/raft",
     "kvstore/service": "unit/server integration/auth",
-    "kvstore/state": "unit/state property/test_machine* property/test_collections*",
-    "kvstore/storage": "unit/storage sim/storage property/test_journal*",
-    "kvstore/testing": "sim/harness integration/client",
+    "kvstore/state": "unit/state unit/node sim integration/server property",
+    "kvstore/storage": "unit/storage sim property/test_journal*",
+    "kvstore/telemetry": "unit/server integration/server integration/http",
+    "kvstore/testing": "sim integration/client",
     "kvstore/tls": "integration/tls property/test_tls*",
-    "kvstore/transport": "unit/net integration/server integration/tls",
+    "kvstore/transport": "unit/net integration/server integration/tls sim/raft",
     "kvstore/ui": "browser",
-    "kvstore/util": "unit/util",
+    "kvstore/util": "unit sim",
+    "kvstore/workers": "unit/server integration/server sim/store sim/redis",
     "cli": "unit/cli integration/cli sim/tables",
     "cluster": "unit/cluster integration/cluster",
     "cluster/kvfleet": "unit/fleet integration/fleet sim/fleet",
@@ -57,9 +66,39 @@ def _tests_of(root: Path, path: Path) -> list[Path]:
         return [root / path]
     if path.name == "conftest.py":
         return [root / path.parent]
+
+    importers = _importing_tests(root, path) if path.suffix == ".py" else []
     if path.is_relative_to("tests") and path.suffix == ".py":
-        package = ".".join(path.parent.parts)
-        imports_it = re.compile(rf"{re.escape(package)}(\.| import .*\b){re.escape(path.stem)}\b")
-        return [test for test in root.glob("tests/**/test_*.py") if imports_it.search(test.read_text(encoding="utf-8"))]
+        return importers
+
     patterns = next(TESTS_BY_FOLDER[str(folder)] for folder in path.parents if str(folder) in TESTS_BY_FOLDER)
-    return [test for pattern in patterns.split() for test in root.glob(f"tests/{pattern}")]
+    of_package = [test for pattern in patterns.split() for test in root.glob(f"tests/{pattern}")]
+    return of_package + importers
+
+
+def _importing_tests(root: Path, path: Path) -> list[Path]:
+    """The tests that import the module `path`, also through the helpers and fixtures in tests/."""
+    sources = _test_sources(root)
+    importers: set[Path] = set()
+    unvisited = [path]
+    while unvisited:
+        pattern = _import_of(unvisited.pop())
+        found = {source for source, text in sources.items() if pattern.search(text)} - importers
+        importers |= found
+        unvisited += [each for each in found if not each.match("test_*.py")]
+
+    files = [root / each for each in importers if each.match("test_*.py")]
+    folders = [root / each.parent for each in importers if each.name == "conftest.py"]
+    return files + folders
+
+
+@cache
+def _test_sources(root: Path) -> dict[Path, str]:
+    return {path.relative_to(root): path.read_text(encoding="utf-8") for path in root.glob("tests/**/*.py")}
+
+
+def _import_of(path: Path) -> re.Pattern[str]:
+    """Matches an import of the module `path`."""
+    module = path.parent if path.name == "__init__.py" else path.with_suffix("")
+    package = re.sub(r"^(cli|cluster|jepsen-like)\.", "", ".".join(module.parent.parts))
+    return re.compile(rf"{re.escape(package)}(\.| import .*\b){re.escape(module.name)}\b")

@@ -87,8 +87,7 @@ def test_every_folder_and_pattern_for_changes_exists():
 @pytest.mark.parametrize(
     ("changed", "tests"),
     [
-        ("kvstore/raft/core.py tests/unit/raft/test_async_disk.py", "tests/sim/raft tests/unit/raft"),
-        ("kvstore/server.py docs/index.md", "tests/docs tests/integration/server tests/unit/server"),
+        ("docs/index.md tests/docs/test_client_reference.py", "tests/docs"),
         ("tests/runner/process.py", "tests/unit/project/test_runner.py"),
         ("tests/sim/conftest.py", "tests/sim"),
         ("tests/unit/test_deleted.py", ""),
@@ -96,6 +95,26 @@ def test_every_folder_and_pattern_for_changes_exists():
 )
 def test_changed_files_select_their_tests(changed, tests):
     assert related_tests(ROOT, map(Path, changed.split())) == tests.split()
+
+
+@pytest.mark.parametrize(
+    ("changed", "test"),
+    [
+        ("kvstore/availability/nodes.py", "tests/**/test_availability.py"),
+        ("kvstore/state/machine.py", "tests/sim/**/test_damaged_snapshot.py"),
+        ("kvstore/raft/core.py", "tests/unit/**/test_async_disk.py"),
+        ("kvstore/balancing.py", "tests/unit/**/test_client_balancing.py"),
+        ("tests/support/servers/wiretap.py", "tests/sim/**/test_bulk_waits.py"),  # through another helper
+    ],
+)
+def test_changed_module_selects_the_tests_that_depend_on_it(changed, test):
+    selected = related_tests(ROOT, [Path(changed)])
+    assert any(next(ROOT.glob(test)).is_relative_to(ROOT / each) for each in selected)
+
+
+def test_every_package_of_the_store_has_its_own_tests_for_changes():
+    packages = {str(each.parent.relative_to(ROOT)) for each in ROOT.glob("kvstore/*/__init__.py")}
+    assert packages <= TESTS_BY_FOLDER.keys()
 
 
 class Project:
