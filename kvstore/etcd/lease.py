@@ -1,5 +1,6 @@
 """The service Lease."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial
@@ -22,7 +23,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from kvstore.etcd.records import LEASES_FROM, lease_of
-from kvstore.etcd.service import Call, Service, retry_without_leader
+from kvstore.etcd.service import Call, Service, retry_without_leader, unavailable_error
 from kvstore.model import commands
 from kvstore.node import queries
 from kvstore.service import Store
@@ -77,7 +78,18 @@ class Leases(Service):
                     yield LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=ttl_ms // 1000)
 
     async def _renew(self, store: Store, ids: list[int], call: Call) -> list[int]:
-        return await store.keep_alive([*map(lease_of, ids)], timeout_s=call.left_s)
+        """A node that is cut off would wait for its leader until the deadline, by when a short lease has expired."""
+
+        def give_up(_reason: str) -> None:
+            if not timeout.expired():
+                timeout.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as timeout:
+                with store.on_unavailable(give_up):
+                    return await store.keep_alive([*map(lease_of, ids)], timeout_s=call.left_s)
+        except TimeoutError:
+            raise unavailable_error(call) from None
 
     @retry_without_leader
     async def lease_time_to_live(self, request: LeaseTimeToLiveRequest, call: Call) -> LeaseTimeToLiveResponse:

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from kvstore.errors import KvError
 from kvstore.etcd.auth import AuthService
-from kvstore.etcd.errors import CANCELLED, INTERNAL, TIMED_OUT, Code, EtcdError, of_error
+from kvstore.etcd.errors import CANCELLED, INTERNAL, NO_LEADER, TIMED_OUT, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.locks import Locks
 from kvstore.etcd.maintenance import Maintenance
@@ -97,6 +97,8 @@ class Services(AuthService, Maintenance, Watches, Locks):
         failed: EtcdError | None = None
         try:
             if call.has_leader:
+                if method.short == "LeaseKeepAlive" and self.node.ready() is not None:
+                    raise EtcdError(*NO_LEADER)  # its leases would expire during a wait, and its client tries elsewhere
                 await self.wait_for_leader(call)
             answers = self._handler_for(method)(requests, call)
             try:

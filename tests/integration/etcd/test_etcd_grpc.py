@@ -215,6 +215,26 @@ async def test_call_requiring_a_leader_waits_for_an_election(
         assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
+async def test_unavailable_node_refuses_a_keepalive_stream_without_waiting(etcd, stub, monkeypatch):
+    monkeypatch.setattr(limits, "ETCD_WITHOUT_LEADER_S_MAX", 3_600)
+    etcd.store.not_ready = "no quorum"
+    with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
+        await stub.LeaseKeepAlive(metadata=[("hasleader", "true")]).read()
+
+
+async def test_renewal_in_progress_ends_when_the_node_becomes_unavailable(etcd, stub, monkeypatch):
+    async def lose_the_leader(*_arguments, **_options):
+        etcd.store.not_ready = "no quorum"
+        await asyncio.Future()
+
+    monkeypatch.setattr(etcd.store, "keep_alive", lose_the_leader)
+    stream = stub.LeaseKeepAlive()
+    await stream.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
+    with pytest.raises(grpc.aio.AioRpcError) as error:
+        await stream.read()
+    assert error.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
 async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixture, stub: Stub) -> None:
     etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
 
