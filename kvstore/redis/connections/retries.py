@@ -44,12 +44,13 @@ def _may_follow_write(error: Error, command: Command) -> bool:
 class RetryPolicy:
     """Tracks the current pipeline of one connection. `clock` returns the loop's time."""
 
-    __slots__ = ("_clock", "_refused_at_s", "_session", "has_written", "refusal")
+    __slots__ = ("_clock", "_has_submitted", "_refused_at_s", "_session", "has_written", "refusal")
 
     def __init__(self, session: Session, clock: Callable[[], float]) -> None:
         self._session = session
         self._clock = clock
         self._refused_at_s = 0.0
+        self._has_submitted = False
         self.has_written = False
         """Whether a write of the pipeline may have been applied."""
         self.refusal: Error | None = None
@@ -60,12 +61,19 @@ class RetryPolicy:
         self.has_written = False
         self.refusal = None
 
+    def on_write(self) -> None:
+        """The executor submits changes of the current command."""
+        self._has_submitted = True
+
     def record(self, command: Command, reply: Reply) -> None:
         """Take note of a command that was executed and answered."""
         if not self.has_written and not command.only_reads:
             self.has_written = self._may_have_written(command, reply)
+        self._has_submitted = False
 
     def _may_have_written(self, command: Command, reply: Reply) -> bool:
+        if command.name in ("EVAL", "EVALSHA", "EXEC") and not self._has_submitted:
+            return False  # their replies do not show that
         if type(reply) is Error:
             return _may_follow_write(reply, command)
         if command.name in _REPORT_CHANGES and self._session.write_level is not Level.ONE:  # there, a reply is a guess

@@ -334,6 +334,9 @@ class Executor:
         guards = view.guards()
         if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
             raise Outdated(guards)
+
+        for call in attempts.calls:
+            call.context.on_write()
         try:
             if needs_atomic_batch(view):
                 results = await self.write_atomic_batch(view, level, at)

@@ -80,7 +80,8 @@ class Context(NamedTuple):
     channel. `on_handout`: receives the hand-outs of pops; without it, popped elements are gone at once.
     `permit`: raises CommandError unless the client has a permission. `run_script`: takes a view, the script, KEYS and
     ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets. `script_keys`: where a script
-    records its keys, if there is an audit log. `deadline`: until when the command may queue.
+    records its keys, if there is an audit log. `deadline`: until when the command may queue. `on_write`: is called
+    before the executor submits changes.
     """
 
     prefix: bytes = b""
@@ -91,6 +92,7 @@ class Context(NamedTuple):
     reply_bytes_max: int = limits.REDIS_REPLY_BYTES_MAX
     script_keys: ScriptKeys | None = None
     deadline: Deadline | None = None
+    on_write: Callable[[], None] = lambda: None
 
 
 Function = Callable[["View", list[bytes]], Reply]

@@ -3,9 +3,10 @@
 import http.client
 import json
 import signal
+import socket
 import ssl
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,19 @@ def test_workers_end_with_their_main_process(kv_cluster: ClusterFactory, signum:
     processes.send(main, signum)
     assert all(processes.wait_dead(each, 60) for each in (main, *workers))
     assert len(log_events(cluster, "worker_stopped")) == (2 if signum == signal.SIGTERM else 0)
+
+
+def test_poll_of_an_empty_queue_can_be_retried_when_the_main_process_is_killed(kv_cluster: ClusterFactory) -> None:
+    cluster = kv_cluster(1, env={"KV_WORKERS": "2"}, redis=True, timeout_s=120)
+    wait_for_worker(cluster, 2)
+    host, _, port = cluster.topology.node("n1").redis.rpartition(":")
+    with socket.create_connection((host, int(port)), timeout=60) as connection, connection.makefile("rb") as replies:
+        connection.sendall(b"RPOP jobs\r\nLLEN jobs\r\n" * 2_000)
+        assert replies.readline() == b"$-1\r\n"
+        processes.send(cluster.process("n1"), signal.SIGKILL)
+        with suppress(ConnectionResetError):
+            for line in replies:
+                assert line.startswith((b"$-1", b":0", b"-LOADING"))
 
 
 def test_worker_serves_tls_and_reloads_certificates_on_sighup(kv_cluster: ClusterFactory) -> None:

@@ -76,9 +76,13 @@ async def test_writes_after_loading_are_refused_until_the_next_pipeline(redis, f
         ("ZPOPMIN q 2", "ZADD q 0 a"),
         ("ZREMRANGEBYSCORE q 0 1", "ZADD q 0 a"),
         ("DEL q", "SET q a"),
+        ("MULTI; GET q; SET q b XX; EXEC", "SET q a"),
+        ("EVAL if(redis.call([[GET]],[[q]]))then(redis.call)([[INCR]],[[n]])end 0", "SET q a"),
     ],
 )
 async def test_refusal_is_retried_after_a_write_that_has_changed_nothing(redis, failures, poll, fill):
+    if poll.startswith("EVAL"):
+        pytest.importorskip("lupa")
     assert (await redis.pipeline(f"{poll}; MGET k"))[-1] == "-LOADING OVERLOADED busy"
     await redis(fill)
     failures["MGET"] = Overloaded("busy")
