@@ -36,6 +36,8 @@ class ProtocolTrace:
         """The number of events, by kind."""
         self.reasons: Counter[str] = Counter()
         """The number of ended leaderships, by reason."""
+        self.listeners: list[Callable[[str, dict[str, Any]], None]] = []
+        """Each is called with every new event and its details."""
 
     def __len__(self) -> int:
         return len(self._events)
@@ -48,6 +50,8 @@ class ProtocolTrace:
         if event == "leadership_ended":
             self.reasons[about["reason"]] += 1
         protocol_log.debug(event, **about)
+        for listener in self.listeners:
+            listener(event, about)
 
     def lines(self, since: int, limit: int) -> bytes:
         """Up to `limit` events from number `since` on, as JSON lines."""

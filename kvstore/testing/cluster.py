@@ -13,6 +13,7 @@ clocks, sockets and disk are simulated, and work that the server offloads to a t
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -102,6 +103,11 @@ class SimNode(Node, RequestHelpers):
     """A simulated node that reports its state after it applies each log entry."""
 
     report_digest: Callable[[int, int, int], None]
+    peer_lost_at_s = -math.inf  # when a peer last closed its connection, on this node's clock
+
+    def peer_lost(self, name: str) -> None:
+        self.peer_lost_at_s = self.clock.monotonic()
+        super().peer_lost(name)
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
         result = super().apply(index, term, command)
@@ -128,6 +134,7 @@ class SimProcess:
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
     member: LocalMember | None = None
     closers: list[Callable[[], object]] = field(default_factory=list)  # called at a graceful stop
+    before_sync: list[Callable[[], None]] = field(default_factory=list)  # called for each sync of its disk
     tasks: Tasks = field(init=False)
 
     def __post_init__(self) -> None:
@@ -553,6 +560,8 @@ class SimCluster:
         lead = None if process.node is None else process.node.engine.leadership
         if not process.loop.in_thread and lead is not None and lead.is_current:
             self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))
+        for hook in process.before_sync:
+            hook()
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:

@@ -347,6 +347,7 @@ class NodeMonitor:
         self.identity = identity
         self.incarnation = incarnation
         self.journal = journal
+        self.on_change: list[Callable[[], None]] = []  # further checks
         self._invariants = invariants
         self._core: Core = member._core
         self._disks = disks
@@ -380,6 +381,8 @@ class NodeMonitor:
             invariants.check_leader_completeness(self.name, term, last.index, entries.term_at)
             self._on_elected(term)
         invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
+        for check in self.on_change:
+            check()
 
     def on_restart(self) -> None:
         """Call this when the next process starts on the host.

@@ -27,6 +27,7 @@ Nothing is delivered across a reconnect: a new connection is a new object.
 import asyncio
 import errno
 import hashlib
+import math
 import os
 import random
 from collections import deque
@@ -96,6 +97,7 @@ class SimStream(asyncio.Transport):
         self.in_flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
         self.in_flight_bytes = 0
         self._unread: list[bytes] = []
+        self.unread_since_s = math.inf
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.delivery_scheduled = False
         self.closed = False  # this end no longer sends or receives
@@ -168,12 +170,14 @@ class SimStream(asyncio.Transport):
     def on_arrival(self, data: bytes) -> None:
         """Buffer `data`, as the kernel does, until the process reads."""
         if not self._unread:
+            self.unread_since_s = self.network.time.now
             self.loop.call_soon(self._read)
         self._unread.append(data)
 
     def _read(self) -> None:
         data = b"".join(self._unread)
         self._unread.clear()
+        self.unread_since_s = math.inf
         self.deliver(data)
 
     def deliver(self, data: bytes) -> None:

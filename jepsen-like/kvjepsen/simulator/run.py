@@ -26,6 +26,7 @@ from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS,
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
 from kvjepsen.simulator.invariants.nodes import check_clock_jumps, check_level_all
+from kvjepsen.simulator.invariants.raft import observe_processes
 from kvjepsen.simulator.invariants.redis import check_redis_log, watch_masters
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.invariants.storage import StorageRun
@@ -143,6 +144,7 @@ class Run:
             self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=1 << 30)
         if schedule.shape.monitored:
             self.cluster.on_boot.append(_start_monitor)
+        observe_processes(self.cluster)
         self._earlier = None if schedule.shape.origin == FOUNDED else EarlierCluster(self.cluster, schedule)
         self.cluster.network.trace = self._on_delivery
         self.history = History()

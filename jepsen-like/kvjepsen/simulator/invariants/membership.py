@@ -1,0 +1,134 @@
+"""The rules of membership.
+
+M1  The configuration in effect is the last one in the log, compacted entries included. That of a snapshot is the last
+    one up to its index. A leader replicates to exactly these members.
+M2  A change adds or removes at most one voter.
+M3  A leader appends a change only after it has committed the previous one, and an entry of its own term.
+M4  A new member is a learner.
+M5  A member is registered with a data directory of its name, and keeps it.
+M6  A node with an empty log votes only if its directory is a founder's first, and all founders have started.
+M7  A node votes and campaigns only while it is listed with its own directory. Only a voter campaigns. A learner is
+    promoted only after it has stored its registration.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvjepsen.simulator.invariants.observer import Observer
+from kvstore.model.membership import Configuration, Member
+from kvstore.node.base.directory import DataDirectory
+from kvstore.raft.membership import decode_configuration
+from kvstore.storage.entry import CONFIGURATION
+from kvstore.testing.cluster import SimCluster, SimProcess
+
+Configurations = dict[tuple[int, int], Configuration]
+"""The configuration as of each entry that any log has held, by (index, term). Log matching makes it unique."""
+
+
+class MembershipRules(Observer):
+    """Checks the rules above. All processes of a cluster share `configurations`."""
+
+    def __init__(
+        self, cluster: SimCluster, process: SimProcess, opened: DataDirectory, configurations: Configurations
+    ) -> None:
+        super().__init__(cluster, process, opened)
+        self._configurations = configurations
+        self._first_index = max(cluster.invariants.restored_index, 1)
+        if opened.initial.index:  # a founder
+            first = self.journal.log[0]
+            if first.index == self._first_index:
+                configurations.setdefault((first.index, first.term), opened.initial)
+        self._check_snapshot()
+        self.on_change()
+
+    def on_event(self, event: str, about: Mapping[str, Any]) -> None:
+        if event in ("snapshot_taken", "snapshot_installed"):
+            self._check_snapshot()
+        elif event in ("pre_vote", "election", "vote_granted"):
+            self._check_right_to_vote(campaigns=event != "vote_granted")
+
+    def on_change(self) -> None:
+        in_effect = self.journal.configuration
+        self._compare("uses", in_effect, self._configuration_at(self.journal.last_index))
+
+        leadership = self.engine.leadership
+        if leadership is not None:
+            own = {self.node.name}
+            if (
+                leadership.progress.keys() != {*in_effect.names} - own
+                or {*leadership.peers} != {*in_effect.voters} - own
+            ):
+                self.fail("M1", f"replicates to {[*leadership.progress]} and counts {leadership.peers} in {in_effect}")
+
+    def _check_snapshot(self) -> None:
+        if (info := self.snapshots.latest()) is not None:
+            expected = self._configurations[info.index, info.term]
+            self._compare(f"has a snapshot up to entry {info.index} with", info.configuration, expected)
+
+    def _compare(self, verb: str, found: Configuration, expected: Configuration) -> None:
+        # Before the first change, each node has the members from its own settings.
+        if found != expected and max(found.index, expected.index) > self._first_index:
+            self.fail("M1", f"{verb} {found} instead of {expected}")
+
+    def _configuration_at(self, index: int) -> Configuration:
+        """The configuration as of an entry of this log. A change that no log has held before is checked."""
+        log = self.journal.log
+        known = index
+        while (configuration := self._configurations.get((known, log.term_at(known) or 0))) is None:
+            if known == log.first_index:
+                return self.journal.configuration  # an empty directory that joins a restored cluster
+            known -= 1
+
+        for new in range(known + 1, index + 1):
+            entry = log[new - log.first_index]
+            if entry.command.startswith(CONFIGURATION):
+                changed = decode_configuration(entry.command)
+                self._check_change(configuration, changed, entry.term)
+                configuration = changed
+            self._configurations[new, entry.term] = configuration
+        return configuration
+
+    def _check_change(self, before: Configuration, after: Configuration, term: int) -> None:
+        if len({*before.voters} ^ {*after.voters}) > 1:
+            self.fail("M2", f"changes the voters from {before.voters} to {after.voters}")
+
+        commit_index = self.journal.commit_index
+        if commit_index < before.index:
+            self.fail("M3", f"appends the change {after.index} before it has committed the change {before.index}")
+        if self.journal.log.term_at(commit_index) != term:
+            self.fail("M3", f"appends the change {after.index} before it has committed an entry of its term {term}")
+
+        for member in after.members:
+            if member != (former := before.member(member.name)):
+                self._check_member(former, member)
+
+    def _check_member(self, before: Member | None, after: Member) -> None:
+        if before is None:
+            if after.voter:
+                self.fail("M4", f"adds {after.name} as a voter")
+            return
+
+        monitors = (*self.cluster.monitors.values(), *self.cluster.lost_disks)
+        journals = [
+            each.journal for each in monitors if (each.member_name, each.identity) == (after.name, after.identity)
+        ]
+        if after.identity != before.identity and (before.identity or not journals):
+            self.fail("M5", f"registers {after} in place of {before}")
+
+        if after.voter and not before.voter:
+            durable = ((each.durable_index, each.log.term_at(each.durable_index) or 0) for each in journals)
+            stored = (self._configurations[entry] for entry in durable if entry in self._configurations)
+            if not any(member.identity == after.identity for each in stored for member in each.members):
+                self.fail("M7", f"promotes {after.name}, which has not stored its registration")
+
+    def _check_right_to_vote(self, *, campaigns: bool) -> None:
+        cluster = self.cluster
+        name = self.node.name
+        has_founded = name in cluster.first_names and name not in cluster.wiped
+        if self.journal.last_index == 1 and not (has_founded and all(map(cluster.starts.get, cluster.first_names))):
+            self.fail("M6", "takes part in an election with an empty data directory")
+
+        own = self.journal.configuration.member(name)
+        is_listed = own is not None and (own.identity == self.identity or (has_founded and not own.identity))
+        if not is_listed or (campaigns and name not in self.journal.configuration.voters):
+            self.fail("M7", f"takes part in an election with the directory {self.identity}, and is listed as {own}")

@@ -1,0 +1,39 @@
+"""Checks the numbered rules of `kvstore.raft.rules` and `kvstore.raft.membership` on every process of a run.
+
+`kvstore.testing.invariants` checks what the rules are for. But a broken rule rarely leads to two leaders or a lost entry
+within a run, so the rules have invariants of their own: in `replication`, `elections` and `membership`. These are the
+exceptions:
+
+R6   It has no invariant. A candidate sends each request once, so no run repeats one.
+R11  Clients compare every read with the writes that were acknowledged before it (`kvjepsen.simulator.registers`).
+R12  Leader completeness and state machine safety, in `kvstore.testing.invariants`.
+R16  It promises progress, which no single state can violate: `kvjepsen.simulator.liveness` checks it.
+R17  It needs a cluster without other faults: `long_turns` checks it at the end of a run.
+"""
+
+from kvjepsen.simulator.invariants.derived_state import DerivedState
+from kvjepsen.simulator.invariants.durability import Durability
+from kvjepsen.simulator.invariants.elections import ElectionRules
+from kvjepsen.simulator.invariants.membership import Configurations, MembershipRules
+from kvjepsen.simulator.invariants.observer import attach
+from kvjepsen.simulator.invariants.replication import Acknowledgements, ReplicationRules
+from kvstore.node.base.directory import DataDirectory
+from kvstore.testing.cluster import SimCluster, SimProcess
+
+
+def observe_processes(cluster: SimCluster) -> None:
+    """Check the rules, the durability and the derived state of each process that `cluster` starts from now on."""
+    acknowledged: Acknowledgements = {}
+    configurations: Configurations = {}
+
+    def on_boot(process: SimProcess, opened: DataDirectory) -> None:
+        observers = (
+            ReplicationRules(cluster, process, opened, acknowledged),
+            ElectionRules(cluster, process, opened),
+            MembershipRules(cluster, process, opened, configurations),
+            Durability(cluster, process, opened),
+            DerivedState(cluster, process, opened),
+        )
+        attach(process, observers)
+
+    cluster.on_boot.append(on_boot)
