@@ -221,7 +221,7 @@ class SimCluster:
         self.error: BaseException | None = None
         self.expected_failures: set[str] = set()  # nodes whose disk fails: they may stop by themselves
         self.settings = settings
-        self._segment_bytes = segment_bytes
+        self.segment_bytes = segment_bytes
         self._trace = trace
         self._fates = {name: self._rng(f"disk {name}") for name in self.names}
         self._clock_rng = self._rng("clocks")
@@ -347,7 +347,7 @@ class SimCluster:
         host, name = process.name, config.name
         rng, vault = self._rng(f"{host} {process.incarnation}"), self.vaults.get(name, NO_KEYS)
         opened = open_directory(
-            self.disks[host], config.data_dir, bootstrap, rng, segment_bytes=self._segment_bytes, vault=vault
+            self.disks[host], config.data_dir, bootstrap, rng, segment_bytes=self.segment_bytes, vault=vault
         )
         self._check_recovered(host, opened)
         member = process.member = LocalMember(

@@ -168,7 +168,7 @@ def write_report(
         f"replay: {replay_command(seed, members=members, mutant=mutant)}",
         *schedule.lines(),
         "",
-        f"shortened to {plural(len(shorter.faults), 'fault')} and {plural(operations, 'operation')}:",
+        f"shortened to {plural(len(shorter.faults) + len(shorter.aimed), 'fault')} and {plural(operations, 'operation')}:",
         *shorter.lines(),
         *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
         "",

@@ -4,6 +4,7 @@ If faults overlap on one node or link, it is healed only when the last of them e
 """
 
 import asyncio
+import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -11,6 +12,7 @@ from itertools import cycle
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.simulator.aimed_faults import ALL, LEADER, SOURCE, START, AimedFault
 from kvjepsen.simulator.checks import DiskRollback, Violation
 from kvjepsen.simulator.clocks import ClockJumps
 from kvjepsen.simulator.plan import (
@@ -41,6 +43,7 @@ from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY
 from kvstore.testing import SimCluster
 from kvstore.testing.busy_reporter import LongTurn
+from kvstore.testing.cluster import SimProcess
 from kvstore.testing.disk import SimDisk
 from kvstore.util.tasks import Tasks
 
@@ -60,7 +63,8 @@ class _DiskCopy(NamedTuple):
 class SimNemesis:
     """Injects and heals the faults of a simulated run.
 
-    `started` has the hosts that should be running, and `gray_nodes` the targets of gray faults.
+    `started` has the hosts that should be running, and `gray_nodes` the targets of gray faults. `injected` has the
+    faults so far, with the nodes that they have hit. `events` counts the events of all nodes' protocol traces.
     """
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
@@ -77,6 +81,11 @@ class SimNemesis:
         self._copies: list[_DiskCopy] = []
         self.rollbacks: list[DiskRollback] = []
         self.gray_nodes: set[str] = set()
+        self.injected: list[Fault] = []
+        self.events: Counter[str] = Counter()
+        self._aimed: list[AimedFault] = []
+        self._rng = random.Random(f"{cluster.seed} targets")
+        cluster.on_boot.append(self._follow_trace)
 
     def schedule(self, faults: Iterable[Fault]) -> None:
         """Inject each of `faults` at its time. Call it before the nodes start, because they read a hold only then."""
@@ -94,6 +103,7 @@ class SimNemesis:
             fault = fault._replace(nodes=tuple(map(self._node_in_role, fault.nodes)))
             self.gray_nodes.update(fault.nodes)
         self.total += 1
+        self.injected.append(fault)
         self.cluster.note(f"-- {fault.kind} {','.join(fault.nodes)} {fault.amount or ''}")
         _INJECTORS[fault.kind](self, fault)
         self.cluster.loop.call_later(fault.until_s - fault.at_s, self._heal_fault, fault)
@@ -132,8 +142,9 @@ class SimNemesis:
         self.cluster.resume(name)
         # Do not restart a node while its copy runs: both would vote under one name, and nothing can then prevent two
         # leaders in one term (docs/internals/consistency.md).
-        if name in self.started and name not in self.cluster.twins:
+        if name in self.started and name not in self.cluster.twins and name not in self.cluster.processes:
             self.cluster.start(name)
+            self._on_event(name, START)
 
     def _pause(self, fault: Fault) -> None:
         self._pauses.update(fault.nodes)
@@ -282,6 +293,47 @@ class SimNemesis:
             if data[:1] == REGULAR_ENTRY and any(op in higher for op in commands.decode(data[1:]).ops):
                 return not Excuse.UNKNOWN_HOLD.covers(term != 1, name)
         return True
+
+    # -- aimed faults
+
+    def aim(self, faults: Iterable[AimedFault]) -> None:
+        """Inject each of `faults` when its event occurs."""
+        self._aimed += faults
+
+    def _follow_trace(self, process: SimProcess, _opened: object) -> None:
+        assert process.node is not None
+        process.node.trace.listeners.append(lambda event, _about: self._on_event(process.name, event))
+
+    def _on_event(self, host: str, event: str) -> None:
+        self.events[event] += 1
+        now_s = self.cluster.time.now
+        due = (
+            each for each in self._aimed if each.event == event and each.from_s <= now_s < each.until_s - each.delay_s
+        )
+        aimed = next(due, None)
+        if aimed is None or host not in self.cluster.names:  # the host of a twin gets no faults
+            return
+
+        self._aimed.remove(aimed)
+        self.cluster.note(f"-- aimed at {event} of {host}")
+        at_s = now_s + aimed.delay_s
+        until_s = min(at_s + aimed.lasts_s, aimed.until_s)
+        fault = Fault(at_s, until_s, aimed.kind, self._targets(aimed, host), aimed.amount)
+        if aimed.kind == "crash":
+            self.inject(fault)  # it must count the disk operations of the running callback
+        else:
+            self.cluster.loop.call_later(aimed.delay_s, self.inject, fault)
+
+    def _targets(self, aimed: AimedFault, source: str) -> tuple[str, ...]:
+        cluster = self.cluster
+        leader = cluster.leader()
+        if aimed.target == ALL:
+            return cluster.names
+        if aimed.target == LEADER:
+            return (leader if leader is not None and leader in cluster.names else source,)
+        if aimed.target == SOURCE:
+            return (source,)
+        return source, self._rng.choice(cluster.names if aimed.kind == "add" else cluster.endpoints)
 
     # -- data directories that are restored from a copy, or run twice
 

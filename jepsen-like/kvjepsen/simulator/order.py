@@ -52,7 +52,8 @@ def _needs_tombstone(op: Operation, earlier: list[Operation]) -> bool:
 class OrderClient:
     """Uses one new key after another: at one node or, if it is `moving`, at a random node for each request."""
 
-    def __init__(self, cluster: SimCluster, schedule: Schedule, *, moving: bool) -> None:
+    def __init__(self, cluster: SimCluster, schedule: Schedule, injected: list[Fault], *, moving: bool) -> None:
+        self._injected = injected
         self._cluster = cluster
         self._schedule = schedule
         self._moving = moving
@@ -195,7 +196,7 @@ class OrderClient:
         """The faults of one of `kinds` (None: of any kind) that have had effects since `since_s`."""
         return [
             fault
-            for fault in self._schedule.faults
-            if fault.at_s <= self._cluster.time.now and since_s <= fault.until_s + _RECOVERY_S
+            for fault in self._injected
+            if since_s <= fault.until_s + _RECOVERY_S
             if kinds is None or fault.kind in kinds
         ]

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.simulator.aimed_faults import AimedFault, draw_aimed_faults
 from kvjepsen.simulator.hardware import Hardware, draw_hardware
 from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
@@ -75,12 +76,14 @@ class Shape(NamedTuple):
     - `joiners`: how many of the plan's nodes are not founders. Faults add them.
     - `keeps_log`: logs are not compacted, so a new member replays every earlier configuration.
     - `monitored`: the nodes run the periodic checks of `kv serve`, such as that for their own removal.
+    - `short_log`: logs are compacted so soon that a node needs a snapshot after a brief absence.
     """
 
     origin: str = FOUNDED
     joiners: int = 0
     keeps_log: bool = False
     monitored: bool = False
+    short_log: bool = False
 
 
 class Schedule(NamedTuple):
@@ -113,6 +116,7 @@ class Schedule(NamedTuple):
     storage: tuple[str, ...] = ()
     exclusions: tuple[Excuse, ...] = ()
     shape: Shape = Shape()
+    aimed: tuple[AimedFault, ...] = ()
     hardware: Hardware | None = None
     witnesses: bool = False
 
@@ -138,6 +142,7 @@ class Schedule(NamedTuple):
             f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
             + f", {self.shape.origin} by {','.join(self.founders)}"
             + (", whole logs" if self.shape.keeps_log else "")
+            + (", short logs" if self.shape.short_log else "")
             + (", tight bounds" if self.tight else "")
             + (", times to live" if self.expiry else "")
             + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
@@ -147,6 +152,7 @@ class Schedule(NamedTuple):
             *(self.hardware.lines() if self.hardware else ()),
             *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,
+            *map(str, self.aimed),
         ]
 
 
@@ -267,6 +273,7 @@ def make_schedule(
     storage: bool = True,
     requests: bool = True,
     hardware: bool = True,
+    aimed: bool = True,
     workloads: tuple[str, ...] | None = None,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
@@ -295,6 +302,7 @@ def make_schedule(
     - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a tenth or more).
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
     - `hardware`: healthy disks and links take as long as real ones, and differ from each other (most plans).
+    - `aimed`: further faults wait for elections and other transitions (three quarters), and logs are short (a third).
 
     `workloads` names the Redis workloads, which are otherwise drawn.
     """
@@ -387,8 +395,28 @@ def make_schedule(
         shape=shape,
         hardware=draw_hardware(seed, nodes + spares) if hardware else None,
     )
+    plan = _with_aimed_faults(plan, seconds) if aimed else plan
     plan = _with_knobs(plan) if knobs else plan
     return _with_storage(plan, has_copies=has_copies) if storage else plan
+
+
+def _with_aimed_faults(plan: Schedule, seconds: float) -> Schedule:
+    until_s = seconds
+    without: list[str] = []
+    if not plan.spares:
+        without += MEMBER_CHANGES
+    if len(plan.nodes) == 1:
+        without += _NEED_TWO_NODES
+    if any(fault.is_gray for fault in plan.faults):
+        # Their checks begin when the other planned faults have ended, and slow syncs have effects beyond their end.
+        until_s = min(seconds, max(fault.until_s for fault in plan.faults if not fault.is_gray))
+        without.append(SLOW_SYNC)
+
+    # On a full disk, a journal needs the reserve of a normal segment.
+    fills_disks = any(fault.kind in ("disk-full", STAYS_FULL) for fault in plan.faults)
+    short_log = random.Random(f"{plan.seed} short log").random() < 0.45 and not (fills_disks or plan.shape.keeps_log)
+    shape = plan.shape._replace(short_log=short_log)
+    return plan._replace(aimed=draw_aimed_faults(plan.seed, until_s, without=without), shape=shape)
 
 
 def _with_knobs(plan: Schedule) -> Schedule:

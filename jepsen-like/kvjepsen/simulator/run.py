@@ -72,6 +72,7 @@ from kvstore.testing.network import short_hash
 
 HEAL_S_MAX: Final = 30.0
 SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes and link speeds
+_SHORT_LOG_BYTES: Final = 4_096
 
 
 def _has_wrong_clocks(schedule: Schedule) -> bool:
@@ -142,6 +143,11 @@ class Run:
             schedule.hardware.install(self.cluster)
         if schedule.shape.keeps_log:
             self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=1 << 30)
+        if schedule.shape.short_log:
+            self.cluster.settings = self.cluster.settings._replace(
+                snapshot_log_bytes=_SHORT_LOG_BYTES, log_keep_bytes=0
+            )
+            self.cluster.segment_bytes = _SHORT_LOG_BYTES
         if schedule.shape.monitored:
             self.cluster.on_boot.append(_start_monitor)
         observe_processes(self.cluster)
@@ -159,7 +165,9 @@ class Run:
         self.storage = StorageRun(self.cluster, schedule)
         self.witnesses = Witnesses(self.cluster, schedule)
         self.liveness = LivenessChecks(self.cluster, schedule, self.faults, self.clients)
-        self._order_clients = [OrderClient(self.cluster, schedule, moving=moving) for moving in (False, True)]
+        self._order_clients = [
+            OrderClient(self.cluster, schedule, self.faults.injected, moving=moving) for moving in (False, True)
+        ]
         self._evicted = 0
 
     def _trace_line(self, line: str) -> None:
@@ -254,6 +262,8 @@ class Run:
         counts["elections"] = self.cluster.invariants.elections_total
         counts["entries"] = len(self.cluster.invariants.committed)
         counts["faults"] = self.faults.total
+        counts["truncations"] = self.faults.events["log_truncated"]
+        counts["installed_snapshots"] = self.faults.events["snapshot_installed"]
         counts["clock_jumps"] = self.faults.clocks.jumps
         counts["crashes"] = self.cluster.crashes_total
         counts["delivered"] = self.cluster.network.delivered_total
@@ -268,6 +278,7 @@ class Run:
         for excuse in self.schedule.exclusions:
             excuse.use()
         self.faults.schedule(self.schedule.faults)
+        self.faults.aim(self.schedule.aimed)
         if self._earlier is not None:
             self._earlier.create_successor()
         self.witnesses.start()
@@ -288,7 +299,8 @@ class Run:
         cluster.run(asyncio.gather(*map(cluster.tasks.start, workloads)), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
-        last = max((fault.until_s for fault in self.schedule.faults), default=0.0)
+        ends_s = [fault.until_s for fault in self.schedule.faults] + [fault.until_s for fault in self.schedule.aimed]
+        last = max(ends_s, default=0.0)
         if last >= cluster.time.now:
             cluster.run_for(last - cluster.time.now + 0.001)
         self.faults.heal()
@@ -341,8 +353,8 @@ class Run:
             self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
             {
                 name: fault.until_s
-                for fault in sorted(faults, key=lambda fault: fault.until_s)
-                for name in (self.faults.gray_nodes if fault.is_gray else fault.nodes or self.cluster.names)
+                for fault in sorted(self.faults.injected, key=lambda fault: fault.until_s)
+                for name in fault.nodes or self.cluster.names
             },
         )
 

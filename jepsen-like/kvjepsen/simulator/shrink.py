@@ -8,6 +8,7 @@ rule.
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from kvjepsen.simulator.aimed_faults import AimedFault
 from kvjepsen.simulator.plan import Fault, Operation, Schedule
 
 _T = TypeVar("_T")
@@ -37,6 +38,7 @@ def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Sch
     while before != schedule and left > 0:
         before = schedule
         schedule = _shrink_redis_workloads(_shrink_faults(schedule, fails), fails)
+        schedule = _shrink_aimed_faults(schedule, fails)
         for position in range(len(schedule.clients)):
             schedule = _shrink_operations(schedule, position, fails)
     return schedule
@@ -47,6 +49,13 @@ def _shrink_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Sch
         return schedule._replace(faults=tuple(kept))
 
     return with_faults(_delta_debug(schedule.faults, lambda kept: fails(with_faults(kept))))
+
+
+def _shrink_aimed_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_aimed(kept: Sequence[AimedFault]) -> Schedule:
+        return schedule._replace(aimed=tuple(kept))
+
+    return with_aimed(_delta_debug(schedule.aimed, lambda kept: fails(with_aimed(kept))))
 
 
 def _shrink_redis_workloads(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:

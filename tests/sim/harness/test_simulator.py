@@ -477,4 +477,6 @@ RARE_RUNS = {
 @pytest.mark.long
 @pytest.mark.parametrize("seed", RARE_RUNS.values(), ids=RARE_RUNS)
 def test_rare_run_passes(seed):
-    assert problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES | {"hardware": False})]) == {}
+    assert (
+        problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES | {"hardware": False, "aimed": False})]) == {}
+    )

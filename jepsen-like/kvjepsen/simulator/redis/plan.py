@@ -15,6 +15,7 @@ CHANCES: Final[dict[str, float]] = {
     "channels": 0.3,
     "limits": 0.3,
     "one": 0.4,
+    "all": 0.25,
 }
 RANDOM_REQUESTS: Final = ("requests", "auth")
 """Workloads of all protocols that run alone (`kvjepsen.simulator.odd_requests`)."""

@@ -17,6 +17,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvjepsen.simulator.redis.groups import GroupsWorkload
 from kvjepsen.simulator.redis.hosts import RedisHosts
 from kvjepsen.simulator.redis.jobs import JobsWorkload
+from kvjepsen.simulator.redis.level_all import LevelAllWorkload
 from kvjepsen.simulator.redis.level_one import LevelOneWorkload
 from kvjepsen.simulator.redis.limits import LimitsWorkload
 from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
@@ -36,6 +37,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "channels": ChannelsWorkload,
     "limits": LimitsWorkload,
     "one": LevelOneWorkload,
+    "all": LevelAllWorkload,
     "requests": RequestsWorkload,
     "auth": AuthWorkload,
 }
