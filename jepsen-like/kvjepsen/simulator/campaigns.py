@@ -163,12 +163,13 @@ def write_report(
     path = directory / f"seed-{seed}.txt"
     while path.exists() and not is_own_output(path, "replay: kv "):
         path = path.with_stem(f"{path.stem}-trace")
+    faults = len(shorter.faults) + len(shorter.aimed)
     operations = sum(map(len, shorter.clients))
     text = [
         f"replay: {replay_command(seed, members=members, mutant=mutant)}",
         *schedule.lines(),
         "",
-        f"shortened to {plural(len(shorter.faults) + len(shorter.aimed), 'fault')} and {plural(operations, 'operation')}:",
+        f"shortened to {plural(faults, 'fault')} and {plural(operations, 'operation')}:",
         *shorter.lines(),
         *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
         "",

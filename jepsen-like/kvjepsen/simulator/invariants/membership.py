@@ -61,7 +61,8 @@ class MembershipRules(Observer):
                 self.fail("M1", f"replicates to {[*leadership.progress]} and counts {leadership.peers} in {in_effect}")
 
     def _check_snapshot(self) -> None:
-        if (info := self.snapshots.latest()) is not None:
+        info = self.snapshots.latest()
+        if info is not None and info.index > self._first_index:
             expected = self._configurations[info.index, info.term]
             self._compare(f"has a snapshot up to entry {info.index} with", info.configuration, expected)
 

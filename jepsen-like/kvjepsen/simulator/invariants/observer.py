@@ -43,7 +43,9 @@ class Observer:
 
 def attach(process: SimProcess, observers: Sequence[Observer]) -> None:
     """Report to `observers` all that `process` does from now on. It must have booted."""
-    assert process.node is not None and process.transport is not None and process.monitor is not None
+    assert process.node is not None
+    assert process.transport is not None
+    assert process.monitor is not None
     receive = process.node.engine.peer_message
     send = process.transport.send
     # Messages are frequent, and most observers ignore them.

@@ -1,8 +1,8 @@
 """Checks the numbered rules of `kvstore.raft.rules` and `kvstore.raft.membership` on every process of a run.
 
-`kvstore.testing.invariants` checks what the rules are for. But a broken rule rarely leads to two leaders or a lost entry
-within a run, so the rules have invariants of their own: in `replication`, `elections` and `membership`. These are the
-exceptions:
+`kvstore.testing.invariants` checks what the rules are for. But a broken rule rarely leads to two leaders or a lost
+entry within a run, so the rules have invariants of their own: in `replication`, `elections` and `membership`. These are
+the exceptions:
 
 R6   It has no invariant. A candidate sends each request once, so no run repeats one.
 R11  Clients compare every read with the writes that were acknowledged before it (`kvjepsen.simulator.registers`).

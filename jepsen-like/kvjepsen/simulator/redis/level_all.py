@@ -23,7 +23,7 @@ class LevelAllWorkload(Workload):
     async def run(self) -> None:
         numbers = count()
         while self.active:
-            await self.pause(0.3)
+            await self.pause(0.1)
             with closing(await self.connect()) as writer, closing(await self.connect()) as other:
                 await self._use_key(f"drained:{next(numbers)}", writer, other)
 
