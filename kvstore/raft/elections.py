@@ -191,13 +191,15 @@ class Elections:
         """Start a pre-vote if the election deadline has passed. The real election starts only if it is won (R8)."""
         context = self._context
         core = context.core
+        # A pre-vote counts only in the step that wins it, and not if a rival has begun its term in that same step.
+        has_won = self._pre_vote_won and self._pre_term == core.term + 1
+        self._pre_vote_won = False
         if core.role == LEADER or context.now_s < core.election_deadline:
             return
         # As long as the deadline stays expired, `campaign_if_due` starts the real election.
         if context.voters == (context.name,) and context.is_electable:
             return
-        if self._pre_vote_won:
-            self._pre_vote_won = False
+        if has_won:
             return
         # Without a pre-vote, an isolated node would raise its term at each timeout, and later depose the leader.
         former = core.leader

@@ -364,3 +364,24 @@ def test_calls_of_every_kind_go_to_the_host(lab: Lab, monkeypatch: pytest.Monkey
     for message in calls:
         leader.member.peer_message(followers(lab, leader)[0].name, message)
     assert received == calls
+
+
+@pytest.mark.parametrize("rival_log_term", [0, 9], ids=["vote refused", "vote granted"])
+def test_won_pre_vote_is_void_once_a_rival_has_begun_that_term(lab: Lab, rival_log_term: int) -> None:
+    node, rival = followers(lab, lab.elect())
+    lab.advance(0.6, *lab.names)
+    term = node.member.term + 1
+
+    node.member.peer_message(rival.name, wire.VoteReply(term, granted=True, pre=True), more=True)
+    node.member.peer_message(rival.name, wire.VoteRequest(term, 9, rival_log_term, pre=False, transfer=False))
+    lab.advance(2.0, *lab.names)
+    assert node.member.term == term
+
+
+def test_repeated_vote_request_is_granted_again(lab: Lab) -> None:
+    node, candidate = followers(lab, lab.elect())
+    term = node.member.term + 1
+    for _ in range(2):
+        node.member.peer_message(candidate.name, wire.VoteRequest(term, 9, term - 1, pre=False, transfer=True))
+        node.run()
+    assert list(lab.wires[node.name, candidate.name]) == [wire.VoteReply(term, granted=True, pre=False)] * 2
