@@ -77,7 +77,14 @@ class BackupWitness(Witness):
 
     def check(self, timeline: Timeline) -> None:
         for name, state in self._states:
-            if differences := records_of(state).items() ^ timeline.records(b"", state.revision).items():
+            records = records_of(state)
+            expected = timeline.records(b"", state.revision)
+            for key, record in expected.items():
+                # A time to live from before feature level 8 turns from a lease into a deadline, without a revision.
+                if 0 < record.lease < state.deadlines.first_lease and record.lease not in state.leases:
+                    expected[key] = record._replace(lease=0)
+
+            if differences := records.items() ^ expected.items():
                 raise Violation(f"a backup differs from the log: from {name}, in {sorted(differences)!r:.600}")
             self.checked += 1
 
