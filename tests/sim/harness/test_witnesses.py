@@ -30,6 +30,12 @@ ISOLATION = [Fault(1.0, 2.8, "isolate", ("n3",))]
 RESTARTS = [LOAD._replace(amount=10), *(Fault(at_s, at_s + 0.05, "kill", NODES) for at_s in (1.0, 1.8, 2.6))]
 
 
+@pytest.fixture(autouse=True)
+def without_inner_invariants(monkeypatch):
+    """They would find some of these bugs before the witness does."""
+    monkeypatch.setattr("kvjepsen.simulator.run.observe_processes", lambda _cluster: None)
+
+
 def check_detection(names, faults, bug, problem, **knobs):
     """Run only the witnesses `names`. Most seeds find the bug, so the range outlasts changes of the store."""
     chosen = [kind for kind in witnesses.WITNESSES if kind.NAME in names.split()]
