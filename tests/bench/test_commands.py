@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, 
 
 # Module: its arguments, and a pattern that its output must contain.
 COMMANDS = {
+    "burst": ("--addresses 1 --seconds 0.2", r"usage \| 1 \| [1-9]"),
     "compare": (
         "--out {out} --systems kvstore-http,kvstore-batch --work put-64,failover --rounds 1 --seconds 1 --warm 0",
         r"PUT/s, 64 clients \| [1-9].* \| [1-9](?s:.*)leader is killed, s \| \d",
