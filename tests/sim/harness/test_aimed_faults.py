@@ -1,0 +1,67 @@
+"""Aimed faults hit their node in the moment of a transition."""
+
+from pathlib import Path
+
+import kvstore
+from kvjepsen.simulator.aimed_faults import LEADER, SOURCE, START, AimedFault
+from kvjepsen.simulator.plan import Fault, Schedule, make_schedule
+from kvjepsen.simulator.run import Run
+from kvjepsen.simulator.shrink import shrink
+from kvstore.testing.cluster import silence_logs
+
+PLAN = Schedule(1, False, ("n1", "n2", "n3"), (), (), ())
+
+
+def execute(*aimed, faults=()):
+    silence_logs()
+    trace = []
+    run = Run(PLAN._replace(faults=faults, aimed=aimed), trace.append)
+    assert run.execute().problem is None
+    return run, [line.strip() for line in trace]
+
+
+def test_one_aimed_fault_causes_the_transition_of_the_next():
+    run, _ = execute(
+        AimedFault(0.0, 3.0, "members", "isolate", LEADER, lasts_s=1.2),
+        AimedFault(0.0, 3.0, "log_truncated", "crash", SOURCE, lasts_s=0.1, amount=1),
+    )
+    first_leader = run.cluster.invariants.leader_of(1)
+
+    assert [(each.kind, *each.nodes) for each in run.faults.injected] == [
+        ("isolate", first_leader),
+        ("crash", first_leader),
+    ]
+    assert run.cluster.starts[first_leader] == 2
+
+
+def test_crash_interrupts_a_start():
+    crash = AimedFault(0.0, 2.0, START, "crash", SOURCE, lasts_s=0.1, amount=5)
+    run, trace = execute(crash, faults=(Fault(1.0, 1.5, "kill", ("n2",)),))
+
+    assert "1.500000 n2 loses power" in trace
+    assert run.cluster.starts["n2"] == 3
+
+
+def test_aimed_fault_stays_within_its_window():
+    run, _ = execute(
+        AimedFault(0.0, 1.0, "leads", "pause", SOURCE, lasts_s=9.0),
+        AimedFault(2.5, 3.0, "leads", "kill", SOURCE, lasts_s=0.1),
+    )
+    assert [(each.kind, each.until_s) for each in run.faults.injected] == [("pause", 1.0)]
+
+
+def test_plans_aim_only_at_events_that_nodes_record():
+    root = Path(kvstore.__file__).parent
+    source = "".join(
+        path.read_text(encoding="utf-8") for part in ("raft", "node") for path in (root / part).glob("*.py")
+    )
+    events = {each.event for seed in range(20) for each in make_schedule(seed, operations=1).aimed}
+
+    assert events >= {"leads", "members", "snapshot_received", "log_truncated"}
+    assert {event for event in events if f'("{event}", ' not in source} == {START}
+
+
+def test_shrinking_drops_aimed_faults():
+    aimed = tuple(AimedFault(0.0, 1.0, "leads", kind, SOURCE, 0.1) for kind in ("kill", "pause", "power"))
+    shorter = shrink(PLAN._replace(aimed=aimed), lambda plan: "fails" if aimed[1] in plan.aimed else None)
+    assert shorter.aimed == (aimed[1],)
