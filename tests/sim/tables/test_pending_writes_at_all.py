@@ -12,7 +12,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.client import Delete, Get, KeyPart, txn
 from kvstore.errors import BadRequest
 from kvstore.http.routes import ROUTES
-from kvstore.model.features import LEVEL, NAMED_ADMINISTRATION
+from kvstore.model.features import DELETE_MARKS, LEVEL, NAMED_ADMINISTRATION
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from tests.support.servers.simulated_site import REDIS_REQUESTS, Site
@@ -90,7 +90,8 @@ LISTING = ("FLUSHDB", "FLUSHALL", "MULTI; FLUSHDB; EXEC", "MULTI; KEYS *; SET x 
 
 
 @pytest.mark.parametrize("requests", [LISTING, pytest.param(REDIS_REQUESTS, marks=pytest.mark.long)])
-def test_redis_command_follows_the_pending_write(requests):
+@pytest.mark.parametrize("feature_level", [LEVEL, DELETE_MARKS - 1])
+def test_redis_command_follows_the_pending_write(requests, feature_level):
     def send(text):
         return site.run(connection.request(*(tuple(command.split()) for command in text.split(";"))))
 
@@ -101,6 +102,7 @@ def test_redis_command_follows_the_pending_write(requests):
         return repr(send(f"{request}; MGET k x"))
 
     cluster = SimCluster(NODES, seed=1, segment_bytes=1 << 20)
+    cluster.feature_levels_max = dict.fromkeys(NODES, feature_level)
     with deterministic(cluster):
         site = Site(cluster)
         connection = site.run(site.protocols.connect(site.other))
