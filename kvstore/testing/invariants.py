@@ -89,6 +89,11 @@ class Invariants:
         """The highest term that has had a leader; 0 before the first election."""
         return max(self._leaders, default=0)
 
+    @property
+    def may_lose_entries(self) -> bool:
+        """Whether a disk was restored from an older copy, so that a later leader may lack committed entries."""
+        return self._forgotten_term >= 0
+
     def leader_of(self, term: int) -> str | None:
         """The host that was elected in `term`, if any."""
         return self._leaders[term][0] if term in self._leaders else None
@@ -202,7 +207,7 @@ class Invariants:
         This is false only after a disk was restored from a copy, and only for entries that were appended after entries
         which the cluster has since lost.
         """
-        if self._forgotten_term < 0:
+        if not self.may_lose_entries:
             return True
         first, known = entries[0].index, self.commit_index
         if first > known and entries[0].term < self.committed[-1].term:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
+from kvjepsen.mutants.reads import READ_MUTANTS
 from kvjepsen.simulator.campaigns import deferred_gc
 from kvjepsen.simulator.plan import DAMAGE, HOLD, LONG_TURN, OUTAGE, ROTATION, Schedule
 from kvjepsen.simulator.run import run
@@ -58,6 +59,7 @@ _NO_CRASH = ("Violation", "InvariantBroken", "NotRecovered")
 _EXPIRED = ("Violation: expired early", "Violation: expired late")
 _SEARCHES = {
     **dict.fromkeys(LEVEL_MUTANTS, Search(_PLAIN, _NO_CRASH)),
+    **dict.fromkeys(READ_MUTANTS, Search(DEFAULT_FEATURES, ("InvariantBroken: R11",), seeds_max=200)),
     **dict.fromkeys(EVENT_MUTANTS, Search(_PLAIN | {"events": True})),
     **dict.fromkeys(
         EXPIRY_MUTANTS,

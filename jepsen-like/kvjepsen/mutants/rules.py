@@ -17,6 +17,7 @@ from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
+from kvjepsen.mutants.reads import READ_MUTANTS, outdated_read_requests
 from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvjepsen.mutants.requests import REQUEST_MUTANTS
 from kvjepsen.mutants.storage import STORAGE_MUTANTS
@@ -276,6 +277,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "hold-ignored": hold_ignored,
     "member-by-name": member_by_name,
     "joiner-founds": joiner_founds,
+    **READ_MUTANTS,
     **LEVEL_MUTANTS,
     **EVENT_MUTANTS,
     **EXPIRY_MUTANTS,
@@ -287,4 +289,5 @@ MUTANTS: Final[dict[str, Mutant]] = {
 TRIGGERS: Final[dict[str, Mutant]] = {
     "repeated-votes": repeated_votes,
     "repeated-snapshots": repeated_snapshots,
+    "outdated-read-requests": outdated_read_requests,
 }

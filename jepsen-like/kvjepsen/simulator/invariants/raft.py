@@ -1,11 +1,10 @@
 """Checks the numbered rules of `kvstore.raft.rules` and `kvstore.raft.membership` on every process of a run.
 
 `kvstore.testing.invariants` checks what the rules are for. But a broken rule rarely leads to two leaders or a lost
-entry within a run, so the rules have invariants of their own: in `replication`, `elections` and `membership`. These are
-the exceptions:
+entry within a run, so the rules have invariants of their own: in `replication`, `elections`, `reads` and `membership`.
+These are the exceptions:
 
 R6   It has no invariant. A candidate sends each request once, so no run repeats one.
-R11  Clients compare every read with the writes that were acknowledged before it (`kvjepsen.simulator.registers`).
 R12  Leader completeness and state machine safety, in `kvstore.testing.invariants`.
 R16  It promises progress, which no single state can violate: `kvjepsen.simulator.liveness` checks it.
 R17  It needs a cluster without other faults: `long_turns` checks it at the end of a run.
@@ -16,6 +15,7 @@ from kvjepsen.simulator.invariants.durability import Durability
 from kvjepsen.simulator.invariants.elections import ElectionRules
 from kvjepsen.simulator.invariants.membership import Configurations, MembershipRules
 from kvjepsen.simulator.invariants.observer import attach
+from kvjepsen.simulator.invariants.reads import ReadRules
 from kvjepsen.simulator.invariants.replication import Acknowledgements, ReplicationRules
 from kvstore.node.base.directory import DataDirectory
 from kvstore.testing.cluster import SimCluster, SimProcess
@@ -30,6 +30,7 @@ def observe_processes(cluster: SimCluster) -> None:
         observers = (
             ReplicationRules(cluster, process, opened, acknowledged),
             ElectionRules(cluster, process, opened),
+            ReadRules(cluster, process, opened),
             MembershipRules(cluster, process, opened, configurations),
             Durability(cluster, process, opened),
             DerivedState(cluster, process, opened),
