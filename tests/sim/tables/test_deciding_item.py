@@ -129,7 +129,9 @@ def test_oldest_contender_leads(site, kv, key, others):
 
 def test_lock_is_not_acquired_past_its_holder(site, kv, key, others, monkeypatch):
     monkeypatch.setattr(lock_queue, "_FIRST_PAGE_KEYS", 1)
-    put(site, [key.replace("/0", "/f"), *(other.replace("/0", "/f") + "-no-contender" for other in others)])
+    put(site, [key, *(f"{other}-no-contender" for other in others)])
+    for _ in KEYS:
+        site.run(kv.grant(30))  # so that the new contender has the highest key, which is on the first page
     with pytest.raises(TimeoutError):
         site.run(kv.lock("k").acquire(wait_s=0))
 
