@@ -4,8 +4,9 @@ Client libraries retry only after LOADING or a closed connection, and many then 
 
 1. A transient refusal gets the prefix LOADING. The later writes of its pipeline are refused too.
 2. A refused subscription closes the connection instead: libraries subscribe again only when they reconnect.
-3. So does an unknown outcome on a collection or channel. Job libraries would stop at that error, and they deliver at
-   least once anyway.
+   The same holds for SELECT, MULTI and KV.LEVEL, without which later commands would run with another meaning.
+3. An unknown outcome on a collection or channel closes it too. Job libraries would stop at that error, and they
+   deliver at least once anyway.
 4. None of this applies once a write of the pipeline may have been applied. The error is then sent as it is. A write
    that is known to have changed nothing, such as a pop from an empty queue, does not count.
 
@@ -20,7 +21,7 @@ from kvstore.redis.command import Command, Session
 from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUTCOME, code_of, is_transient
 from kvstore.redis.wire.replies import NIL_ARRAY, Error, Reply
 
-_SUBSCRIBE_COMMANDS: Final = ("SUBSCRIBE", "PSUBSCRIBE")
+_SET_UP_CONNECTION: Final = ("SUBSCRIBE", "PSUBSCRIBE", "SELECT", "MULTI", "KV.LEVEL")
 _REFUSAL_S_MAX: Final = 1.0
 
 # Their reply is nil, empty or 0 only if they have changed nothing. That is not so for SET, HSET or ZADD, for example.
@@ -89,7 +90,7 @@ class RetryPolicy:
         if self.has_written:
             return error
         if is_transient(error):
-            if command is not None and command.name in _SUBSCRIBE_COMMANDS:
+            if command is not None and command.name in _SET_UP_CONNECTION:
                 return None
             if self.refusal is None:
                 self.refusal = error

@@ -6,6 +6,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from kvstore import limits
+from kvstore.auth import Authenticator
 from kvstore.errors import DeadlineExceeded, NoLeader, NoQuorum, Overloaded, TooManyTries, Unavailable
 from kvstore.redis.connections import execution
 from kvstore.redis.wire.error_replies import parse_error
@@ -40,6 +41,18 @@ def failures(monkeypatch):
 async def test_first_command_of_a_connection_gets_loading(server, redis, commands):
     server.store.fail = NoQuorum("no majority")
     assert (await redis.pipeline(commands))[-1].startswith("-LOADING NOQUORUM ")
+
+
+@pytest.mark.parametrize("command", ["SELECT 1", "MULTI", "KV.LEVEL all"])
+async def test_node_that_admits_no_client_yet_closes_a_connection_that_it_cannot_set_up(monkeypatch, command):
+    """Otherwise later commands would run in database 0, outside their transaction, or at a lower level."""
+    monkeypatch.setattr(Authenticator, "_why_closed", lambda _: "it replays its log")
+    async with TextRedisFixture() as server:
+        redis = await server.connect()
+        assert (await redis("GET k")).startswith("-LOADING NOLEADER")
+        redis.write(command)
+        redis.write("QUIT")
+        assert await redis.read_until_closed() == []
 
 
 @pytest.mark.parametrize(
