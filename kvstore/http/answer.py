@@ -355,7 +355,7 @@ class WriteBody(msgspec.Struct):
     level: Level
     required: int
     acked: int
-    outcome: Outcome | Literal["pending"]
+    outcome: Literal[Outcome, "pending"]
     receipt: str | None
 
     @classmethod
@@ -392,12 +392,15 @@ class SessionBody(msgspec.Struct):
 
 
 class RecordBody(msgspec.Struct):
-    """One record. `value_base64` is left out if only keys were requested."""
+    """One record. It has `value` if text was requested and the value is UTF-8, else `value_base64`; neither if only
+    keys were requested.
+    """
 
     EITHER: ClassVar[tuple[str, ...]] = ("key",)
 
     key: str | UnsetType
     key_base64: bytes | UnsetType
+    value: str | UnsetType
     value_base64: bytes | UnsetType
     create_revision: int
     mod_revision: int
@@ -406,12 +409,24 @@ class RecordBody(msgspec.Struct):
     stamp: str
 
     @classmethod
-    def of(cls, key: bytes, record: Record, *, with_value: bool = True) -> "RecordBody":
+    def of(cls, key: bytes, record: Record, *, with_value: bool = True, text: bool = False) -> "RecordBody":
         """The body for `record`, which is stored under `key`."""
-        text, encoded = text_or_bytes(key)
+        key_text, key_bytes = text_or_bytes(key)
         value, create_revision, mod_revision, version, lease, stamp = record
+        if text and with_value:
+            return cls(
+                key_text, key_bytes, *text_or_bytes(value), create_revision, mod_revision, version, lease, str(stamp)
+            )
         return cls(
-            text, encoded, value if with_value else UNSET, create_revision, mod_revision, version, lease, str(stamp)
+            key_text,
+            key_bytes,
+            UNSET,
+            value if with_value else UNSET,
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+            str(stamp),
         )
 
 
@@ -490,15 +505,21 @@ async def encode_elements(
         if repeatable and not held.admits(memory):
             raise NoRoom(memory)
         held.add(memory)
+
         elements: list[Any] = []
+        encoded_bytes = 0
         async for part in slices.split(items, weight=_ELEMENT_ITEMS, size=size):
             if held.closed:
                 if repeatable or read_only:
                     raise budget.refusal(read=True)
                 raise DeadlineExceeded(f"the response was dropped: {budget.refusal().detail}")
             held.touch()
-            elements += [msgspec.Raw(encode(make(item), media_type)) for item in part]
-        await slices.take(1, sum(map(len, elements)))  # for the copy into the body
+            encoded = [msgspec.Raw(encode(make(item), media_type)) for item in part]
+            elements += encoded
+            encoded_bytes += sum(map(len, encoded))
+            if encoded_bytes > memory:  # in JSON text, a control character takes six bytes
+                held.set(min(encoded_bytes, budget.bytes_max // 2))
+        await slices.take(1, encoded_bytes)  # for the copy into the body
         return elements
 
 

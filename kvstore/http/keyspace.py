@@ -24,6 +24,7 @@ from kvstore.http.operations import (
     TEXT,
     Operation,
     Schema,
+    constraint,
     stamped,
     structured,
 )
@@ -108,7 +109,7 @@ _VALUES: Final = [
     _of_types("zset", items=_pair({"type": ["number", "string"]}), minItems=1),
     _of_types("stream", items={"type": "object"}),
 ]
-_Part = Annotated[KeyPartBody, Meta(extra_json_schema={"anyOf": _VALUES})]
+_Part = Annotated[KeyPartBody, Meta(extra_json_schema=constraint({"anyOf": _VALUES}))]
 
 
 class KeyListBody(msgspec.Struct):

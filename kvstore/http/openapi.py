@@ -7,18 +7,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from html import escape
 from http import HTTPStatus
-from typing import Any, Final, get_args, get_type_hints
+from typing import Any, Final, NamedTuple
 
 import msgspec
-from msgspec import UnsetType
-from msgspec import inspect as shapes_of
 
 import kvstore
 from kvstore.http.answer import PROBLEM, LineBody, ProblemBody
 from kvstore.http.operations import (
     ANY_ERRORS,
     CLOSED_ERRORS,
-    REF,
     REQUEST_ID,
     RETRY_AFTER,
     STAMP,
@@ -31,6 +28,7 @@ from kvstore.http.operations import (
 )
 from kvstore.http.parse import Parameter
 from kvstore.http.routes import ROUTES, Route, by_path
+from kvstore.http.schemas import for_generators, schemas_of
 from kvstore.http.watch import DeletedBody, PutBody
 
 # `/openapi.json`: the route table as an OpenAPI 3.1 document, from which tools generate clients, pages and tests.
@@ -50,6 +48,29 @@ _IN_STREAMS: Final = (PutBody, DeletedBody, LineBody)
 _BEFORE_ROUTING: Final = frozenset(error.status for error in ANY_ERRORS)
 
 
+class _Tag(NamedTuple):
+    """A group of operations. A route belongs to the first tag that has a prefix of its path."""
+
+    name: str
+    about: str
+    paths: tuple[str, ...]
+
+
+_TAGS: Final = (
+    _Tag("keys", "Values, ranges, transactions and watches.", ("/v1/kv", "/v1/batch", "/v1/txn", "/v1/watch")),
+    _Tag("retries", "The outcome of a write, and its safe repetition.", ("/v1/receipts", "/v1/sessions")),
+    _Tag("leases", "Keys that expire.", ("/v1/leases",)),
+    _Tag("history", "Earlier revisions.", ("/v1/revision", "/v1/compact")),
+    _Tag("keyspace", "Keys of all types.", ("/v1/keys", "/v1/dump", "/v1/restore", "/v1/usage", "/v1/jobs")),
+    _Tag("streams", "Events and consumer groups.", ("/v1/streams",)),
+    _Tag("auth", "Users, roles and tokens.", ("/v1/auth",)),
+    _Tag(
+        "cluster", "Members, settings, backups and odds.", ("/v1/cluster", "/v1/settings", "/v1/snapshot", "/v1/odds")
+    ),
+    _Tag("node", "Health, metrics and pages of one node.", ("/",)),
+)
+
+
 @cache
 def encoded() -> bytes:
     """The document, built on first use."""
@@ -59,20 +80,17 @@ def encoded() -> bytes:
 def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
     """The document of all routes: path to method to route."""
     routes = [route for methods in table.values() for route in methods.values()]
-    structs = _structs(routes)
-    _, components = msgspec.json.schema_components(structs, ref_template=REF)
-    for struct in _nested_structs(structs):
-        _complete_schema(components[struct.__name__], struct)
     return {
         "openapi": VERSION,
         "info": {"title": "kvstore", "version": kvstore.__version__, "description": _ABOUT},
+        "tags": [{"name": tag.name, "description": tag.about} for tag in _TAGS],
         "paths": {
             path: {method.lower(): _operation(route) for method, route in methods.items()}
             for path, methods in table.items()
         },
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "While auth is enabled."}},
-            "schemas": components,
+            "schemas": schemas_of(_structs(routes)),
             "responses": {name: result for route in routes for name, result in _problems(route).values()},
             "headers": {
                 _header_name(header): {"description": header.about, "required": header.always, "schema": header.schema}
@@ -90,6 +108,7 @@ def _operation(route: Route) -> dict[str, Any]:
     summary, _, more = (inspect.getdoc(route.handler) or "").replace("\n", " ").partition(". ")
     result: dict[str, Any] = {
         "operationId": f"head_{route.handler.__name__}" if head else route.handler.__name__,
+        "tags": [next(tag.name for tag in _TAGS if route.path.startswith(tag.paths))],
         "summary": summary.rstrip(".") + (": headers only" if head else ""),
         "parameters": [
             *([_parameter(about.given, "path")] if about.given else ()),
@@ -118,7 +137,7 @@ def _parameter(parameter: Parameter, place: str) -> dict[str, Any]:
         "in": place,
         "description": parameter.about,
         "required": place == "path",
-        "schema": parameter.schema,
+        "schema": for_generators(parameter.schema),
     }
 
 
@@ -152,7 +171,7 @@ def _content(content: Any) -> dict[str, Any]:
 
 
 def _schema(shape: Shape) -> dict[str, Any]:
-    return shape if isinstance(shape, dict) else ref(shape)
+    return for_generators(shape) if isinstance(shape, dict) else ref(shape)
 
 
 def _answer(spec: Response, *, head: bool) -> dict[str, Any]:
@@ -175,8 +194,9 @@ def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str
     result = {"description": f"{HTTPStatus(status).phrase}: {', '.join(codes)}", "headers": _headers(headers)}
     read, head = route.read and status not in _BEFORE_ROUTING, route.method == "HEAD"
     if not head:
+        # Client generators need one plain type for all errors, so the narrower schema is in an extension.
         only = {"status": {"const": status}, "code": {"enum": codes}} | ({"outcome": {"type": "null"}} if read else {})
-        result["content"] = {PROBLEM: {"schema": {"allOf": [ref(ProblemBody), {"properties": only}]}}}
+        result["content"] = {PROBLEM: {"schema": ref(ProblemBody), "x-properties": only}}
     kinds = {"levelled": route.takes_level, "read": read, "head": head}
     return ".".join([str(status), *codes, *(kind for kind, so in kinds.items() if so)]), result
 
@@ -192,39 +212,6 @@ def _structs(routes: Iterable[Route]) -> list[type[msgspec.Struct]]:
         for content in (about.body or {}, *(spec.content for spec in about.answers.values())):
             result |= {shape: None for shape in content.values() if not isinstance(shape, dict)}
     return list(result)
-
-
-def _nested_structs(structs: Iterable[type[msgspec.Struct]]) -> list[type[msgspec.Struct]]:
-    """These structs and all that they contain."""
-    result: dict[type[msgspec.Struct], None] = {}
-
-    def walk(shape: Any) -> None:
-        if isinstance(shape, shapes_of.StructType) and shape.cls not in result:
-            result[shape.cls] = None
-            for field in shape.fields:
-                walk(field.type)
-        for inner in (*getattr(shape, "types", ()), getattr(shape, "item_type", None), getattr(shape, "type", None)):
-            if inner is not None:
-                walk(inner)
-
-    for shape in shapes_of.multi_type_info(structs):
-        walk(shape)
-    return list(result)
-
-
-def _complete_schema(schema: dict[str, Any], struct: type[msgspec.Struct]) -> None:
-    """Adds what msgspec leaves out: which members are optional because they may be UNSET, and which pairs are
-    exclusive.
-    """
-    hints = get_type_hints(struct)
-    left_out = {name for name, hint in hints.items() if UnsetType in get_args(hint)}
-    if "required" in schema:
-        schema["required"] = [name for name in schema["required"] if name not in left_out]
-    pairs = [
-        {"oneOf": [{"required": [name]}, {"required": [f"{name}_base64"]}]} for name in getattr(struct, "EITHER", ())
-    ]
-    if pairs:
-        schema["allOf"] = pairs
 
 
 # `/docs`: the same document as a page for people. It loads nothing from elsewhere and runs no script.
@@ -264,12 +251,7 @@ def reference_page() -> bytes:
 def page(document: Mapping[str, Any]) -> str:
     """The page of an OpenAPI `document`."""
     info = document["info"]
-    operations = [
-        _operation_html(document, path, method, spec)
-        for path, methods in document["paths"].items()
-        for method, spec in methods.items()
-        if method != "head"  # as GET, without the body
-    ]
+    operations = [_tag_html(document, tag) for tag in document["tags"]]
     schemas = [_shape(name, schema) for name, schema in sorted(document["components"]["schemas"].items())]
     title = f"{escape(info['title'])} {escape(info['version'])}"
     return (
@@ -278,8 +260,18 @@ def page(document: Mapping[str, Any]) -> str:
         f'<meta name="viewport" content="width=device-width, initial-scale=1"><style>{_STYLE}</style></head><body>'
         f"<h1>{title}: HTTP API</h1><p>{escape(info['description'])}</p>"
         '<p>For programs: <a href="/openapi.json">openapi.json</a>. HEAD goes wherever GET goes.</p>'
-        f"<main><h2>Operations</h2>{''.join(operations)}<h2>Shapes</h2>{''.join(schemas)}</main></body></html>\n"
+        f"<main>{''.join(operations)}<h2>Shapes</h2>{''.join(schemas)}</main></body></html>\n"
     )
+
+
+def _tag_html(document: Mapping[str, Any], tag: Mapping[str, str]) -> str:
+    operations = [
+        _operation_html(document, path, method, spec)
+        for path, methods in document["paths"].items()
+        for method, spec in methods.items()
+        if tag["name"] in spec["tags"] and method != "head"  # HEAD is GET without the body
+    ]
+    return f"<h2>{escape(tag['name'].capitalize())}</h2><p>{escape(tag['description'])}</p>{''.join(operations)}"
 
 
 def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: Mapping[str, Any]) -> str:
@@ -353,16 +345,12 @@ def _type(schema: Mapping[str, Any]) -> str:
             return f'<a href="#shape-{name}">{name}</a>'
         case {"anyOf": [*some]} | {"oneOf": [*some]}:
             return " or ".join(map(_type, some))
-        case {"allOf": [first, *_]}:
-            return _type(first)
         case {"enum": [*values]}:
             return " or ".join(map(_code, values)) + _default(schema)
         case {"const": value}:
             return _code(value)
         case {"type": "array"}:
             return f"a list of {_type(schema['items'])}" if schema.get("items") else "a list"
-        case {"type": [*kinds]}:
-            return " or ".join(_type({**schema, "type": kind}) for kind in kinds)
         case {"contentSchema": within}:
             return f"lines, each {_type(within)}"
     words = [_KINDS.get(schema.get("type", ""), escape(schema.get("type", "anything")))]

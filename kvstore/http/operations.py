@@ -68,6 +68,11 @@ def matching(pattern: str, *examples: str) -> Schema:
     return {"type": "string", "pattern": f"^(?:{pattern})$"} | ({"examples": [*examples]} if examples else {})
 
 
+def constraint(schema: Schema) -> Schema:
+    """Keywords that require `schema`. Unlike allOf or anyOf, client generators do not derive new types from them."""
+    return {"if": schema, "else": False}
+
+
 def each_line(struct: type[msgspec.Struct]) -> Schema:
     """A stream of lines. OpenAPI 3.1 cannot describe streams, so this describes one line."""
     return {"type": "string", "contentMediaType": JSON, "contentSchema": ref(struct)}

@@ -73,14 +73,14 @@ class Seconds(Parameter):
 
 
 class Flag(Parameter):
-    """True or false; false if it is left out."""
+    """True or false, in any letter case; false if it is left out."""
 
     def __init__(self, name: str, about: str) -> None:
         super().__init__(name, about, {"type": "boolean", "default": False})
 
     def of(self, given: Given) -> bool:
         """Its value. Raises BadRequest."""
-        raw = given.get(self.name, b"false")
+        raw = given.get(self.name, b"false").lower()
         if raw not in (b"true", b"false"):
             raise BadRequest(f"{self.name} must be true or false")
         return raw == b"true"
@@ -224,6 +224,7 @@ LIMIT: Final = Number(
 CURSOR: Final = Opaque("cursor", limits.CURSOR_CHARS_MAX, "The cursor of the previous page.")
 REVERSE: Final = Flag("reverse", "From the last key to the first.")
 KEYS_ONLY: Final = Flag("keys_only", "Leave the values out.")
+AS_TEXT: Final = Flag("text", "Send records, with `value` as text instead of `value_base64` where it is UTF-8.")
 COUNT_ONLY: Final = Flag("count_only", "Only count the keys.")
 DRY_RUN: Final = Flag("dry_run", "Only count them.")
 WATCHED_KEY: Final = Key("key", "The key to watch; instead of prefix.", bytes_min=1)
@@ -240,14 +241,16 @@ TIMEOUT: Final = Query(TIMEOUT_MS)
 REVISION_AT: Final = Query(AT_MS, TIMEOUT_MS)
 WRITE: Final = Query(LEVEL, TIMEOUT_MS)
 PUT: Final = Query(LEVEL, LEASE, TTL_SECONDS, TIMEOUT_MS)
-READ: Final = Query(LEVEL, MIN_REVISION, MAX_STALENESS_MS, REVISION, TIMEOUT_MS)
+READ: Final = Query(LEVEL, MIN_REVISION, MAX_STALENESS_MS, REVISION, AS_TEXT, TIMEOUT_MS)
 RANGE: Final = Query(
-    PREFIX, START, END, READ_LEVEL, LIMIT, CURSOR, REVERSE, KEYS_ONLY, COUNT_ONLY, REVISION, TIMEOUT_MS
+    PREFIX, START, END, READ_LEVEL, LIMIT, CURSOR, REVERSE, KEYS_ONLY, COUNT_ONLY, REVISION, AS_TEXT, TIMEOUT_MS
 )
 SNAPSHOT: Final = Query(SNAPSHOT_LEVEL, TIMEOUT_MS)
 RANGE_DELETE: Final = Query(PREFIX, START, END, DELETE_LEVEL, DRY_RUN, TIMEOUT_MS)
-TXN: Final = Query(TXN_LEVEL, TIMEOUT_MS)
-WATCH: Final = Query(WATCHED_KEY, WATCHED_PREFIX, FROM, PREVIOUS, TIMEOUT_MS)
+STREAM_WRITE: Final = Query(TXN_LEVEL, TIMEOUT_MS)
+TXN: Final = Query(TXN_LEVEL, AS_TEXT, TIMEOUT_MS)
+BATCH: Final = Query(LEVEL, AS_TEXT, TIMEOUT_MS)
+WATCH: Final = Query(WATCHED_KEY, WATCHED_PREFIX, FROM, PREVIOUS, AS_TEXT, TIMEOUT_MS)
 REMOVAL: Final = Query(FORCE, TIMEOUT_MS)
 
 
@@ -285,6 +288,15 @@ class ReadOptions(NamedTuple):
     min_revision: int | None
     max_staleness_s: float | None
     revision: int | None
+    text: bool
+
+
+class ReadWriteOptions(NamedTuple):
+    """The options of a transaction or a batch."""
+
+    level: Level
+    timeout_s: float
+    text: bool
 
 
 class PutOptions(NamedTuple):
@@ -314,6 +326,7 @@ class WatchOptions(NamedTuple):
     start: int | None
     previous: bool
     timeout_s: float
+    text: bool
 
 
 class Cursor(NamedTuple):
@@ -339,6 +352,7 @@ class RangeOptions(NamedTuple):
     keys_only: bool
     count_only: bool
     revision: int | None
+    text: bool
 
 
 def split_target(target: str) -> tuple[str, str]:
@@ -361,15 +375,29 @@ def key_of(raw: str) -> bytes:
 
 @lru_cache(maxsize=1_024)
 def write_options(query: str) -> WriteOptions:
-    """Options of a DELETE or a batch. Raises BadRequest."""
+    """Options of a DELETE. Raises BadRequest."""
     given = WRITE.parse(query)
     return WriteOptions(LEVEL.of(given), timeout_s(given))
 
 
 @lru_cache(maxsize=1_024)
-def transaction_options(query: str) -> WriteOptions:
+def batch_options(query: str) -> ReadWriteOptions:
+    """Options of a batch. Raises BadRequest."""
+    given = BATCH.parse(query)
+    return ReadWriteOptions(LEVEL.of(given), timeout_s(given), AS_TEXT.of(given))
+
+
+@lru_cache(maxsize=1_024)
+def transaction_options(query: str) -> ReadWriteOptions:
     """Options of a transaction, which is never at level ONE. Raises BadRequest."""
     given = TXN.parse(query)
+    return ReadWriteOptions(TXN_LEVEL.of(given), timeout_s(given), AS_TEXT.of(given))
+
+
+@lru_cache(maxsize=1_024)
+def stream_write_options(query: str) -> WriteOptions:
+    """Options of a change to a stream, which is never at level ONE. Raises BadRequest."""
+    given = STREAM_WRITE.parse(query)
     return WriteOptions(TXN_LEVEL.of(given), timeout_s(given))
 
 
@@ -406,7 +434,9 @@ def watch_options(query: str, last_event_id: str | None) -> WatchOptions:
         if DIGITS.fullmatch(last_event_id.encode("utf-8", "surrogateescape")) is None:
             raise BadRequest("Last-Event-ID must be a revision that a watch has sent")
         start = min(int(last_event_id) + 1, limits.REVISION_MAX)
-    return WatchOptions(key or prefix or b"", key is None, start, PREVIOUS.of(given), timeout_s(given))
+    return WatchOptions(
+        key or prefix or b"", key is None, start, PREVIOUS.of(given), timeout_s(given), AS_TEXT.of(given)
+    )
 
 
 def timeout_option(query: str) -> float:
@@ -461,7 +491,7 @@ def read_options(query: str) -> ReadOptions:
             "never changes"
         )
     staleness_s = None if staleness_ms is None else staleness_ms / 1_000
-    return ReadOptions(level, timeout_s(given), min_revision, staleness_s, revision)
+    return ReadOptions(level, timeout_s(given), min_revision, staleness_s, revision, AS_TEXT.of(given))
 
 
 def range_options(query: str) -> RangeOptions:
@@ -480,6 +510,7 @@ def range_options(query: str) -> RangeOptions:
         keys_only=KEYS_ONLY.of(given),
         count_only=COUNT_ONLY.of(given),
         revision=REVISION.of(given),
+        text=AS_TEXT.of(given),
     )
     at = options.cursor
     if at is not None and (at.after < start or (end is not None and at.after >= end)):

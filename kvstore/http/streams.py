@@ -290,7 +290,7 @@ _CLOUD_EVENT: Final[Schema] = {
     "properties": {"specversion": {"const": VERSION}, "id": TEXT, "source": TEXT, "type": TEXT},
 }
 APPEND: Final = Operation(
-    parse.TXN,
+    parse.STREAM_WRITE,
     {201: stamped(AppendedBody, "The event was appended.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, EventIdLow, UpgradeIncomplete, WrongType),
     given=_STREAM,
@@ -318,7 +318,7 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
     """Appends an event: {"fields"}, or a CloudEvent in either mode."""
     name, (level, timeout_s), idempotency_token = (
         parse.key_of(raw_key),
-        parse.transaction_options(query),
+        parse.stream_write_options(query),
         idempotency_token_of(request),
     )
     wanted, cloud_event = b"", await _cloud_event(services, request, timeout_s)
@@ -435,7 +435,7 @@ def _group(stream: Stream, name: bytes, group: Group, now_ms: int) -> GroupBody:
 
 
 REMOVE: Final = Operation(
-    parse.TXN,
+    parse.STREAM_WRITE,
     {200: stamped(CountBody, "The stream is removed, with its events and groups.")},
     (*IDEMPOTENT_WRITE_ERRORS, StreamNotFound, WrongType),
     given=_STREAM,
@@ -445,7 +445,7 @@ REMOVE: Final = Operation(
 
 async def remove(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a stream with its events and groups."""
-    (level, timeout_s), idempotency_token = parse.transaction_options(query), idempotency_token_of(request)
+    (level, timeout_s), idempotency_token = parse.stream_write_options(query), idempotency_token_of(request)
     op = commands.stream(parse.key_of(raw_key), stream_actions.Remove(), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s, level)
     if result.status == NOT_FOUND:

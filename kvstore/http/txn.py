@@ -217,7 +217,7 @@ TRANSACT: Final = Operation(
 
 async def transact(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Executes one of two lists of operations at one revision, depending on comparisons."""
-    level, timeout_s = parse.transaction_options(query)
+    level, timeout_s, text = parse.transaction_options(query)
     idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(
         services, request, TxnBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
@@ -234,12 +234,12 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     encode_rows = partial(
         encode_elements,
         services.budget,
-        lambda row: _record(row[0], row[1:]),
+        lambda row: _record(row[0], row[1:], text),
         media_type=structured_offer(request),
         size=lambda row: len(row[0]) + len(row[1]),
         read_only=not changed,
     )
-    results = await _results(answer.answers, taken, encode_rows)
+    results = await _results(answer.answers, taken, encode_rows, text)
     answer_body = TxnAnswerBody(
         answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
     )
@@ -385,11 +385,13 @@ def _step(body: _Step) -> Step:
 _EncodeRows = Callable[[Sequence[Any]], Awaitable[list[Any]]]
 
 
-async def _results(answers: tuple[Any, ...], steps: tuple[Step, ...], encode_rows: _EncodeRows) -> list[dict[str, Any]]:
-    return [await _result(answer, step, encode_rows) for answer, step in zip(answers, steps, strict=True)]
+async def _results(
+    answers: tuple[Any, ...], steps: tuple[Step, ...], encode_rows: _EncodeRows, text: bool
+) -> list[dict[str, Any]]:
+    return [await _result(answer, step, encode_rows, text) for answer, step in zip(answers, steps, strict=True)]
 
 
-async def _result(answer: Any, step: Step, encode_rows: _EncodeRows) -> dict[str, Any]:
+async def _result(answer: Any, step: Step, encode_rows: _EncodeRows, text: bool) -> dict[str, Any]:
     if isinstance(step, txn_steps.Put):
         return {"op": "put", "version": answer}
     if isinstance(step, txn_steps.Delete):
@@ -397,7 +399,7 @@ async def _result(answer: Any, step: Step, encode_rows: _EncodeRows) -> dict[str
     if isinstance(step, txn_steps.DeleteRange):
         return {"op": "delete_range", "deleted": answer}
     if isinstance(step, txn_steps.Get):
-        return {"op": "get", "record": None if answer is None else _record(step.key, answer)}
+        return {"op": "get", "record": None if answer is None else _record(step.key, answer, text)}
     if isinstance(step, txn_steps.ChangeStream):
         return (
             {"op": "append", "id": show_id(answer)}
@@ -408,10 +410,10 @@ async def _result(answer: Any, step: Step, encode_rows: _EncodeRows) -> dict[str
         count, rows, more = answer
         return {"op": "range", "count": count, "more": more, "records": await encode_rows(rows)}
     succeeded, inner = answer
-    results = await _results(inner, step.then if succeeded else step.otherwise, encode_rows)
+    results = await _results(inner, step.then if succeeded else step.otherwise, encode_rows, text)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 
-def _record(key: bytes, raw: Any) -> RecordBody:
+def _record(key: bytes, raw: Any, text: bool) -> RecordBody:
     *plain, stamp = raw
-    return RecordBody.of(key, Record._make([*plain, Stamp._make(stamp)]))
+    return RecordBody.of(key, Record._make([*plain, Stamp._make(stamp)]), text=text)

@@ -12,6 +12,7 @@ events and the opening comment have an id too, because a browser (EventSource) r
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import cache, partial
 from typing import ClassVar, Final
 
 import msgspec
@@ -127,11 +128,13 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
     began = began_ms(machine.settings)
     if began or machine.revision:  # an empty node does not know yet when its cluster began
         headers += b"KV-Began: %d\r\n" % began
-    events = _events(services, watch, began, previous=options.previous)
+    events = _events(services, watch, began, _encoder(with_previous=options.previous, text=options.text))
     return StreamAnswer(200, headers, events, close=watch.close, endless=True)
 
 
-async def _events(services: Services, watch: Watch, began: int, *, previous: bool) -> AsyncGenerator[bytes, None]:
+async def _events(
+    services: Services, watch: Watch, began: int, encode_event: Callable[[Change], bytes]
+) -> AsyncGenerator[bytes, None]:
     loop = asyncio.get_running_loop()
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
     sent = watch.revision
@@ -144,7 +147,7 @@ async def _events(services: Services, watch: Watch, began: int, *, previous: boo
                 return
             sent = watch.revision
             if changes:
-                async for part in _encoded(changes, _with_previous if previous else _plain):
+                async for part in _encoded(changes, encode_event):
                     yield part
             elif services.store.ready() is None:
                 # A watch may start at a revision that the store has not reached.
@@ -166,19 +169,21 @@ async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes])
             yield chunk
 
 
-def _plain(change: Change) -> bytes:
-    return _event(change, UNSET)
+@cache
+def _encoder(*, with_previous: bool, text: bool) -> Callable[[Change], bytes]:
+    """Watches with equal options get the same function, and so share the encoding of each event."""
+    return partial(_event, with_previous=with_previous, text=text)
 
 
-def _with_previous(change: Change) -> bytes:
-    return _event(change, None if change.previous is None else RecordBody.of(change.key, change.previous))
+def _event(change: Change, *, with_previous: bool, text: bool) -> bytes:
+    revision, key, record, before = change
+    previous: RecordBody | UnsetType | None = UNSET
+    if with_previous:
+        previous = None if before is None else RecordBody.of(key, before, text=text)
 
-
-def _event(change: Change, previous: RecordBody | UnsetType | None) -> bytes:
-    revision, key, record, _ = change
     if record is None:
         return b"event: delete\ndata: %b\n\n" % encode(DeletedBody(*text_or_bytes(key), revision, previous), _JSON)
-    body = PutBody(**msgspec.structs.asdict(RecordBody.of(key, record)), previous=previous)
+    body = PutBody(**msgspec.structs.asdict(RecordBody.of(key, record, text=text)), previous=previous)
     return b"event: put\ndata: %b\n\n" % encode(body, _JSON)
 
 

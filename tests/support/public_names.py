@@ -327,6 +327,9 @@ def _content(name: str, content: dict[str, Any], document: Any, verb: str) -> Ta
     """The media types of a body and their fields. Fields of equal schemas are listed once."""
     found: Table = {}
     seen = []
+    content = dict(content)
+    if structured := content.pop("application/*", None):
+        content |= {"application/json": structured, "application/msgpack": structured}
     for media, each in content.items():
         found[f"{name} {media}"] = frozenset()
         if each["schema"] not in seen:
@@ -362,19 +365,23 @@ def _fields(path: str, schema: dict[str, Any], document: Any, verb: str, within:
     for name, mark in {"items": "[]", "additionalProperties": ".*", "contentSchema": ""}.items():
         if isinstance(schema.get(name), dict):
             found |= _fields(path + mark, schema[name], document, verb, within)
-    for each in schema.get("anyOf", ()):
+    for each in _alternatives(schema):
         for name, words in _fields(path, each, document, verb, within).items():
             # With several alternative shapes, no field is always present.
-            several = sum("$ref" in other for other in schema["anyOf"]) > 1
+            several = sum("$ref" in other for other in _alternatives(schema)) > 1
             found[name] = found.get(name, frozenset()) | (words - {"required", "always"} if several else words)
     return found
+
+
+def _alternatives(schema: dict[str, Any]) -> list[dict[str, Any]]:
+    return [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
 
 
 def _types(schema: dict[str, Any], document: Any, verb: str) -> set[str]:
     """The JSON types of a value, and for input also the allowed enum values."""
     schema = _resolved(schema, document)
-    if "anyOf" in schema:
-        return set().union(*(_types(each, document, verb) for each in schema["anyOf"]))
+    if _alternatives(schema):
+        return set().union(*(_types(each, document, verb) for each in _alternatives(schema)))
     allowed = schema.get("enum", [schema["const"]] if "const" in schema else [])
     if allowed:
         return {f"takes {each}" for each in allowed} if verb == "takes" else {"gives string"}

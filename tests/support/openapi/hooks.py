@@ -8,6 +8,7 @@ import os
 import re
 from typing import Any
 
+import jsonschema_rs
 import msgspec
 import schemathesis
 from schemathesis import GenerationMode
@@ -45,6 +46,18 @@ def encode_msgpack(context: Any, value: Any) -> bytes:
 @schemathesis.deserializer(MSGPACK)
 def decode_msgpack(context: Any, response: Any) -> Any:
     return msgspec.msgpack.decode(response.content)
+
+
+@schemathesis.check
+def problem_is_documented(context: Any, response: Any, case: Any) -> None:
+    """The code and outcome of an error are among those that `x-properties` gives for its route and status."""
+    document = case.operation.schema.raw_schema
+    operation = document["paths"][case.path].get(response.request.method.lower(), {})
+    reference = operation.get("responses", {}).get(str(response.status_code), {}).get("$ref")
+    if reference is None:
+        return
+    for media in document["components"]["responses"][reference.rpartition("/")[2]].get("content", {}).values():
+        assert jsonschema_rs.is_valid({"properties": media["x-properties"]}, response.json()), response.text
 
 
 @schemathesis.hook

@@ -79,8 +79,8 @@ def test_request_targets_are_split_at_the_first_question_mark(target: str, split
 
 def test_defaults_are_quorum_and_the_default_deadline() -> None:
     assert parse.write_options("") == (Level.QUORUM, limits.TIMEOUT_MS_DEFAULT / 1_000)
-    assert parse.read_options("") == (Level.QUORUM, limits.TIMEOUT_MS_DEFAULT / 1_000, None, None, None)
-    assert parse.read_options("level=one&timeout_ms=20&min_revision=0") == (Level.ONE, 0.02, 0, None, None)
+    assert parse.read_options("") == (Level.QUORUM, limits.TIMEOUT_MS_DEFAULT / 1_000, None, None, None, False)
+    assert parse.read_options("level=one&timeout_ms=20&min_revision=0") == (Level.ONE, 0.02, 0, None, None, False)
     assert parse.read_options("level=one&max_staleness_ms=150").max_staleness_s == 0.15
     assert parse.write_options("&level=a%6cl&").level is Level.ALL
 

@@ -72,6 +72,26 @@ def test_document_has_exactly_the_servers_routes() -> None:
     assert {(route.method, route.path) for route in ROUTES} <= documented
 
 
+def test_every_operation_has_one_of_the_tags() -> None:
+    used = {tuple(operation["tags"]) for methods in DOCUMENT["paths"].values() for operation in methods.values()}
+    assert used == {(tag["name"],) for tag in DOCUMENT["tags"]}
+
+
+def test_document_avoids_what_breaks_client_generators() -> None:
+    """tests/e2e/store/test_generated_clients.py runs the generators themselves."""
+
+    def check(part: Any) -> None:
+        if isinstance(part, dict):
+            assert "allOf" not in part
+            assert "discriminator" not in part or "oneOf" in part
+            assert part.get("type") != "array" or "items" in part
+            part = [each for name, each in part.items() if name != "if"]
+        for each in part if isinstance(part, list) else ():
+            check(each)
+
+    check(DOCUMENT)
+
+
 def test_operation_ids_are_unique() -> None:
     names = [operation["operationId"] for methods in DOCUMENT["paths"].values() for operation in methods.values()]
     assert len(set(names)) == len(names)
@@ -137,7 +157,7 @@ def test_every_error_class_is_documented() -> None:
         (problem["status"]["const"], code)
         for response in DOCUMENT["components"]["responses"].values()
         if "content" in response
-        for problem in [response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]]
+        for problem in [response["content"]["application/problem+json"]["x-properties"]]
         for code in problem["code"]["enum"]
     }
     # No route documents method_not_allowed.

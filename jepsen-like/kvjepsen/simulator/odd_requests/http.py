@@ -123,11 +123,11 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         target = _DOCUMENT["components"]["schemas"][name]
-        if "anyOf" in schema:  # each alternative narrows some properties of the target
-            target = target | {"properties": target["properties"] | draw.choice(schema["anyOf"])["properties"]}
+        if "if" in schema:  # each alternative narrows some properties of the target
+            target = target | {"properties": target["properties"] | draw.choice(schema["if"]["anyOf"])["properties"]}
         return _from_schema(draw, name, target)
-    if "anyOf" in schema:
-        return _from_schema(draw, field, draw.choice(schema["anyOf"]))
+    if alternatives := schema.get("anyOf") or schema.get("oneOf"):
+        return _from_schema(draw, field, draw.choice(alternatives))
     if "enum" in schema:
         return draw.choice(schema["enum"])
     types = schema.get("type", "string")
