@@ -1,17 +1,21 @@
-"""The main job, from nothing to a checked cluster: `cluster/quickstart.sh` ends up here.
+"""The quickstart, which `cluster/quickstart.sh` runs: three nodes, three levels, and their odds.
 
-Starts three nodes, imports the sources of the standard library, kills the leader in the middle, brings it back, reads
-every key through every node, restarts everything and reads it all again. The cluster is left running. What was
-acknowledged is recorded in a ledger with each value's SHA-256; the exit code is 0 only if nothing is missing.
+1. It imports the sources of the standard library, and kills the leader halfway. Each acknowledged write is recorded in
+   a ledger, and read back through every node.
+2. It runs one availability trial of the harness for each number of failed nodes, and checks the ledger again.
+3. It weights those trials, and compares the result with the formulas.
+
+The exit code is 0 only if nothing was lost and every prediction held. The cluster is left running.
 """
 
 import asyncio
+import math
+import secrets
 import shlex
-import signal
 import sys
 import sysconfig
 import time
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,187 +28,206 @@ from kvcli.transfer.importer import Importer
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME
-from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit_by_range
-from kvjepsen.run.observer import Convergence, NotConverged, wait_converged
+from kvjepsen.odds.cells import formulas, weighted_estimate
+from kvjepsen.odds.clusters import RealCluster, election_settings
+from kvjepsen.odds.plan import LEVELS, Layout, Trial, is_available
+from kvjepsen.odds.results import Observation
+from kvjepsen.odds.write import Attempt
+from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
+from kvjepsen.run.observer import NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
-from kvstore.util.tasks import Tasks
 
 NODES: Final = 3
 
-_IMPORT_S_MIN: Final = 20.0
-_IMPORT_BYTES_MAX: Final = 256 << 20
-_IN_FLIGHT: Final = 64
+_DOWN_PROBABILITY: Final = 0.1
+_PREFIX: Final = "python-{}.{}.{}".format(*sys.version_info[:3])
+_IN_FLIGHT: Final = 2  # batches; with many, all files would be sent before the kill
 _GIVE_UP_S: Final = 30.0
 _NOT_LIBRARY: Final = (b"site-packages/", b"dist-packages/")
-_SHOWN: Final = 10
+_FINDINGS_SHOWN_MAX: Final = 10
+_OUTCOME_WORDS: Final = {"acknowledged": "served", "refused": "refused", "unknown": "unknown"}
 
 
-@dataclass
-class Report:
-    """The results of the steps, in order."""
+async def run(cluster: Cluster) -> list[str]:
+    """Run and print the three steps. Return what was lost or not as predicted.
 
-    files: int = 0
-    passes: int = 0
-    keys: int = 0
-    bytes: int = 0
-    import_s: float = 0.0
-    retries: int = 0
-    victim: str = ""
-    written_before: int = 0
-    next_write_s: float | None = None
-    convergence: list[Convergence] = field(default_factory=list)
-    audits: list[Audit] = field(default_factory=list)
-    problem: str | None = None
+    Raises KvError, LocalError or NotConverged if a step cannot be done.
+    """
+    ledger = Ledger()
 
-    @property
-    def lost(self) -> int:
-        """Keys that are absent, old, or could not be read, over all nodes, levels and both times."""
-        return sum(
-            finding.kind in ("lost", "stale", "unreadable") for audit in self.audits for finding in audit.findings
-        )
+    click.echo("1. Import Python's standard library into three nodes, and kill the leader")
+    prefixes = await _import_and_kill_leader(cluster, ledger)
+    if problems := await _audit(cluster, ledger, prefixes):
+        return problems
 
-    @property
-    def altered(self) -> int:
-        """Keys that hold something else than what was acknowledged."""
-        return sum(len(audit.findings) for audit in self.audits) - self.lost
+    click.echo("\n2. Kill nodes, and write at each level (predicted / happened)")
+    trials = _TrialCluster(cluster)
+    observations = [await trials.run_with_nodes_down(count) for count in range(NODES + 1)]
+    _show(trial_lines(observations))
+    problems = await _audit(cluster, ledger, prefixes)
 
-    @property
-    def good(self) -> bool:
-        """Everything was done, and nothing was lost or altered."""
-        complete = self.problem is None and self.next_write_s is not None and len(self.audits) == 2
-        return complete and self.lost == 0 and self.altered == 0
+    click.echo(f"\n3. Weight these trials: availability if each node is down {_DOWN_PROBABILITY:.0%} of the time")
+    _show(odds_lines(observations))
+    return [*problems, *mismatches(observations)]
+
+
+def _show(lines: Iterable[str]) -> None:
+    for line in lines:
+        click.echo(f"   {line}")
+
+
+# -- the import
 
 
 class _LeaderKiller(Progress):
-    """Kills the leader when half of the first pass is acknowledged, and notes when the next acknowledgement comes."""
+    """Kills the leader once `after_keys` are acknowledged, and measures how long writes then pause."""
 
-    def __init__(self, cluster: Cluster, report: Report) -> None:
+    def __init__(self, cluster: Cluster, leader: str, after_keys: int) -> None:
         super().__init__("imported")
+        self.pause_s: float | None = None
         self._cluster = cluster
-        self._story = report
-        self._tasks = Tasks("quickstart")
-        self._killing: asyncio.Task[None] | None = None
-        self._killed_s = 0.0
-        self._dead_s: float | None = None
+        self._after_keys = after_keys
+        self._leader = leader
+        self._killed_s: float | None = None
 
     def advance(self, size: int = 0, units: int = 1) -> None:
         super().advance(size, units)
-        if self._killing is None and self.keys >= self._story.files // 2:
-            self._killing = self._tasks.start(self._kill(), awaited=True)
+        if self._killed_s is None and self.keys >= self._after_keys:
+            self._killed_s = time.monotonic()
+            self._cluster.kill(self._leader)  # this blocks, so that the import cannot finish first
 
     def acknowledged(self, begun_s: float) -> None:
-        """Record an acknowledgement. It counts as the first after the kill only if its write started after the leader
-        died.
-        """
-        if self._dead_s is not None and self._story.next_write_s is None and begun_s >= self._dead_s:
-            self._story.next_write_s = time.monotonic() - self._killed_s
-
-    async def done(self) -> None:
-        """Wait for the kill, and raise its error, if any."""
-        if self._killing is not None:
-            await self._killing
-
-    async def _kill(self) -> None:
-        leader = await asyncio.to_thread(self._cluster.wait_leader)
-        output.message(f"killing the leader, {leader}, with {signal.SIGKILL.name}")
-        self._killed_s = time.monotonic()
-        await asyncio.to_thread(self._cluster.kill, leader)
-        self._story.victim, self._story.written_before, self._dead_s = leader, self.keys, time.monotonic()
+        """Record an acknowledgement. It ends the pause only if its write began after the leader had died."""
+        if self.pause_s is None and self._killed_s is not None and begun_s > self._killed_s:
+            self.pause_s = time.monotonic() - self._killed_s
 
 
-async def run(cluster: Cluster, report: Report, ledger: Ledger) -> None:
-    """Fills `report`. Raises KvError, LocalError or NotConverged when a step cannot be done."""
-    library = Path(sysconfig.get_path("stdlib"))
-    tree = Tree(str(library), ["*.py"], skip_too_large=True)
+async def _import_and_kill_leader(cluster: Cluster, ledger: Ledger) -> list[bytes]:
+    """Import the files, and a second time if no write began after the kill. Return the prefix of each pass."""
+    tree = Tree(sysconfig.get_path("stdlib"), ["*.py"], skip_too_large=True)
     tree.files = [(path, relative) for path, relative in tree.files if not relative.startswith(_NOT_LIBRARY)]
     tree.problems = []
-    report.files = len(tree.files)
-    output.message(f"importing {report.files:,} files of {library} repeatedly for about {_IMPORT_S_MIN:.0f} s")
-    prefixes = await _import(cluster, tree, report, ledger)
 
-    output.message(f"restarting {report.victim}")
-    await asyncio.to_thread(cluster.restart, report.victim)
-    await _check(cluster, report, ledger, prefixes)
-
-    output.message("restarting the whole cluster")
-    await asyncio.to_thread(cluster.down)
-    await asyncio.to_thread(cluster.up)
-    await _check(cluster, report, ledger, prefixes)
-
-
-async def _import(cluster: Cluster, tree: Tree, report: Report, ledger: Ledger) -> list[bytes]:
-    """Import the tree under new prefixes until the minimum time has passed and a write has followed the kill. Returns
-    the prefixes.
-    """
-    version = "python-{}.{}.{}".format(*sys.version_info[:3])
     prefixes: list[bytes] = []
-    with _LeaderKiller(cluster, report) as progress:
-        while (report.import_s < _IMPORT_S_MIN or report.next_write_s is None) and report.bytes < _IMPORT_BYTES_MAX:
-            prefixes.append(f"{version}/{len(prefixes) + 1}/".encode())
-            endpoints = cluster.topology.endpoints
-            # On a slow machine, requests with the usual timeout would be sent again and again before any is answered.
-            client = RecordingClient(endpoints, ledger, timeout_s=_GIVE_UP_S, on_acknowledged=progress.acknowledged)
-            async with client:
-                importer = Importer(
-                    client, level="quorum", in_flight=_IN_FLIGHT, give_up_s=_GIVE_UP_S, progress=progress
-                )
+    leader = await asyncio.to_thread(cluster.wait_leader)
+    with _LeaderKiller(cluster, leader, len(tree.files) // 2) as killer:
+        # On a slow machine, requests with the usual timeout would be sent again and again before any is answered.
+        client = RecordingClient(cluster.endpoints, ledger, timeout_s=_GIVE_UP_S, on_acknowledged=killer.acknowledged)
+        async with client:
+            while killer.pause_s is None:
+                prefixes.append(f"{_PREFIX}/{len(prefixes) + 1}/".encode())
+                importer = Importer(client, level="quorum", in_flight=_IN_FLIGHT, give_up_s=_GIVE_UP_S, progress=killer)
                 summary = await importer.run(tree.items(prefixes[-1]))
-            if summary.fatal is not None:
-                raise summary.fatal
-            report.passes += 1
-            report.keys += summary.keys
-            report.bytes += summary.bytes
-            report.import_s += summary.seconds
-            report.retries += summary.retries
-            await progress.done()
+                if summary.fatal is not None:
+                    raise summary.fatal
+                if not summary.keys:
+                    raise LocalError("no file of the standard library could be imported")
+
+    written = f"Wrote {killer.keys:,} files, {human_bytes(killer.bytes)}."
+    _show([f"{written} Killed {leader} halfway; writes resumed after {killer.pause_s:.2f} s."])
+    await asyncio.to_thread(cluster.restart, leader)
     return prefixes
 
 
-async def _check(cluster: Cluster, report: Report, ledger: Ledger, prefixes: list[bytes]) -> None:
-    output.message("waiting until all nodes have the same state")
-    report.convergence.append(await wait_converged(cluster, timeout_s=60.0))
-    output.message(f"reading {len(ledger):,} keys through {NODES} nodes, at QUORUM and at ONE")
+async def _audit(cluster: Cluster, ledger: Ledger, prefixes: list[bytes]) -> list[str]:
+    """Read every key through every node, at QUORUM and at ONE. Print the totals, and return the first findings."""
+    await wait_converged(cluster, timeout_s=60.0)
     nodes = {node.name: node.http for node in cluster.topology.nodes}
-    report.audits.append(await audit_by_range(ledger, nodes, prefixes))
+    findings = (await audit_by_range(ledger, nodes, prefixes)).findings
+
+    lost = sum(each.kind in ("lost", "stale", "unreadable") for each in findings)
+    _show([f"Read every file back from every node: {lost} lost, {len(findings) - lost} altered."])
+    return [f"{each.kind}: {each.key!r}, {each.where}: {each.detail}" for each in findings[:_FINDINGS_SHOWN_MAX]]
 
 
-def rows(report: Report, seconds: float) -> list[tuple[str, str]]:
-    """The table of what happened."""
-    passes = f"written {report.passes} times, each under its own prefix" if report.passes > 1 else "written once"
-    waited = "never" if report.next_write_s is None else f"{report.next_write_s:.2f} s after it"
-    checks = [f"{audit.reads:,} reads" for audit in report.audits]
-    agreed = [f"{c.digest} at index {c.applied_index}" for c in report.convergence]
-    after = report.keys - report.written_before
-    return [
-        ("standard library", f"{report.files:,} files, {passes}"),
-        ("keys written", f"{report.keys:,}, {human_bytes(report.bytes)}, in {report.import_s:.1f} s"),
-        ("leader killed", f"{report.victim or 'none'}; next write acknowledged {waited}"),
-        ("written before the kill, after", f"{report.written_before:,}, {after:,} ({report.retries:,} retries)"),
-        ("checked: with the node back", checks[0] if checks else "not done"),
-        ("checked: everything restarted", checks[1] if len(checks) > 1 else "not done"),
-        ("all nodes agree, both times", "; ".join(agreed) or "not done"),
-        ("lost", str(report.lost)),
-        ("altered", str(report.altered)),
-        ("time", f"{seconds:.0f} s"),
+# -- the trials
+
+
+class _TrialCluster(RealCluster):
+    """The harness's trials on a cluster that the user keeps."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster, "kill", int(election_settings()["KV_ELECTION_MS_MAX"]))
+        # In a reused cluster, the writes of an earlier run must not pass for those of this one.
+        self._prefix = f"quickstart/{secrets.token_hex(4)}/"
+
+    @property
+    def kinds(self) -> Sequence[str]:
+        """None besides plain puts: the others need further ports, and change a setting."""
+        return ()
+
+    async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
+        return await super().attempt(name, self._prefix + key, value, level, left_s)
+
+    async def read(self, name: str, key: str) -> bytes | None:
+        return await super().read(name, self._prefix + key)
+
+    async def run_with_nodes_down(self, count: int) -> Observation:
+        """Run a trial that kills `count` nodes, the leader among them."""
+        return await self.run_trial(Trial(NODES, tuple(self.names[:count]), leader_failed=count > 0))
+
+
+def trial_lines(observations: Sequence[Observation]) -> Iterator[str]:
+    """The table of predictions and outcomes. `observations` is indexed by the number of nodes that were down."""
+    rows = [[f"{down} of {NODES}", *(_cell(each, level) for level in LEVELS)] for down, each in enumerate(observations)]
+    yield from output.aligned(["down", *map(str.upper, LEVELS)], rows)
+
+    # After its nodes return, a trial reads each write back and checks its receipt.
+    one_left = observations[NODES - 1]
+    if one_left.served("one") and not one_left.wrong:
+        yield "With two down, the write at ONE was pending. They returned, and it arrived."
+
+
+def _cell(observation: Observation, level: str) -> str:
+    predicted = "served" if is_available(level, NODES, len(observation.trial.failed)) else "refused"
+    mark = " (WRONG)" if observation.mismatch(level) else ""
+    return f"{predicted} / {_OUTCOME_WORDS[observation.outcomes[level]]}{mark}"
+
+
+# -- the odds
+
+
+def _weighted(observations: Sequence[Observation], level: str) -> float:
+    return weighted_estimate(observations, Layout(NODES), _DOWN_PROBABILITY, level).estimate
+
+
+def odds_lines(observations: Sequence[Observation]) -> Iterator[str]:
+    """The weighted trials beside both formulas."""
+    predicted = formulas(Layout(NODES), _DOWN_PROBABILITY)
+    rows = [
+        ["these trials", *(f"{_weighted(observations, level):.1%}" for level in LEVELS)],
+        ["exact formula: enough nodes are alive", *(f"{predicted[level]:.1%}" for level in LEVELS)],
+        ["documented formula: no majority has failed", "-", f"{predicted['documented']:.1%}", "-"],
     ]
+    yield from output.aligned(["", *map(str.upper, LEVELS)], rows)
+    yield "The documented formula is wrong for four nodes. To see it: kv chaos odds --nodes 4"
 
 
-def _next_steps(cluster: Cluster, example: str) -> str:
+def mismatches(observations: Sequence[Observation]) -> Iterator[str]:
+    """Everything in which the trials contradict a prediction, a guarantee or a formula."""
+    for each in observations:
+        yield from each.wrong
+        for level in filter(each.mismatch, LEVELS):
+            yield f"not as predicted: {level.upper()} was {each.outcomes[level]} with {len(each.trial.failed)} down"
+
+    predicted = formulas(Layout(NODES), _DOWN_PROBABILITY)
+    expected = [*((level, predicted[level]) for level in LEVELS), ("quorum", predicted["documented"])]
+    for level, share in expected:
+        if not math.isclose(weighted := _weighted(observations, level), share):
+            yield f"not as predicted: {level.upper()} is served {weighted:.1%} of the time, not {share:.1%}"
+
+
+# -- the command
+
+
+def _next_steps(cluster: Cluster) -> str:
     activate = _path_from_here(Path(sys.executable).with_name("activate"))
     where = _path_from_here(cluster.topology.directory)
-    return f"""
-Three nodes are running: {" ".join(cluster.topology.endpoints)}
-Web page: {cluster.topology.endpoints[0]}/ui
-
-Try:
-  . {activate}
-  eval "$(kv cluster env --dir {where})"
-  kv get {example} | head -n 3
-  kv put greeting "hello" && kv get greeting
+    return f"""The nodes keep running. Open {cluster.endpoints[0]}/ui, or try:
+  . {activate} && eval "$(kv cluster env --dir {where})"
+  kv get {_PREFIX}/1/this.py | head -n 3
   kv cluster kill leader && kv put greeting "still here" && kv cluster up
-
-Stop them, and delete their data:
-  kv cluster down --purge --dir {where}"""
+Stop them, and delete their data: kv cluster down --purge --dir {where}"""
 
 
 def _path_from_here(path: Path) -> str:
@@ -221,34 +244,32 @@ def _path_from_here(path: Path) -> str:
     help="Directory of the cluster.",
 )
 def main(directory: Path) -> None:
-    """Start three nodes, load them, kill their leader, restart them, and check that nothing was lost.
+    """Start three nodes, kill them while writing at each level, and compare what is served with the odds.
 
-    The cluster is left running. Exit code 0 only if every node returns every acknowledged write.
+    The cluster is left running. Exit code 0 only if no acknowledged write is lost, and every prediction holds.
     """
     started_at = time.monotonic()
-    report, ledger = Report(), Ledger()
     if (directory / FILE_NAME).exists():
         output.message(f"reusing the cluster in {directory}; its other keys are kept")
     try:
-        cluster = bring_up(directory, NODES, progress=output.message)
+        cluster = bring_up(directory, NODES, env=election_settings())  # the trials wait for these timeouts
     except LocalError as error:
         output.message(str(error))
         sys.exit(error.exit_code)
+
     try:
-        asyncio.run(run(cluster, report, ledger))
+        problems = asyncio.run(run(cluster))
     except (KvError, LocalError, NotConverged) as error:
-        report.problem = str(error)
+        problems = [f"did not finish: {error}"]
     except KeyboardInterrupt:
         output.message(f"interrupted; the nodes keep running. Stop them: kv cluster down --purge --dir {directory}")
         sys.exit(130)
-    for name, value in rows(report, time.monotonic() - started_at):
-        click.echo(f"{name:<32}{value}")
-    for finding in [finding for audit in report.audits for finding in audit.findings][:_SHOWN]:
-        output.message(f"{finding.kind}: {finding.key!r}, {finding.where}: {finding.detail}")
-    if report.problem is not None:
-        output.message(f"did not finish: {report.problem}")
-    click.echo(_next_steps(cluster, "python-{}.{}.{}/1/this.py".format(*sys.version_info[:3])))
-    sys.exit(0 if report.good else 1)
+
+    for problem in dict.fromkeys(problems):
+        output.message(problem)
+    verdict = "FAILED after" if problems else "Passed in"
+    click.echo(f"\n{verdict} {time.monotonic() - started_at:.0f} s. {_next_steps(cluster)}")
+    sys.exit(1 if problems else 0)
 
 
 if __name__ == "__main__":

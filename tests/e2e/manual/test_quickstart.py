@@ -1,45 +1,72 @@
-"""The quickstart imports the standard library, kills the leader halfway, and loses no key."""
+"""The quickstart prints what the README shows, fails on any mismatch, and leaves its cluster running."""
 
-from pathlib import Path
+import re
 
 import pytest
 
 from kvcli import quickstart
-from kvcluster.pytest_plugin import ClusterFactory
+from kvcluster.lifecycle import destroy
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import FILE_NAME
-from kvjepsen.run.ledger import Ledger
+from kvjepsen.odds.plan import LEVELS, Trial, node_names
+from kvjepsen.odds.results import Observation
 from tests.support.commands import run_module
+from tests.support.pages import blocks
+
+(SHOWN,) = (block.text for block in blocks("README.md") if block.text.startswith("1. Import"))
+
+
+def without_import_figures(text):
+    """They depend on the version of Python, the election and the machine."""
+    return re.sub(r"Wrote .*", lambda line: re.sub(r"\d+([.,]\d+)*", "N", line[0]), text)
+
+
+@pytest.fixture
+def observations():
+    """Those of a correct cluster, by the number of nodes that were down."""
+    served = [("one", "quorum", "all"), ("one", "quorum"), ("one",), ()]
+    return [
+        Observation(
+            Trial(3, node_names(down), leader_failed=down > 0),
+            "n1",
+            {level: "acknowledged" if level in levels else "refused" for level in LEVELS},
+        )
+        for down, levels in enumerate(served)
+    ]
+
+
+def test_the_readme_shows_the_tables_of_a_correct_cluster(observations):
+    assert list(quickstart.mismatches(observations)) == []
+    for lines in (quickstart.trial_lines(observations), quickstart.odds_lines(observations)):
+        assert "\n   ".join(lines) in SHOWN
+
+
+@pytest.mark.parametrize("down", range(4))
+@pytest.mark.parametrize("level", LEVELS)
+def test_any_other_outcome_is_a_mismatch_and_changes_the_odds(observations, down, level):
+    observations[down].outcomes[level] = "unknown" if observations[down].served(level) else "acknowledged"
+    assert f"with {down} down" in next(quickstart.mismatches(observations))
+    assert "".join(quickstart.trial_lines(observations)).count("WRONG") == 1
+    assert "\n   ".join(quickstart.odds_lines(observations)) not in SHOWN
+
+
+def test_a_lost_pending_write_is_a_mismatch(observations):
+    observations[2].wrong.append("it is gone")
+    assert list(quickstart.mismatches(observations)) == ["it is gone"]
+    assert "arrived" not in "".join(quickstart.trial_lines(observations))
 
 
 @pytest.mark.long
-async def test_no_key_is_lost_when_the_leader_dies_in_the_middle_of_an_import(
-    kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(quickstart, "_IMPORT_S_MIN", 0.1)
-    cluster = kv_cluster(3)
-    story, ledger = quickstart.Report(), Ledger()
-    await quickstart.run(cluster, story, ledger)
-    print(*(f"{name:<32}{value}" for name, value in quickstart.rows(story, 0)), sep="\n")
-    assert story.good
-    assert story.keys == story.passes * story.files == len(ledger) > 100
-    assert story.files // 2 <= story.written_before < story.keys
-    assert [audit.reads for audit in story.audits] == [6 * story.keys] * 2
-    assert [cluster.state(name) for name in cluster.topology.names] == ["running"] * 3
-
-
-@pytest.mark.long
-def test_the_quickstart_leaves_a_cluster_running_and_says_how_to_stop_it(tmp_path: Path) -> None:
+def test_the_quickstart_prints_what_the_readme_shows_on_a_new_and_on_a_reused_cluster(tmp_path):
     directory = tmp_path / "cluster"
     try:
-        done = run_module("kvcli.quickstart", "--dir", str(directory), timeout_s=300)
-        assert done.returncode == 0, done.stderr
-        assert "\nlost                            0\n" in done.stdout
-        assert f"cluster down --purge --dir {directory}" in done.stdout
-        cluster = Cluster.open(directory)
-        assert [cluster.state(name) for name in cluster.topology.names] == ["running"] * 3
-    finally:
-        if (directory / FILE_NAME).exists():
+        for _ in range(2):
+            done = run_module("kvcli.quickstart", "--dir", str(directory), timeout_s=300)
+            assert done.returncode == 0, done.stderr
+            steps, _, advice = done.stdout.partition("\nPassed in")
+            assert without_import_figures(steps).strip() == without_import_figures(SHOWN).strip()
+            assert f"cluster down --purge --dir {directory}" in advice
+
             cluster = Cluster.open(directory)
-            for name in cluster.topology.names:
-                cluster.kill(name)
+            assert [cluster.state(name) for name in cluster.topology.names] == ["running"] * 3
+    finally:
+        destroy(directory)
