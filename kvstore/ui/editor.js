@@ -11,13 +11,18 @@ export const LEVELS = [
   ["all", "All – on every voter"],
 ];
 
-// Line ends other than \n would be changed by the field in which text is edited.
-const editable = (text) => text !== null && !text.includes("\r");
+// A text field turns every line end into \n. Returns the one to restore, or null if the value cannot be edited as text:
+// it is not UTF-8, or has several kinds of line ends.
+function lineEndOf(bytes) {
+  const [first = "\n", ...others] = new Set(bytes.match(/\r\n?|\n/g));
+  return textOf(bytes) === null || others.length > 0 ? null : first;
+}
 
 // `record` is null for a new key. `written(key, response, notice)` is called after a successful write.
 export function editor({ record, prefix = "", value = record?.value ?? "", written, cancelled }) {
   const text = textOf(value);
-  let format = editable(text) ? "text" : "hex";
+  let lineEnd = lineEndOf(value);
+  let format = lineEnd ? "text" : "hex";
   const name = el("input", {
     value: textOf(prefix) ?? "",
     spellcheck: "false",
@@ -53,8 +58,8 @@ export function editor({ record, prefix = "", value = record?.value ?? "", writt
     validation.textContent = one ? "Level one supports neither conditions nor leases." : "";
   });
   formats.addEventListener("change", () => {
-    const now = bytesOf(area.value, format);
-    const next = now === null ? null : formats.value === "hex" ? hexOf(now) : editable(textOf(now)) ? textOf(now) : null;
+    const now = bytesOf(area.value, format, lineEnd);
+    const next = now === null ? null : formats.value === "hex" ? hexOf(now) : lineEndOf(now) ? textOf(now) : null;
     if (next === null) {
       validation.textContent = now === null ? invalid(format) : "These bytes cannot be edited as text.";
       formats.value = format;
@@ -62,12 +67,13 @@ export function editor({ record, prefix = "", value = record?.value ?? "", writt
     }
     validation.textContent = "";
     format = formats.value;
+    lineEnd = lineEndOf(now);
     area.value = next;
   });
 
   async function submit(event) {
     event.preventDefault();
-    const bytes = bytesOf(area.value, format);
+    const bytes = bytesOf(area.value, format, lineEnd);
     if (bytes === null) {
       validation.textContent = invalid(format);
       area.focus();
@@ -113,9 +119,9 @@ export function editor({ record, prefix = "", value = record?.value ?? "", writt
   );
 }
 
-function bytesOf(text, format) {
+function bytesOf(text, format, lineEnd) {
   if (format === "hex") return fromHex(text);
-  return format === "json" && jsonError(text) !== null ? null : fromText(text);
+  return format === "json" && jsonError(text) !== null ? null : fromText(text.replaceAll("\n", lineEnd));
 }
 
 // Asks before a JSON object or array is replaced by a value that its readers could not parse.

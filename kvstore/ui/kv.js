@@ -5,6 +5,9 @@ import { encoded, fromBase64, member, prefixEnd, toArray } from "./bytes.js";
 
 export const keyPath = (key) => `/v1/kv/${encoded(key)}`;
 
+// Browsers resolve these segments of a path, even if they are percent-encoded. Such keys go into a query or a body.
+const isDotSegment = (key) => key === "." || key === "..";
+
 // Decodes a record: {key, value, mod_revision, ...}. `value` is null in a keys-only response.
 export function recordOf(body) {
   return { ...body, key: member(body, "key"), value: "value_base64" in body ? fromBase64(body.value_base64) : null };
@@ -12,7 +15,11 @@ export function recordOf(body) {
 
 export async function get(key, { level = "quorum", revision, signal } = {}) {
   const at = revision === undefined ? "" : `&revision=${revision}`;
-  return recordOf(await requestJson("GET", `${keyPath(key)}?level=${level}${at}`, { signal }));
+  if (!isDotSegment(key)) return recordOf(await requestJson("GET", `${keyPath(key)}?level=${level}${at}`, { signal }));
+
+  const { records } = await requestJson("GET", `/v1/kv?start=${key}&end=${key}%00&level=${level}${at}`, { signal });
+  if (records.length === 0) throw new Problem(404, { code: "key_not_found", detail: "the key is absent" });
+  return recordOf(records[0]);
 }
 
 const infoOf = (body) => ({ ...body, key: member(body, "key") });
@@ -64,8 +71,21 @@ function conditionOf(condition) {
   return typeof condition === "number" ? { "If-Match": `"${condition}"` } : {};
 }
 
+// Sends one write as a batch, with the result or the error that it would have had alone.
+async function writeInBatch(operation, { level, condition, name }) {
+  const op = { ...operation, level, idempotency_key: name };
+  if (condition === "absent") op.if_absent = true;
+  else if (condition === "present") op.if_exists = true;
+  else op.if_revision = condition;
+
+  const [result] = (await requestJson("POST", "/v1/batch", { json: { ops: [op] } })).results;
+  if (result.code) throw new Problem(result.status, result);
+  return result;
+}
+
 // `condition`: null, "absent", "present", or a mod_revision. `name`: the idempotency key.
 export function put(key, value, { level, condition = null, lease = 0, name }) {
+  if (isDotSegment(key)) return writeInBatch({ op: "put", key, value_base64: btoa(value), lease: lease || null }, { level, condition, name });
   const headers = { "Idempotency-Key": name, "Content-Type": "application/octet-stream", ...conditionOf(condition) };
   const more = lease ? `&lease=${lease}` : "";
   return requestJson("PUT", `${keyPath(key)}?level=${level}${more}`, { body: toArray(value), headers });
@@ -86,6 +106,7 @@ export async function putKeepingExpiry(key, value, { level, condition = null, na
 }
 
 export function remove(key, { level, condition = null, name }) {
+  if (isDotSegment(key)) return writeInBatch({ op: "delete", key }, { level, condition, name });
   return requestJson("DELETE", `${keyPath(key)}?level=${level}`, {
     headers: { "Idempotency-Key": name, ...conditionOf(condition) },
   });

@@ -57,7 +57,8 @@ def test_logged_in_user_determines_what_is_visible(page: MonitoredPage, root_cli
     for view, text in (("streams", "app/events"), ("usage", "with the prefix app/"), ("", "Healthy")):
         page.go(view).get_by_text(text).first.wait_for()
         assert tab.get_by_role("alert").count() == 0
-    tab.get_by_role("region", name="Services").get_by_text("No access").wait_for()
+    tab.get_by_role("region", name="Locks and leaders").get_by_text("No access").wait_for()
+    assert tab.get_by_role("region", name="Services").count() == 0
     tab.get_by_text("The cluster can lose 1 node.").wait_for()
     # A forbidden action names the missing permission; a permitted one works.
     page.go("keys?prefix=other")

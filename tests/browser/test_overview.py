@@ -17,7 +17,7 @@ from kvfleet.deploy.traffic import Phase, Traffic
 from kvfleet.registry import rows
 from kvstore.client import Client
 from tests.support.fleet.sample_rows import write_sample_rows
-from tests.support.web_page import VIEWS, MonitoredPage
+from tests.support.web_page import VIEWS, MonitoredPage, levels_shown
 
 EMPTY_CELL = "\N{EN DASH}"
 
@@ -33,6 +33,13 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
     tab = page.go()
     tab.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
     assert tab.get_by_role("list", name="Members").locator("strong").all_inner_texts() == ["n1", "n2", "n3"]
+    assert levels_shown(tab) == [
+        "ONE available Needs 1 of 3. 2 more may fail.",
+        "QUORUM available Needs 2 of 3. 1 more may fail.",
+        "ALL available Needs 3 of 3. No more may fail.",
+    ]
+    tab.get_by_text("0 services").wait_for(state="attached")
+    assert tab.get_by_role("region", name="Services").count() == 0
     for chart in ("Requests", "Latency"):
         tab.get_by_role("figure", name=chart, exact=True).locator("canvas").wait_for()
     assert tab.get_by_text("Commit index", exact=True).is_hidden()

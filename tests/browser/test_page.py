@@ -10,7 +10,7 @@ from kvcluster.supervisor import Cluster
 from kvstore import availability
 from kvstore.client import Client, KeyPart
 from tests.support import commands
-from tests.support.web_page import AXE, VIEWS, MonitoredPage, accessibility_violations, button, pick
+from tests.support.web_page import AXE, VIEWS, MonitoredPage, accessibility_violations, button, levels_shown, pick
 
 
 @pytest.mark.long
@@ -175,7 +175,7 @@ def test_usage_view_links_a_database_to_its_largest_key(page: MonitoredPage, kv:
 @pytest.mark.long
 def test_binary_values_are_shown_and_edited_as_hex(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"raw/\xff\x00", bytes(range(256)))
-    kv.put(b"raw/lines", b"a\r\nb")
+    kv.put(b"raw/lines", b"a\r\nb\n")
     tab = page.go("keys?prefix=raw%2f")
     pick(tab, r"\xff\x00")
     assert button(tab, "Text").is_disabled()
@@ -188,11 +188,48 @@ def test_binary_values_are_shown_and_edited_as_hex(page: MonitoredPage, kv: Clie
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
     assert kv.get_value(b"raw/\xff\x00") == b"\x00\xff\n"
-    # A text field would normalize the line endings.
+    # A text field would lose the difference between the two line ends.
     pick(tab, "lines")
     tab.get_by_role("heading", name="raw/lines").wait_for()
     button(tab, "Edit").click()
     assert tab.get_by_label("Format", exact=True).input_value() == "hex"
+
+
+@pytest.mark.long
+def test_text_is_edited_with_its_own_line_ends(page: MonitoredPage, kv: Client) -> None:
+    kv.put("windows", "a\r\nb\r\n")
+    tab = page.go("keys?key=windows")
+    button(tab, "Edit").click()
+    assert tab.get_by_label("Format", exact=True).input_value() == "text"
+    tab.get_by_label("Value", exact=True).fill("a\nb\nc\n")
+    for form in ("hex", "text"):
+        tab.get_by_label("Format", exact=True).select_option(form)
+    button(tab, "Save").click()
+    tab.get_by_text("Committed", exact=True).wait_for()
+    assert kv.get_value("windows") == b"a\r\nb\r\nc\r\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", [".", ".."])
+def test_a_key_of_dots_is_opened_edited_and_deleted(page: MonitoredPage, kv: Client, key: str) -> None:
+    kv.put(key, "old")
+    tab = page.go(f"keys?key={key}")
+    button(tab, "Edit").click()
+    assert tab.get_by_label("Value", exact=True).input_value() == "old"
+    tab.get_by_label("Value", exact=True).fill("new")
+
+    kv.put(key, "changed meanwhile")
+    button(tab, "Save").click()
+    tab.get_by_role("alert").filter(has_text="412").wait_for()
+    tab.get_by_label("Condition", exact=True).select_option("present")
+    button(tab, "Save").click()
+    tab.get_by_text("Committed", exact=True).wait_for()
+    assert kv.get_text(key) == "new"
+
+    button(tab, "Delete").click()
+    button(tab.get_by_role("dialog"), "Delete").click()
+    tab.get_by_text("The key does not exist").wait_for()
+    assert kv.get(key) is None
 
 
 HTML_KEY = b"<img src=x onerror=alert(1)>"
@@ -455,7 +492,7 @@ def test_overview_names_a_member_that_cannot_serve(page: MonitoredPage) -> None:
 
     page.page.route("**/v1/cluster", with_a_full_disk)
     tab = page.go()
-    tab.get_by_text("n3 cannot serve. If one more node fails, writes stop.").wait_for()
+    tab.get_by_text("n3 cannot serve. If one more node fails, quorum writes stop.").wait_for()
     card = tab.get_by_role("list", name="Members").get_by_role("listitem").filter(has_text="the disk of n3 is full")
     card.get_by_text("cannot serve").wait_for()
     page.page.unroute_all(behavior="ignoreErrors")
@@ -470,7 +507,12 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     cluster.kill(follower)
     card = tab.get_by_role("list", name="Members").get_by_role("listitem").filter(has_text=f"remove {follower} ")
     card.get_by_text("unreachable").wait_for()
-    tab.get_by_text(f"{follower} is unreachable. If one more node fails, writes stop.").wait_for()
+    tab.get_by_text(f"{follower} is unreachable. If one more node fails, quorum writes stop.").wait_for()
+    assert levels_shown(tab) == [
+        "ONE available Needs 1 of 3. 1 more may fail.",
+        "QUORUM available Needs 2 of 3. No more may fail.",
+        "ALL unavailable Needs 3 of 3. 1 node must return.",
+    ]
     remove, add = card.locator("code").all_inner_texts()
     assert remove in commands.kv("doctor", "--endpoints", cluster.endpoints[0]).stdout
     assert add.startswith(f"kv member add {follower} 127.0.0.1:")
@@ -493,6 +535,7 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     # linked.
     tab.get_by_text("The members below are shown as n1 last reported them.").wait_for()
     assert tab.get_by_text("The cluster can lose 1 node.").count() == 0
+    assert levels_shown(tab) == []
     for name, address, link in zip(("n2", "n3"), cluster.endpoints[1:], alert.get_by_role("link").all(), strict=True):
         assert (link.inner_text(), link.get_attribute("href")) == (f"Page of {name}", f"{address}/ui")
     cluster.restart("n1")
@@ -507,6 +550,7 @@ def test_page_reports_a_lost_majority_and_reads_at_level_one(page: MonitoredPage
         cluster.kill(name)
     tab = page.go()
     tab.get_by_text("Only level one works until a leader is elected.").wait_for()
+    assert [text.split()[1] for text in levels_shown(tab)] == ["available", "unavailable", "unavailable"]
     page.go("keys")
     tab.get_by_role("alert").filter(has_text="503").wait_for()
     button(tab, "Read at level one").click()

@@ -93,3 +93,9 @@ def accessibility_violations(page: Any) -> list[str]:
         if each["impact"] in ("serious", "critical")
         for node in each["nodes"]
     ]
+
+
+def levels_shown(tab: Any) -> list[str]:
+    """The text of each level's card on the overview, on one line."""
+    cards = tab.get_by_role("list", name="Levels").get_by_role("listitem")
+    return [" ".join(text.split()) for text in cards.all_inner_texts()]

@@ -25,14 +25,13 @@ WIDTH = 1100
 LOAD_S = 64
 # File, view, a text that appears when it is loaded, and the height in pixels.
 PICTURES = (
-    ("ui-overview.png", "", "37 waiting", 980),
+    ("ui-overview.png", "", "37 waiting", 1010),
     ("ui-services.png", "services", "crashing", 440),
     ("ui-keys.png", "keys?key=config%2fshop", "free_shipping", 660),
 )
 
 
 def fill(kv: Client) -> None:
-    write_sample_rows(kv)
     kv.batch([Put(f"sessions/{number:04}", "ada") for number in range(1_200)])
     kv.batch([Put(f"config/{name}", "{}") for name in ("mail", "search")])
     for amount in (50, 40, 35):
@@ -75,6 +74,8 @@ def main(directory: Path) -> None:
                 cluster.kill("n2" if leader.name == "n3" else "n3")
                 send_requests(kv, page.go())
                 for name, view, text, height in PICTURES:
+                    if view == "services":  # the overview shows a cluster without any
+                        write_sample_rows(kv)
                     page.go(view).get_by_text(text).first.wait_for()
                     save(page.page, height, directory / name)
             page.close()

@@ -2,6 +2,7 @@
 import { el, tag, update } from "../dom.js";
 import { loadServices, serviceLink } from "../fleet.js";
 import { age, count, listed, plural } from "../format.js";
+import { levelCards } from "../levels.js";
 import { follow, live, poll } from "../live.js";
 import { loadLocks } from "../locks.js";
 import { holdNotice, isUp, memberCard, memberDetails, pageOf } from "../members.js";
@@ -13,9 +14,10 @@ const CARDS_EVERY_MS = 5000;
 const CARD_LINES_MAX = 5;
 const REFUSALS = { 401: "Not logged in", 403: "No access" };
 
-// Title, view, loader, and the function that summarizes its result as {kind, headline, note, items}.
+// Title, view, loader, and the function that summarizes its result as {kind, headline, note, items}. An optional
+// card is hidden until its loader finds something.
 const CARDS = [
-  ["Services", "services", loadServices, summarizeServices],
+  ["Services", "services", loadServices, summarizeServices, { optional: true }],
   ["Locks and leaders", "locks", loadLocks, summarizeLocks],
   ["Events", "streams", loadStreams, summarizeStreams],
 ];
@@ -32,15 +34,17 @@ export function health(cluster) {
 export function mount(host) {
   const top = el("div", {}, loading());
   const cards = el("div", { class: "cards" });
+  const levels = el("ul", { class: "cards", "aria-label": "Levels" });
   const members = el("ul", { class: "members", "aria-label": "Members" });
   const details = el("div");
-  host.append(top, members, el("details", { class: "raft" }, el("summary", {}, "Member details"), details), cards);
+  host.append(top, levels, members, el("details", { class: "raft" }, el("summary", {}, "Member details"), details), cards);
   const stops = [...CARDS.map((card) => mountCard(cards, ...card)), mountCharts(host, [REQUESTS, LATENCY]), follow(show)];
 
   function show() {
     const { cluster, clusterError, samples } = live;
     if (!cluster) return clusterError && update(top, loadNotice(clusterError));
     update(top, clusterError ? outage(clusterError, cluster) : [banner(cluster, samples.at(-1)), ...cluster.alarms.map(alarm), holdNotice(cluster)]);
+    update(levels, clusterError ? [] : levelCards(cluster));
     update(members, cluster.members.map((member) => memberCard(member, cluster)));
     return update(details, memberDetails(cluster, samples.at(-1)));
   }
@@ -87,7 +91,7 @@ function explain(cluster) {
     `${cluster.leader} is the leader.`,
     unreachable,
     stuck.length > 0 && `${listed(stuck)} cannot serve.`,
-    up > majority ? `The cluster can lose ${plural(up - majority, "node")}.` : `If one ${down.length + stuck.length ? "more " : ""}node fails, writes stop.`,
+    up > majority ? `The cluster can lose ${plural(up - majority, "node")}.` : `If one ${down.length + stuck.length ? "more " : ""}node fails, quorum writes stop.`,
     voters.length % 2 === 0 && `${voters.length} voters survive no more failures than ${voters.length - 1}.`,
   ];
 }
@@ -98,9 +102,11 @@ function alarm({ code, node, detail }) {
 
 // -- cards
 
-function mountCard(host, title, view, load, summarize) {
+function mountCard(host, title, view, load, summarize, { optional = false } = {}) {
   const body = el("div", {}, el("p", { class: "soft" }, "Loading…"));
-  host.append(el("section", { class: "panel card", "aria-label": title }, el("h2", {}, el("a", { href: `#/${view}` }, title)), body));
+  const card = el("section", { class: "panel card", "aria-label": title }, el("h2", {}, el("a", { href: `#/${view}` }, title)), body);
+  card.hidden = optional;
+  host.append(card);
   function show({ kind = "", headline, note, items = [] }) {
     const fitting = items.length > CARD_LINES_MAX ? CARD_LINES_MAX - 1 : items.length;
     update(
@@ -112,11 +118,14 @@ function mountCard(host, title, view, load, summarize) {
     );
   }
   const showError = (error) => show({ headline: REFUSALS[error.status] ?? "Unavailable", note: error.message });
-  return poll(load, CARDS_EVERY_MS, (result) => show(summarize(result)), showError);
+  function showResult(result) {
+    card.hidden = optional && result.length === 0;
+    show(summarize(result));
+  }
+  return poll(load, CARDS_EVERY_MS, showResult, showError);
 }
 
 function summarizeServices(entries) {
-  if (entries.length === 0) return { headline: "None", note: ["Try ", el("code", {}, "kv agent --dev")] };
   const failing = entries.filter((entry) => entry.kind === "bad").length;
   const warnings = entries.filter((entry) => entry.kind === "open").length;
   const schedules = entries.filter((entry) => entry.cron).length;
