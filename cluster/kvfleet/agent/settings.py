@@ -28,7 +28,7 @@ from kvfleet.registry.rows import Check, ServiceInstance, validate_service_name
 from kvstore.config import Address, parse_address
 from kvstore.errors import BadRequest
 from kvstore.util import env_files
-from kvstore.util.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, read_text
 
 _DEFAULT_LISTEN: Final = "127.0.0.1:8490"
 
@@ -104,7 +104,7 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, L
     file = _ConfigFile()
     if path is not None:
         try:
-            file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _ConfigFile)
+            file = msgspec.convert(tomllib.loads(read_text(path)), _ConfigFile)
         except OSError as error:
             raise InvalidSettings(f"{path}: {error.strerror or error}") from None
         except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:

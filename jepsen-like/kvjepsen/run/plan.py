@@ -27,7 +27,7 @@ from kvjepsen.workloads import HTTP, PROTOCOLS, WORKLOADS, supporting, usable_wo
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.plurals import plural
-from kvstore.util.text_files import text_of
+from kvstore.util.text_files import read_text
 
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 
@@ -161,7 +161,7 @@ def read_scenario(name: str, overrides: Mapping[str, Any]) -> Plan:
     is_path = is_scenario_path(name)
     path = Path(name) if is_path else SCENARIOS / f"{name}.toml"
     try:
-        document = tomllib.loads(text_of(path.read_bytes()))
+        document = tomllib.loads(read_text(path))
     except FileNotFoundError:
         known = "" if is_path else f"; there are {', '.join(scenario_names())}"
         raise BadPlan(f"there is no {'file' if is_path else 'scenario'} {name!r}{known}") from None
