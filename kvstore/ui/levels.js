@@ -20,7 +20,7 @@ export function levelCards(cluster) {
       "li",
       { class: "panel level" },
       el("div", { class: "card-head" }, el("strong", {}, name), available ? tag("good", "available") : tag("bad", "unavailable")),
-      el("p", { class: "soft" }, `Needs ${needed} of ${voters.length}. ${margin(spare, available)}`),
+      el("p", { class: "soft" }, `Needs ${needed} of ${plural(voters.length, "node")}. ${margin(spare, available)}`),
     );
   });
 }

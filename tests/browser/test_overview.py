@@ -34,9 +34,9 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
     tab.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
     assert tab.get_by_role("list", name="Members").locator("strong").all_inner_texts() == ["n1", "n2", "n3"]
     assert levels_shown(tab) == [
-        "ONE available Needs 1 of 3. 2 more may fail.",
-        "QUORUM available Needs 2 of 3. 1 more may fail.",
-        "ALL available Needs 3 of 3. No more may fail.",
+        "ONE available Needs 1 of 3 nodes. 2 more may fail.",
+        "QUORUM available Needs 2 of 3 nodes. 1 more may fail.",
+        "ALL available Needs 3 of 3 nodes. No more may fail.",
     ]
     tab.get_by_text("0 services").wait_for(state="attached")
     assert tab.get_by_role("region", name="Services").count() == 0

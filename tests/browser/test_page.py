@@ -509,9 +509,9 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPag
     card.get_by_text("unreachable").wait_for()
     tab.get_by_text(f"{follower} is unreachable. If one more node fails, quorum writes stop.").wait_for()
     assert levels_shown(tab) == [
-        "ONE available Needs 1 of 3. 1 more may fail.",
-        "QUORUM available Needs 2 of 3. No more may fail.",
-        "ALL unavailable Needs 3 of 3. 1 node must return.",
+        "ONE available Needs 1 of 3 nodes. 1 more may fail.",
+        "QUORUM available Needs 2 of 3 nodes. No more may fail.",
+        "ALL unavailable Needs 3 of 3 nodes. 1 node must return.",
     ]
     remove, add = card.locator("code").all_inner_texts()
     assert remove in commands.kv("doctor", "--endpoints", cluster.endpoints[0]).stdout

@@ -1,6 +1,6 @@
 """Takes the manual's pictures of the web page: `python -m tests.tools.screenshots [DIRECTORY]`. It needs Chromium.
 
-They show a real cluster of three nodes with one killed. Its keys and the rows of its services are sample data.
+They show a real cluster of three nodes, the overview with one killed. Its keys and services are sample data.
 """
 
 import io
@@ -75,6 +75,7 @@ def main(directory: Path) -> None:
                 send_requests(kv, page.go())
                 for name, view, text, height in PICTURES:
                     if view == "services":  # the overview shows a cluster without any
+                        cluster.up()  # the rows are written at level ALL
                         write_sample_rows(kv)
                     page.go(view).get_by_text(text).first.wait_for()
                     save(page.page, height, directory / name)
