@@ -1,20 +1,25 @@
-"""Clients of a simulated run that mix levels on keys of their own. `kvjepsen.checking.order` checks the responses."""
+"""Clients of a simulated run that mix levels on keys of their own. `kvjepsen.checking.order` checks the responses.
+
+In the end, each key must have its client's last write, even where a response had an excuse.
+"""
 
 import asyncio
 import math
 import random
 from collections.abc import Container
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
-from kvjepsen.checking.verdict import Finding, Findings
-from kvjepsen.records import Operation
+from kvjepsen.checking.verdict import Findings
+from kvjepsen.records import ABSENT, UNMET, Operation
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX, ONLY_WRITES_SUPERSEDE
-from kvjepsen.simulator.plan import HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
+from kvjepsen.simulator.invariants.log import LogInvariants
+from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
+from kvjepsen.simulator.plan import BULK_WRITES, HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
@@ -28,6 +33,8 @@ _UNTIL_S: Final = 7.0
 _TIMEOUT_S: Final = 2.0
 _RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node from handing off its writes
 _CLOCK_SPREAD_MS: Final = 400  # simulated wall clocks differ by up to this without a fault
+_CLOCK_FAULTS: Final = (SET_CLOCK, "clock-jump")
+_HARMLESS_TO_HANDOFF: Final = (*_CLOCK_FAULTS, BULK_WRITES, "transfer")
 _REQUESTS_PER_KEY: Final = 6
 _PARTS: Final = 3
 _SHARE_OF_MARKERS: Final = 0.3
@@ -43,10 +50,49 @@ _WEIGHTS: Final = {
 }
 
 
-def _needs_tombstone(op: Operation, earlier: list[Operation]) -> bool:
-    """Whether `op` is a delete that an `earlier` write may follow in the log, because another node holds it."""
-    holders = {each.node for each in earlier if each.f == "write" and each.level == "one"}
-    return op.f == "delete" and op.level == "one" and bool(holders - {op.node})
+@dataclass
+class _Sequence:
+    """Consecutive requests of one client. They end after the first that has `failed`.
+
+    `excuses` has the number of each request that was allowed to overtake the earlier ones.
+    """
+
+    began_s: float
+    answered: list[Operation] = field(default_factory=list)
+    failed: Operation | None = None
+    excuses: list[tuple[int, Excuse]] = field(default_factory=list)
+
+    @property
+    def holders(self) -> set[str]:
+        """The nodes that have acknowledged a write at ONE."""
+        return {str(op.node) for op in self.answered if op.level == "one"}
+
+    def last_write(self, before: float = math.inf) -> Operation | None:
+        """The last acknowledged write with a number below `before`. A delete counts even if it found nothing."""
+        writes = [op for op in self.answered if op.i < before and op.f != "read" and op.error != UNMET]
+        return writes[-1] if writes else None
+
+    def excuse_up_to(self, number: int) -> bool:
+        """Whether one of the requests up to `number` has an excuse."""
+        return any(excuse.covers(excused <= number) for excused, excuse in self.excuses)
+
+
+def _written_value(write: Operation | None) -> int | None:
+    return None if write is None or write.f == "delete" else write.i
+
+
+def _excuse_by_dropped_tombstone(log: LogInvariants, sequence: _Sequence, last_write: Operation | None) -> bool:
+    """Whether the log shows that `last_write` has lost its effect because the store keeps few tombstones."""
+    if last_write is None:
+        return False
+    key = str(last_write.key).encode()
+    if Excuse.HELD_LEVEL.covers(last_write.level == "one" and log.has_lost_hint_to_old_rule(key)):
+        return True
+
+    earlier_puts = (op for op in sequence.answered if op.i < last_write.i and (op.f, op.level) == ("write", "one"))
+    revisions = (log.revision_of_put(key, b"%d" % op.i) for op in earlier_puts)
+    was_forgotten = any(log.may_have_dropped_tombstone(key, 0, revision) for revision in revisions)
+    return Excuse.NO_TOMBSTONE.covers(last_write.f == "delete" and was_forgotten)
 
 
 class OrderClient:
@@ -61,8 +107,9 @@ class OrderClient:
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
         self._highest = ZERO_STAMP
-        self._began_s = 0.0  # of the present requests
-        self._excuses: list[tuple[int, Excuse]] = []
+        self._sequences: dict[str, _Sequence] = {}  # by key
+        # Problems that only the final log can excuse, each with the write that has lost its effect.
+        self._undecided: list[tuple[str, _Sequence, Operation | None]] = []
         self.checked = 0
         """The number of checked responses that depend on a write at ONE."""
 
@@ -76,17 +123,52 @@ class OrderClient:
                 continue
             kinds = self._rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY)
             # At one node, the order of one key needs no stamps.
-            operations = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
+            sequence = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
+            self._sequences[key] = sequence
+
             findings = Findings()
-            self.checked += compare(operations, findings)
-            if findings and not self._excuse_mismatch(findings[0], operations):
-                raise Violation(f"out of order: {findings[0].problem}")
+            self.checked += compare(sequence.answered, findings)
+            if findings and not sequence.excuse_up_to(number := max(findings[0].ops)):
+                self._report(findings[0].problem, sequence, sequence.last_write(before=number))
+
+    def check(self, log: LogInvariants) -> None:
+        """Check the final values, and the problems that were left undecided. Raises Violation."""
+        for key, sequence in self._sequences.items():
+            self._check_final_value(log, key, sequence)
+        for problem, sequence, write in self._undecided:
+            if not _excuse_by_dropped_tombstone(log, sequence, write):
+                raise Violation(f"out of order: {problem}")
+
+    def _report(self, problem: str, sequence: _Sequence, write: Operation | None) -> None:
+        if TOMBSTONES_MAX not in self._schedule.knobs:
+            raise Violation(f"out of order: {problem}")
+        self._undecided.append((problem, sequence, write))
+
+    def _check_final_value(self, log: LogInvariants, key: str, sequence: _Sequence) -> None:
+        record = log.machine.get(key.encode())
+        final = None if record is None else int(record.value)
+        last_write = sequence.last_write()
+        if final == _written_value(last_write):
+            return
+        if sequence.failed is not None and sequence.failed.f != "read" and final == _written_value(sequence.failed):
+            return
+
+        if Excuse.LOST_DISK.covers(self._has_lost_disk(sequence)):
+            return
+        if Excuse.WRONG_CLOCKS.covers(sequence.holders and self._have_clocks_been_wrong()):
+            return
+        found_nothing = last_write is not None and last_write.error == ABSENT
+        if Excuse.HELD_LEVEL.covers(found_nothing and log.has_ignored_delete(key.encode())):
+            return
+        problem = f"{key} has ended with {final}, but its client's last write was {_written_value(last_write)}"
+        self._report(problem, sequence, last_write)
 
     async def _check_order_across_keys(self, marker: str) -> None:
         """Write several keys at ONE, and then `marker` at QUORUM, which must get the highest revision."""
         parts = [f"{marker}/{number}" for number in range(_PARTS)]
         requests = [*((part, "write", "one") for part in parts), (marker, "write", "quorum")]
-        operations = await self._send(requests, names_pending=True)
+        sequence = await self._send(requests, names_pending=True)
+        operations = sequence.answered
         if len(operations) < len(requests):
             return
         start, end = marker.encode(), successor(parts[-1].encode())
@@ -100,15 +182,14 @@ class OrderClient:
         revisions = {key.decode(): record.mod_revision for key, record in page.records}
         self.checked += 1
         is_ordered = len(revisions) == len(requests) and revisions[marker] == max(revisions.values())
-        if not is_ordered and not self._excuse_up_to(operations[-1].i):
-            raise Violation(f"out of order: {marker} has overtaken its client's writes of other keys: {revisions}")
+        if not is_ordered and not sequence.excuse_up_to(operations[-1].i):
+            missing = next((op for op in operations if op.key not in revisions), None)
+            self._report(f"{marker} has overtaken its client's writes of other keys: {revisions}", sequence, missing)
 
-    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> list[Operation]:
-        """Send each (key, function, level). Returns the operations up to the first one that failed."""
-        self._began_s, self._excuses = self._cluster.time.now, []
-        has_old_rule = self._dropped_tombstones_supersede()
+    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> _Sequence:
+        """Send each (key, function, level), until one fails."""
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
-        operations: list[Operation] = []
+        sequence = _Sequence(cluster.time.now)
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
         for key, f, level in requests:
@@ -119,17 +200,16 @@ class OrderClient:
                 request = cluster.request(name, partial(self._serve, op, list(pending.values())))
                 stamp = await asyncio.wait_for(request, 2 * _TIMEOUT_S)
             except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+                sequence.failed = op
                 break
             cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
             self._highest = max(self._highest, stamp)
-            if excuse := self._excuse_for(op, operations, began_s):
-                self._excuses.append((number, excuse))
-            if has_old_rule and stamp.sequence:
-                self._excuses.append((number, Excuse.HELD_LEVEL))
+            if excuse := self._excuse_for(op, sequence, began_s):
+                sequence.excuses.append((number, excuse))
             if stamp.sequence and names_pending:
                 pending[name] = stamp
-            operations.append(op)
-        return operations
+            sequence.answered.append(op)
+        return sequence
 
     async def _serve(self, op: Operation, pending: list[Stamp], node: SimNode) -> Stamp:
         """Handle the stamps as the HTTP server does, and execute `op`. Returns the stamp of the response."""
@@ -158,39 +238,39 @@ class OrderClient:
         op.shown = None if record is None else int(record.value)
         return None
 
-    def _excuse_for(self, op: Operation, earlier: list[Operation], began_s: float) -> Excuse | None:
+    def _excuse_for(self, op: Operation, earlier: _Sequence, began_s: float) -> Excuse | None:
         """The excuse if `op` should turn out to have overtaken one of the `earlier` requests."""
-        holders = {each.node for each in earlier if each.level == "one"}
-        if any(self._cluster.wiped_at_s.get(str(name), -math.inf) >= self._began_s for name in holders):
+        if self._has_lost_disk(earlier):
             return Excuse.LOST_DISK
         if op.level == "one":  # only its stamp orders it
-            jumps_ms = sum(abs(fault.amount) for fault in self._recent_faults(-math.inf, (SET_CLOCK, "clock-jump")))
-            return Excuse.WRONG_CLOCKS if earlier and jumps_ms + _CLOCK_SPREAD_MS > 1_000 * CLOCK_DRIFT_S_MAX else None
+            return Excuse.WRONG_CLOCKS if earlier.answered and self._have_clocks_been_wrong() else None
+
+        holders = earlier.holders
         has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
-        if holders - {op.node} and has_waited and self._recent_faults(began_s, None):
+        if has_waited and any(self._was_impaired(holder, began_s) for holder in holders if holder != op.node):
             return Excuse.UNREACHABLE_HOLDER
+
         full = {name for fault in self._recent_faults(began_s, ("disk-full", STAYS_FULL)) for name in fault.nodes}
         voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
         return Excuse.FULL_DISKS if holders and full and 2 * len(full) >= voters else None
 
-    def _dropped_tombstones_supersede(self) -> bool:
-        """Whether this run drops tombstones, and is still at a level where they count for every absent key."""
-        if TOMBSTONES_MAX not in self._schedule.knobs or not self._recent_faults(-math.inf, (HOLD,)):
-            return False
-        nodes = filter(None, map(self._cluster.node, self._schedule.nodes))
-        return all(node.machine.feature_level < ONLY_WRITES_SUPERSEDE for node in nodes)
+    def _has_lost_disk(self, sequence: _Sequence) -> bool:
+        return any(self._cluster.wiped_at_s.get(name, -math.inf) >= sequence.began_s for name in sequence.holders)
 
-    def _excuse_mismatch(self, mismatch: Finding, operations: list[Operation]) -> bool:
-        """Whether a response may disagree with the last write before it. `mismatch` names both."""
-        if self._excuse_up_to(max(mismatch.ops)):
-            return True
-        *earlier, last_write = (op for op in operations if op.i <= min(mismatch.ops))
-        drops_tombstones = TOMBSTONES_MAX in self._schedule.knobs
-        return Excuse.NO_TOMBSTONE.covers(drops_tombstones and _needs_tombstone(last_write, earlier))
+    def _have_clocks_been_wrong(self) -> bool:
+        jumps_ms = sum(abs(fault.amount) for fault in self._recent_faults(-math.inf, _CLOCK_FAULTS))
+        return jumps_ms + _CLOCK_SPREAD_MS > 1_000 * CLOCK_DRIFT_S_MAX
 
-    def _excuse_up_to(self, number: int) -> bool:
-        """Whether one of the present requests up to `number` has an excuse."""
-        return any(excuse.covers(excused <= number) for excused, excuse in self._excuses)
+    def _was_impaired(self, name: str, since_s: float) -> bool:
+        """Whether a fault has hit the node `name` or its links since `since_s`. One without targets hits all links."""
+        for fault in self._recent_faults(since_s, None):
+            if fault.kind in _HARMLESS_TO_HANDOFF:
+                continue
+            if fault.kind == HOLD and self._cluster.time.now < fault.until_s:
+                continue  # only its end restarts the node
+            if name in fault.nodes or not fault.nodes:
+                return True
+        return False
 
     def _recent_faults(self, since_s: float, kinds: Container[str] | None) -> list[Fault]:
         """The faults of one of `kinds` (None: of any kind) that have had effects since `since_s`."""

@@ -331,6 +331,8 @@ class Run:
         invariants = LogInvariants(self.history, self._injected_faults())
         invariants.check_responses(log)
         invariants.check_hints()
+        for client in self._order_clients:
+            client.check(invariants)
         check_redis_log(self.redis.workloads, log)
         self.witnesses.check(log)
         return invariants.machine

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.invariants.deletions import Deletions, deletes_of_nothing
+from kvjepsen.simulator.invariants.deletions import DELETES_LEAVE_MARKS, Deletions, deletes_of_nothing
 from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
 from kvjepsen.simulator.level_one import (
     ONLY_WRITES_SUPERSEDE,
@@ -26,7 +26,7 @@ from kvjepsen.simulator.level_one import (
 )
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
 from kvstore.model.primitives import ZERO_STAMP, Stamp
-from kvstore.model.results import APPLIED, DUPLICATE, GAP, WRONG_EPOCH
+from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH
 from kvstore.state.machine import Machine
 
 _EXPIRY_IS_NO_WRITE: Final = 9  # a feature level
@@ -57,6 +57,7 @@ class LogInvariants(Evidence):
         self._drops_tombstones_from = math.inf  # a revision
         self._old_rule_changes: list[tuple[int, bytes]] = []
         self._old_rules_until = 0
+        self._ignored_deletes: set[bytes] = set()
         self._clock_steps: list[int] = []
 
     def check_responses(self, log: CommittedLog) -> None:
@@ -125,6 +126,10 @@ class LogInvariants(Evidence):
         self._deletions.record(entry)
         for key, place in deletes_of_nothing(entry):
             self.writes[key].append(Write(place, None))
+        if entry.feature_level_before < DELETES_LEAVE_MARKS:
+            for op, result in zip(entry.command.ops, entry.results, strict=False):  # an entry of hints has no ops
+                if isinstance(op, Delete) and result.status == NOT_FOUND:
+                    self._ignored_deletes.add(op.key)
         if self.machine.stamp_floor != ZERO_STAMP:
             self._drops_tombstones_from = min(self._drops_tombstones_from, entry.revision_before)
 
@@ -171,6 +176,14 @@ class LogInvariants(Evidence):
             written == key and after < revision < before and min(stamps) < stamps[0]
             for (written, revision), stamps in self._copy_stamps.items()
         )
+
+    def revision_of_put(self, key: bytes, value: bytes) -> int:
+        """The revision at which `key` got `value`; 0 if it never did."""
+        return next((revision for revision, effect in self._written.items() if effect == (key, value)), 0)
+
+    def has_ignored_delete(self, key: bytes) -> bool:
+        """Whether a delete of `key` found nothing, at a feature level where that left no trace."""
+        return key in self._ignored_deletes
 
     def has_lost_hint_to_old_rule(self, key: bytes) -> bool:
         """Whether a hint of `key` was superseded at a time when the dropped tombstones of other keys counted for it."""

@@ -6,19 +6,28 @@ from typing import Final
 
 from kvjepsen.simulator.checks import RecordedOperation, Violation
 from kvjepsen.simulator.clocks import STREAM_KEY, ClockJumps
+from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvstore.testing import InvariantBroken, SimCluster
+from kvstore.testing.invariants import NodeMonitor
 from kvstore.testing.loop import EPOCH_MS
 
 _CLOCK_TOLERANCE_MS: Final = 3_000
 
 
 def check_level_all(cluster: SimCluster, voters: tuple[str, ...], recorded: RecordedOperation) -> None:
-    """Check that every running voter has applied a write acknowledged at level ALL."""
-    for name, process in cluster.processes.items():
-        if process.node is None or name not in voters:
+    """Check that every running voter has applied a write acknowledged at level ALL.
+
+    A voter that was wiped during the request must have had the write on its old disk.
+    """
+    for name in voters:
+        if (lost := _disk_lost_as_voter(cluster, name, recorded.began_s)) is not None:
+            if _committed_revision(cluster, lost) < recorded.revision:
+                raise InvariantBroken("level all", f"{name} was wiped before it had confirmed {recorded}")
             continue
-        if cluster.wiped_at_s.get(name, -math.inf) > recorded.began_s:
-            continue  # the disk that has confirmed the write may be gone
+
+        process = cluster.processes.get(name)
+        if process is None or process.node is None:
+            continue
         own = process.node.engine.configuration.member(name)
         if own is None or not own.voter or own.identity not in ("", process.node.membership.identity):
             continue  # just promoted or removed; a replacement's log may still list its predecessor as the voter
@@ -26,6 +35,24 @@ def check_level_all(cluster: SimCluster, voters: tuple[str, ...], recorded: Reco
             if process.node.engine.applied_index < process.node.engine.status().commit_index:
                 continue  # it restarted since, and is still applying what is durable
             raise InvariantBroken("level all", f"{name} has not applied {recorded}")
+
+
+def _disk_lost_as_voter(cluster: SimCluster, name: str, since_s: float) -> NodeMonitor | None:
+    """The disk that `name` has lost since `since_s`, unless a successor has taken its place among the members."""
+    if cluster.wiped_at_s.get(name, -math.inf) <= since_s:
+        return None
+    lost = next((each for each in reversed(cluster.lost_disks) if each.name == name), None)
+    leader = cluster.node(cluster.leader() or "")
+    member = None if leader is None else leader.engine.configuration.member(name)
+    if lost is None or member is None:
+        return None
+    return lost if member.identity in ("", lost.identity) else None
+
+
+def _committed_revision(cluster: SimCluster, disk: NodeMonitor) -> int:
+    """The revision up to which `disk` durably knows the log to be committed."""
+    entries = [entry for entry in cluster.invariants.committed if entry.index <= disk.journal.durable_commit]
+    return CommittedLog(entries, cluster.invariants.restored_index).final_state().revision
 
 
 async def check_clock_jumps(cluster: SimCluster, clocks: ClockJumps, name: str, until_s: float) -> None:
