@@ -108,23 +108,22 @@ async def outcome_of(client, request, key, value):
 
 
 async def allowed_values(client, key, sequence, size, begin_at):
-    """Send the requests. The key may end with the last acknowledged write, or a later one with an unknown outcome."""
+    """Send the requests. The key may end with the last acknowledged write, or one with an unknown outcome."""
     for level in ("one", *["quorum"] * (size - 1)):  # opens a session and connections; the first endpoint is next
         await client.put("warm-up", "", level=level)
     await asyncio.sleep(begin_at - asyncio.get_running_loop().time())
 
-    first, requests = sequence
-    allowed = {first}
+    acknowledged, requests = sequence
+    in_doubt = set()
     for number, request in enumerate(requests):
         value = str(number) if request.startswith("put") else None
         outcome = await outcome_of(client, request, key, value)
         assert outcome == "committed" or not request.endswith("one"), "one failed node must not fail a write at ONE"
         if outcome == "committed" and not request.startswith("get"):
-            allowed = {value}
+            acknowledged = value
         elif outcome == "unknown" and not request.startswith("get"):
-            allowed.add(value)
-    await client.close()
-    return allowed
+            in_doubt.add(value)
+    return {acknowledged, *in_doubt}
 
 
 def start(cluster, scenario):
@@ -165,8 +164,10 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
 
         fault_at = cluster.loop.time() + 3 + rng.random()
         tasks = {}
+        opened = [observer]
         for key, (kind, moment_s, sequence) in cases.items():
             client = hosts.client(endpoints, discover=False, **CLIENTS[kind])
+            opened.append(client)
             begin_at = fault_at + rng.uniform(*moment_s)
             tasks[key] = cluster.loop.create_task(allowed_values(client, key, sequence, scenario.size, begin_at))
 
@@ -176,7 +177,8 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
         cluster.run(asyncio.wait(tasks.values()))
         cluster.run(observer.get("warm-up", level="all"))
         finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("k/")).records}
-        cluster.run(observer.close())
+        for client in opened:  # only now, because closing a session discards its abandoned requests
+            cluster.run(client.close())
     return [(cases[key], finals.get(key)) for key, task in tasks.items() if finals.get(key) not in task.result()]
 
 
