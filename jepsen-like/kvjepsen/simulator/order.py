@@ -1,6 +1,6 @@
 """Clients of a simulated run that mix levels on keys of their own. `kvjepsen.checking.order` checks the responses.
 
-In the end, each key must have its client's last write, even where a response had an excuse.
+`kvjepsen.simulator.invariants.order` checks the final values.
 """
 
 import asyncio
@@ -15,9 +15,8 @@ from typing import Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
 from kvjepsen.checking.verdict import Findings
-from kvjepsen.records import ABSENT, UNMET, Operation
+from kvjepsen.records import UNMET, Operation
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
 from kvjepsen.simulator.plan import BULK_WRITES, HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
@@ -51,7 +50,7 @@ _WEIGHTS: Final = {
 
 
 @dataclass
-class _Sequence:
+class RequestSequence:
     """Consecutive requests of one client. They end after the first that has `failed`.
 
     `excuses` has the number of each request that was allowed to overtake the earlier ones.
@@ -77,24 +76,6 @@ class _Sequence:
         return any(excuse.covers(excused <= number) for excused, excuse in self.excuses)
 
 
-def _written_value(write: Operation | None) -> int | None:
-    return None if write is None or write.f == "delete" else write.i
-
-
-def _excuse_by_dropped_tombstone(log: LogInvariants, sequence: _Sequence, last_write: Operation | None) -> bool:
-    """Whether the log shows that `last_write` has lost its effect because the store keeps few tombstones."""
-    if last_write is None:
-        return False
-    key = str(last_write.key).encode()
-    if Excuse.HELD_LEVEL.covers(last_write.level == "one" and log.has_lost_hint_to_old_rule(key)):
-        return True
-
-    earlier_puts = (op for op in sequence.answered if op.i < last_write.i and (op.f, op.level) == ("write", "one"))
-    revisions = (log.revision_of_put(key, b"%d" % op.i) for op in earlier_puts)
-    was_forgotten = any(log.may_have_dropped_tombstone(key, 0, revision) for revision in revisions)
-    return Excuse.NO_TOMBSTONE.covers(last_write.f == "delete" and was_forgotten)
-
-
 class OrderClient:
     """Uses one new key after another: at one node or, if it is `moving`, at a random node for each request."""
 
@@ -107,9 +88,9 @@ class OrderClient:
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
         self._highest = ZERO_STAMP
-        self._sequences: dict[str, _Sequence] = {}  # by key
+        self.sequences: dict[str, RequestSequence] = {}  # by key
         # Problems that only the final log can excuse, each with the write that has lost its effect.
-        self._undecided: list[tuple[str, _Sequence, Operation | None]] = []
+        self.undecided: list[tuple[str, RequestSequence, Operation | None]] = []
         self.checked = 0
         """The number of checked responses that depend on a write at ONE."""
 
@@ -124,44 +105,17 @@ class OrderClient:
             kinds = self._rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY)
             # At one node, the order of one key needs no stamps.
             sequence = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
-            self._sequences[key] = sequence
+            self.sequences[key] = sequence
 
             findings = Findings()
             self.checked += compare(sequence.answered, findings)
             if findings and not sequence.excuse_up_to(number := max(findings[0].ops)):
                 self._report(findings[0].problem, sequence, sequence.last_write(before=number))
 
-    def check(self, log: LogInvariants) -> None:
-        """Check the final values, and the problems that were left undecided. Raises Violation."""
-        for key, sequence in self._sequences.items():
-            self._check_final_value(log, key, sequence)
-        for problem, sequence, write in self._undecided:
-            if not _excuse_by_dropped_tombstone(log, sequence, write):
-                raise Violation(f"out of order: {problem}")
-
-    def _report(self, problem: str, sequence: _Sequence, write: Operation | None) -> None:
+    def _report(self, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
         if TOMBSTONES_MAX not in self._schedule.knobs:
             raise Violation(f"out of order: {problem}")
-        self._undecided.append((problem, sequence, write))
-
-    def _check_final_value(self, log: LogInvariants, key: str, sequence: _Sequence) -> None:
-        record = log.machine.get(key.encode())
-        final = None if record is None else int(record.value)
-        last_write = sequence.last_write()
-        if final == _written_value(last_write):
-            return
-        if sequence.failed is not None and sequence.failed.f != "read" and final == _written_value(sequence.failed):
-            return
-
-        if Excuse.LOST_DISK.covers(self._has_lost_disk(sequence)):
-            return
-        if Excuse.WRONG_CLOCKS.covers(sequence.holders and self._have_clocks_been_wrong()):
-            return
-        found_nothing = last_write is not None and last_write.error == ABSENT
-        if Excuse.HELD_LEVEL.covers(found_nothing and log.has_ignored_delete(key.encode())):
-            return
-        problem = f"{key} has ended with {final}, but its client's last write was {_written_value(last_write)}"
-        self._report(problem, sequence, last_write)
+        self.undecided.append((problem, sequence, write))
 
     async def _check_order_across_keys(self, marker: str) -> None:
         """Write several keys at ONE, and then `marker` at QUORUM, which must get the highest revision."""
@@ -186,10 +140,10 @@ class OrderClient:
             missing = next((op for op in operations if op.key not in revisions), None)
             self._report(f"{marker} has overtaken its client's writes of other keys: {revisions}", sequence, missing)
 
-    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> _Sequence:
+    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> RequestSequence:
         """Send each (key, function, level), until one fails."""
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
-        sequence = _Sequence(cluster.time.now)
+        sequence = RequestSequence(cluster.time.now)
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
         for key, f, level in requests:
@@ -238,12 +192,12 @@ class OrderClient:
         op.shown = None if record is None else int(record.value)
         return None
 
-    def _excuse_for(self, op: Operation, earlier: _Sequence, began_s: float) -> Excuse | None:
+    def _excuse_for(self, op: Operation, earlier: RequestSequence, began_s: float) -> Excuse | None:
         """The excuse if `op` should turn out to have overtaken one of the `earlier` requests."""
-        if self._has_lost_disk(earlier):
+        if self.has_lost_disk(earlier):
             return Excuse.LOST_DISK
         if op.level == "one":  # only its stamp orders it
-            return Excuse.WRONG_CLOCKS if earlier.answered and self._have_clocks_been_wrong() else None
+            return Excuse.WRONG_CLOCKS if earlier.answered and self.have_clocks_been_wrong() else None
 
         holders = earlier.holders
         has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
@@ -254,10 +208,12 @@ class OrderClient:
         voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
         return Excuse.FULL_DISKS if holders and full and 2 * len(full) >= voters else None
 
-    def _has_lost_disk(self, sequence: _Sequence) -> bool:
+    def has_lost_disk(self, sequence: RequestSequence) -> bool:
+        """Whether a node that held a write of `sequence` has been wiped since it began."""
         return any(self._cluster.wiped_at_s.get(name, -math.inf) >= sequence.began_s for name in sequence.holders)
 
-    def _have_clocks_been_wrong(self) -> bool:
+    def have_clocks_been_wrong(self) -> bool:
+        """Whether the jumps so far may have set clocks further apart than the allowed drift."""
         jumps_ms = sum(abs(fault.amount) for fault in self._recent_faults(-math.inf, _CLOCK_FAULTS))
         return jumps_ms + _CLOCK_SPREAD_MS > 1_000 * CLOCK_DRIFT_S_MAX
 

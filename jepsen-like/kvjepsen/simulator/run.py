@@ -26,6 +26,7 @@ from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS,
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
 from kvjepsen.simulator.invariants.nodes import check_clock_jumps, check_level_all
+from kvjepsen.simulator.invariants.order import check_last_writes
 from kvjepsen.simulator.invariants.raft import observe_processes
 from kvjepsen.simulator.invariants.redis import check_redis_log, watch_masters
 from kvjepsen.simulator.invariants.replay import CommittedLog
@@ -332,7 +333,7 @@ class Run:
         invariants.check_responses(log)
         invariants.check_hints()
         for client in self._order_clients:
-            client.check(invariants)
+            check_last_writes(client, invariants)
         check_redis_log(self.redis.workloads, log)
         self.witnesses.check(log)
         return invariants.machine

@@ -9,6 +9,7 @@ from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.simulator.checks import History, InjectedFaults, Violation
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.nodes import check_level_all
+from kvjepsen.simulator.invariants.order import check_last_writes
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import Fault, make_schedule
@@ -35,7 +36,7 @@ class Scene:
         requests = [("k", "write", "one"), *(("k", function, "quorum") for function in functions)]
         with mock.patch.object(self.client._rng, "choice", side_effect=[self.holder, self.holder, self.leader]):
             sequence = self.cluster.run(self.client._send(requests, names_pending=True))
-        self.client._sequences["k"] = sequence
+        self.client.sequences["k"] = sequence
         return sequence
 
     def delete_other_keys(self, count):
@@ -49,7 +50,7 @@ class Scene:
         log = LogInvariants(History(), InjectedFaults(tombstones_max=TOMBSTONES))
         log.check_responses(CommittedLog(self.cluster.invariants.committed))
         with counting_excuses(counts := {}):
-            self.client.check(log)
+            check_last_writes(self.client, log)
         return counts
 
 

@@ -1,0 +1,58 @@
+"""Each key of the clients that mix levels ends with its client's last write, even where a response had an excuse."""
+
+from kvjepsen.checking.excuses import Excuse
+from kvjepsen.records import ABSENT, Operation
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.invariants.log import LogInvariants
+from kvjepsen.simulator.order import OrderClient, RequestSequence
+
+
+def check_last_writes(client: OrderClient, log: LogInvariants) -> None:
+    """Check the final values of the keys of `client`, and the problems that it has left undecided. Raises Violation."""
+    for problem, sequence, write in client.undecided:
+        _require_excuse(log, problem, sequence, write)
+    for key, sequence in client.sequences.items():
+        _check_final_value(client, log, key, sequence)
+
+
+def _check_final_value(client: OrderClient, log: LogInvariants, key: str, sequence: RequestSequence) -> None:
+    record = log.machine.get(key.encode())
+    final = None if record is None else int(record.value)
+    last_write = sequence.last_write()
+    if final == _written_value(last_write):
+        return
+    if sequence.failed is not None and sequence.failed.f != "read" and final == _written_value(sequence.failed):
+        return
+
+    if Excuse.LOST_DISK.covers(client.has_lost_disk(sequence)):
+        return
+    if Excuse.WRONG_CLOCKS.covers(sequence.holders and client.have_clocks_been_wrong()):
+        return
+    found_nothing = last_write is not None and last_write.error == ABSENT
+    if Excuse.HELD_LEVEL.covers(found_nothing and log.has_ignored_delete(key.encode())):
+        return
+    problem = f"{key} has ended with {final}, but its client's last write was {_written_value(last_write)}"
+    _require_excuse(log, problem, sequence, last_write)
+
+
+def _require_excuse(log: LogInvariants, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
+    if not _excuse_by_dropped_tombstone(log, sequence, write):
+        raise Violation(f"out of order: {problem}")
+
+
+def _written_value(write: Operation | None) -> int | None:
+    return None if write is None or write.f == "delete" else write.i
+
+
+def _excuse_by_dropped_tombstone(log: LogInvariants, sequence: RequestSequence, last_write: Operation | None) -> bool:
+    """Whether the log shows that `last_write` has lost its effect because the store keeps few tombstones."""
+    if last_write is None:
+        return False
+    key = str(last_write.key).encode()
+    if Excuse.HELD_LEVEL.covers(last_write.level == "one" and log.has_lost_hint_to_old_rule(key)):
+        return True
+
+    earlier_puts = (op for op in sequence.answered if op.i < last_write.i and (op.f, op.level) == ("write", "one"))
+    revisions = (log.revision_of_put(key, b"%d" % op.i) for op in earlier_puts)
+    was_forgotten = any(log.may_have_dropped_tombstone(key, 0, revision) for revision in revisions)
+    return Excuse.NO_TOMBSTONE.covers(last_write.f == "delete" and was_forgotten)
