@@ -77,7 +77,9 @@ class Clients:
     async def _run_client(self, number: int, plan: tuple[Operation, ...]) -> None:
         session: _Session | None = None
         for position, operation in enumerate(plan):
-            await asyncio.sleep(operation.pause_s)
+            # Idle time without a fault costs heartbeats, and tests nothing.
+            is_calm = self._cluster.time.now > self._schedule.calm_from_s and self._cluster.leader() is not None
+            await asyncio.sleep(operation.pause_s / 20 if is_calm else operation.pause_s)
             if operation.kind in STREAM_OPERATIONS:
                 value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
                 self._on_complete(await self.events.operate(operation, value, b"%d" % number))

@@ -1,5 +1,6 @@
 """The plan of a simulated run, generated from a seed as plain data."""
 
+import math
 import random
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
@@ -99,6 +100,7 @@ class Schedule(NamedTuple):
     - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
     - `witnesses`: run `kvjepsen.simulator.witnesses`.
     - `exclusions`: the excuses for what was drawn or could be checked, but is left out.
+    - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
     """
 
     seed: int
@@ -117,6 +119,7 @@ class Schedule(NamedTuple):
     exclusions: tuple[Excuse, ...] = ()
     shape: Shape = Shape()
     aimed: tuple[AimedFault, ...] = ()
+    calm_from_s: float = math.inf
     hardware: Hardware | None = None
     witnesses: bool = False
 
@@ -416,7 +419,10 @@ def _with_aimed_faults(plan: Schedule, seconds: float) -> Schedule:
     fills_disks = any(fault.kind in ("disk-full", STAYS_FULL) for fault in plan.faults)
     short_log = random.Random(f"{plan.seed} short log").random() < 0.45 and not (fills_disks or plan.shape.keeps_log)
     shape = plan.shape._replace(short_log=short_log)
-    return plan._replace(aimed=draw_aimed_faults(plan.seed, until_s, without=without), shape=shape)
+
+    aimed = draw_aimed_faults(plan.seed, until_s, without=without)
+    calm_from_s = max(until_s, *(fault.until_s for fault in plan.faults))
+    return plan._replace(aimed=aimed, shape=shape, calm_from_s=calm_from_s)
 
 
 def _with_knobs(plan: Schedule) -> Schedule:
