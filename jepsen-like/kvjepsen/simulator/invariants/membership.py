@@ -33,11 +33,10 @@ class MembershipRules(Observer):
     ) -> None:
         super().__init__(cluster, process, opened)
         self._configurations = configurations
-        self._first_index = max(cluster.invariants.restored_index, 1)
-        if opened.initial.index:  # a founder
-            first = self.journal.log[0]
-            if first.index == self._first_index:
-                configurations.setdefault((first.index, first.term), opened.initial)
+        if not configurations:  # the first process is a founder
+            configurations[self.journal.log[0].id] = opened.initial
+        self._first_index, _term = min(configurations)
+
         self._check_snapshot()
         self.on_change()
 
