@@ -216,7 +216,7 @@ def _describe_result(state: "RecoveredState") -> None:
     for node, count in sorted(Counter(write.node for write in state.pending).items()):
         output.continued(f"pending writes at level one of {node} that will be added: {count:,}")
     for loss in state.losses:
-        output.continued(f"skipped, with all writes: {loss}")
+        output.continued(f"left out: {loss}")
     machine = state.machine
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     output.continued(f"the new cluster will have {plural(keys, 'key')}")

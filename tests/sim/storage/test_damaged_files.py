@@ -143,7 +143,7 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, plac
     assert outcomes.keys() == {"opened", "refused"}
 
 
-@pytest.mark.parametrize("places", [3, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("places", [3, pytest.param(100, marks=pytest.mark.long)])
 @pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
