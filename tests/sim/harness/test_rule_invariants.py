@@ -249,6 +249,6 @@ def test_bug_is_reported_under_its_rule(problem):
 
 def test_every_numbered_rule_has_an_invariant_or_a_reason():
     def numbers(*modules):
-        return {number for module in modules for number in re.findall(r"^[RM]\d+", module.__doc__, re.MULTILINE)}
+        return {number for module in modules for number in re.findall(r"(?m)^(?:- )?([RM]\d+)", module.__doc__)}
 
     assert numbers(rules, membership) == numbers(raft, replication, elections, invariants.membership)

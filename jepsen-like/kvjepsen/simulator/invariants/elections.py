@@ -1,11 +1,11 @@
 """The rules of elections and of contact with a leader, judged by the messages that a node has received and sent.
 
-R5   A leader has the votes of a majority of its voters. A vote is durable when it is sent, and goes to no older log.
-R7   A node in contact with its leader grants no vote or pre-vote, except in a transfer.
-R8   A node campaigns only after a majority's pre-votes, or at its leader's request. A pre-vote needs a durable term.
-R10  A leader steps down if a majority is silent.
-R14  A follower does not campaign while it is in contact, or while a timely message of its leader is unread.
-R15  A keepalive counts as contact, and only a leader sends a leader's keepalives.
+- R5: A leader has the votes of a majority of its voters. A vote is durable when it is sent, and goes to no older log.
+- R7: A node in contact with its leader grants no vote or pre-vote, except in a transfer.
+- R8: A node campaigns only after a majority's pre-votes, or at its leader's request. A pre-vote needs a durable term.
+- R10: A leader steps down if a majority is silent.
+- R14: A follower does not campaign while it is in contact, or while a timely message of its leader is unread.
+- R15: A keepalive counts as contact, and only a leader sends a leader's keepalives.
 """
 
 import math

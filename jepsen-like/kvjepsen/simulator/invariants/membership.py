@@ -1,14 +1,14 @@
 """The rules of membership.
 
-M1  The configuration in effect is the last one in the log, compacted entries included. That of a snapshot is the last
-    one up to its index. A leader replicates to exactly these members.
-M2  A change adds or removes at most one voter.
-M3  A leader appends a change only after it has committed the previous one, and an entry of its own term.
-M4  A new member is a learner.
-M5  A member is registered with a data directory of its name, and keeps it.
-M6  A node with an empty log votes only if its directory is a founder's first, and all founders have started.
-M7  A node votes and campaigns only while it is listed with its own directory. Only a voter campaigns. A learner is
-    promoted only after it has stored its registration.
+- M1: The configuration in effect is the last one in the log, compacted entries included. That of a snapshot is the last
+  one up to its index. A leader replicates to exactly these members.
+- M2: A change adds or removes at most one voter.
+- M3: A leader appends a change only after it has committed the previous one, and an entry of its own term.
+- M4: A new member is a learner.
+- M5: A member is registered with a data directory of its name, and keeps it.
+- M6: A node with an empty log votes only if its directory is a founder's first, and all founders have started.
+- M7: A node votes and campaigns only while it is listed with its own directory. Only a voter campaigns. A learner is
+  promoted only after it has stored its registration.
 """
 
 from collections.abc import Mapping

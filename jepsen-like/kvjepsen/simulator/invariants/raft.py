@@ -4,10 +4,10 @@
 entry within a run, so the rules have invariants of their own: in `replication`, `elections`, `reads` and `membership`.
 These are the exceptions:
 
-R6   It has no invariant. A candidate sends each request once, so no run repeats one.
-R12  Leader completeness and state machine safety, in `kvstore.testing.invariants`.
-R16  It promises progress, which no single state can violate: `kvjepsen.simulator.liveness` checks it.
-R17  It needs a cluster without other faults: `long_turns` checks it at the end of a run.
+- R6: It has no invariant. A candidate sends each request once, so no run repeats one.
+- R12: Leader completeness and state machine safety, in `kvstore.testing.invariants`.
+- R16: It promises progress, which no single state can violate: `kvjepsen.simulator.liveness` checks it.
+- R17: It needs a cluster without other faults: `long_turns` checks it at the end of a run.
 """
 
 from kvjepsen.simulator.invariants.derived_state import DerivedState

@@ -1,12 +1,12 @@
 """The rules of log replication, judged by the messages that a node has received and sent.
 
-R1   A log loses entries only from a conflict on.
-R2   A follower commits only what a leader has both sent as committed, and compared with its log.
-R3   A rejection points to an earlier place than its request, or to the follower's commit index.
-R4   A reply answers a request of its own term. It acknowledges only durable entries that are the leader's. A leader
-     counts for a member only what its registered data directory (M5) has acknowledged in this term.
-R9   An append of an older term is answered, and not as if it were of the present term.
-R13  A leader's commit index advances only to entries of its term.
+- R1: A log loses entries only from a conflict on.
+- R2: A follower commits only what a leader has both sent as committed, and compared with its log.
+- R3: A rejection points to an earlier place than its request, or to the follower's commit index.
+- R4: A reply answers a request of its own term. It acknowledges only durable entries that are the leader's. A leader
+  counts for a member only what its registered data directory (M5) has acknowledged in this term.
+- R9: An append of an older term is answered, and not as if it were of the present term.
+- R13: A leader's commit index advances only to entries of its term.
 """
 
 from typing import NamedTuple
@@ -48,7 +48,8 @@ class ReplicationRules(Observer):
     def on_receive(self, peer: str, message: Message) -> None:
         term = self.journal.term
         if type(message) is Append and message.term < term:
-            self._unanswered[peer] = _StaleAppend(term, self._last_seq.get(term, 0))
+            if self.journal.is_term_durable:  # until then a node keeps only so many replies
+                self._unanswered[peer] = _StaleAppend(term, self._last_seq.get(term, 0))
         elif type(message) is Append:
             compared = message.prev_index + len(message.entries)
             self._commit_index_max = max(self._commit_index_max, min(message.commit_index, compared))
