@@ -80,6 +80,8 @@ class ResponseChecker:
     def _check_read(self, exchange: Exchange, query: _Query) -> str | None:
         key = key_of(exchange.target)
         shown = exchange.body if exchange.status == 200 else None
+        if shown is not None and query.get("text") == b"true":
+            _, shown = _key_and_value(json.loads(shown))
         if _shows_pending(query) and "ETag" not in exchange.headers and (key, shown) in exchange.sent_at_one:
             return None
         record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
@@ -210,4 +212,6 @@ def _selects(query: _Query, key: bytes) -> bool:
 
 def _key_and_value(record: _Json) -> tuple[bytes, bytes | None]:
     key = record["key"].encode() if "key" in record else b64decode(record["key_base64"])
+    if "value" in record:
+        return key, record["value"].encode()
     return key, b64decode(record["value_base64"]) if "value_base64" in record else None
