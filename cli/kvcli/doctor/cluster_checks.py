@@ -35,7 +35,7 @@ _ADVICE: Final = {
     "fenced": "use the restored cluster, and wipe this node; to go back instead: kv member unfence --help",
     "sync_overdue": _DISK_ADVICE,
     "clock_drift": "synchronize its clock with NTP or chrony",
-    "backup_failed": "check that its backup directory is mounted, writable and not full",
+    "backup_failed": "check that its backup directory is mounted, writable and not full, or lower 'backup_keep'",
     "snapshot_damaged": "check its disk, and replace the member if this recurs: docs/operations/snapshots.md#damage",
     "snapshot_failed": "its log grows until a snapshot succeeds: docs/runbooks/alerts.md#kvsnapshotsfail",
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
@@ -44,6 +44,7 @@ _ADVICE: Final = {
 # Parts of the reasons for which a node refuses a peer: another data directory, another cluster, an expired certificate.
 ANOTHER_DIRECTORY: Final = "remove the member and add it again"
 _ANOTHER_CLUSTER: Final = "another cluster id"
+_ANOTHER_FOUNDING: Final = "founded twice"
 _UNKNOWN_FEATURE_LEVEL: Final = "the cluster uses feature level"
 _EXPIRED: Final = "expired"
 _FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")
@@ -221,6 +222,8 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
             "to a backup, restore every member from the same file with the same --cluster-token. If the cluster of "
             f"{name} has replaced this one, stop this one instead"
         )
+    if _ANOTHER_FOUNDING in refusal:
+        return "find out which of the two holds your data before you replace any member"
     if _UNKNOWN_FEATURE_LEVEL in refusal:
         return "install the version of the other members on the outdated node: docs/operations/upgrades.md"
     if _EXPIRED in refusal:

@@ -20,7 +20,7 @@ from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.membership.connections import Connections
+from kvstore.node.membership.connections import ANOTHER_FOUNDING, Connections
 from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.interfaces import Peer
@@ -462,6 +462,7 @@ def test_snapshot_transfer_shows_progress_and_a_repeated_one_is_a_problem(instal
 @pytest.mark.parametrize(
     ("refusal", "commit_index", "remedy"),
     [
+        (ANOTHER_FOUNDING, 9, "find out which of the two holds your data"),
         (ANOTHER_CLUSTER, 9, "if n3 alone was restored"),
         (ANOTHER_CLUSTER, 1, "give all first members the same --peer"),
         ("the certificate has expired", 9, "renew the expired certificate"),
