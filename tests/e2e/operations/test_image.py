@@ -53,9 +53,9 @@ def make_base_image(buildah, debian):
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     (root / "etc/hosts").touch()
 
-    download = [sys.executable, "-m", "pip", "download", "--python-version=3.11", "--only-binary=:all:"]
-    for packages in (f"--requirement={ROOT}/requirements-image.lock", "hatchling"):
-        run(*download, "--dest", root / "wheels", packages, on_failure=pytest.skip)
+    download = [sys.executable, "-m", "pip", "download", "--python-version=3.11", "--dest", root / "wheels"]
+    run(*download, "--only-binary=:all:", "hatchling", "setuptools", "wheel", on_failure=pytest.skip)
+    run(*download, "--no-deps", "--requirement", ROOT / "requirements-image.lock")
 
     run(*buildah, "config", "--env", "PATH=/usr/sbin:/usr/bin", container)
     run(*buildah, "run", "--isolation=chroot", container, "python", "--version", on_failure=pytest.skip)

@@ -42,6 +42,10 @@ class Operator:
     def pod_uids(self):
         return self.run("kubectl get pods -o 'jsonpath={.items[*].metadata.uid}'").split()
 
+    def stop_nodes(self):
+        self.run(manual_commands("kubectl patch"))
+        wait_for(lambda: self.run("kubectl get pods").count("Running") == 3, WAIT_S)
+
     def wait_for_voters(self, count):
         def voters():
             return sum(each["voter"] for each in json.loads(self.run("kv status -o json", None))["members"])
@@ -106,7 +110,7 @@ def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
     assert operator.run("kv get color") == "red"
 
 
-def test_volume_is_replaced_and_backup_restored(operator, hosts, tmp_path):
+def test_volume_is_replaced_and_data_restored_from_a_backup_and_from_a_survivor(operator, hosts, tmp_path):
     old_volume = hosts[1].directory / "kv" / "old-volume"
     old_volume.touch()
     operator.run(manual_commands("kv member remove kvstore-1"))
@@ -114,12 +118,20 @@ def test_volume_is_replaced_and_backup_restored(operator, hosts, tmp_path):
     operator.wait_for_voters(3)
 
     operator.run(f"kv snapshot save {tmp_path}/monday.kvsnap; kv put color blue --level all")
-    operator.run(manual_commands("kubectl patch"))
-    wait_for(lambda: operator.run("kubectl get pods").count("Running") == 3, WAIT_S)
+    operator.stop_nodes()
 
     # No pod is ready, and `restart.sh` must still deliver the new template.
-    operator.run(manual_commands("kv snapshot restore") + manual_commands("KV_CLUSTER_TOKEN"))
+    restore = manual_commands("kv snapshot restore") + manual_commands("KV_CLUSTER_TOKEN")
+    operator.run(restore)
     operator.wait_for_voters(3)
     assert operator.run("kv get color") == "red"
     assert "livenessProbe" in operator.run("kubectl get pod/kvstore-0 -o 'jsonpath={.spec}'")
     assert all((host.directory / "before-tuesday" / "identity.json").exists() for host in hosts)
+
+    operator.run("kv put color green --level all")
+    operator.stop_nodes()
+    for host in hosts[:2]:
+        shutil.rmtree(host.directory / "kv")
+    operator.run(f"kv member recover {hosts[2].directory}/kv --data-dir {tmp_path}/recovered --yes")
+    operator.run(restore.replace("monday.kvsnap", "recovered").replace("tuesday", "wednesday"))
+    assert operator.run("kv get color") == "green"
