@@ -79,7 +79,7 @@ def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
     # An outdated file stops a voter. All pods are then ready, so the budget would allow an eviction.
     operator.set_replicas(3)
     operator.run(APPLY)
-    wait_for(lambda: not operator.kubelet.is_ready(3))
+    wait_for(lambda: len(operator.pod_uids()) == 3)
     before = operator.pod_uids()
     assert "4 voters, but the StatefulSet only 3 pods" in operator.run("sh restart.sh", 1)
     assert operator.pod_uids() == before
@@ -95,7 +95,7 @@ def test_restart_keeps_the_majority_of_the_voters(operator, hosts):
     operator.run("""kubectl patch poddisruptionbudget/kvstore --patch '{"spec": {"maxUnavailable": 3}}'""")
     hosts[1].unplug()
     wait_for(lambda: not operator.kubelet.is_ready(1))
-    error = operator.run("sh restart.sh 15", 1)
+    error = operator.run("sh restart.sh 20", 1)
     assert re.search("take the majority away.*Not ready: kvstore-1. Not restarted: kvstore-0 kvstore-2", error), error
     assert operator.pod_uids()[::2] == before[::2]
 

@@ -34,7 +34,6 @@ class Kubelet:
         self.fewest_ready = len(hosts)
         self._api = plane.api()
         self._hosts = hosts
-        self._pod_uids = {}
         self._claim_uids = {}
         self._processes = {}
         self._stopped = threading.Event()
@@ -50,6 +49,7 @@ class Kubelet:
         self.env["PATH"] = f"{self._programs}:{self.env['PATH']}"
 
     def __enter__(self):
+        self._api.request_ok("POST", "/api/v1/nodes", {"metadata": {"name": "node"}})
         self._loop = self._thread.submit(self._run)
         return self
 
@@ -67,22 +67,33 @@ class Kubelet:
         while not self._stopped.wait(2):
             pods = self._by_number(PODS)
             claims = self._by_number(CLAIMS)
-            for number, uid in list(self._pod_uids.items()):
-                if number not in pods or pods[number]["metadata"]["uid"] != uid:
-                    self._stop(number)
-            for number in pods.keys() & claims.keys():
-                if "deletionTimestamp" not in claims[number]["metadata"]:
-                    self._keep_running(number, pods[number], claims[number]["metadata"]["uid"])
-                    self._report(number, pods[number])
+            for number, pod in pods.items():
+                claim = claims[number]["metadata"] if number in claims else None
+                if "deletionTimestamp" in pod["metadata"]:
+                    self._terminate(number, pod)
+                elif "nodeName" in pod["spec"]:
+                    self._keep_running(number, pod, claim["uid"])
+                    self._report(number, pod)
+                elif claim is not None and "deletionTimestamp" not in claim:
+                    self._bind(pod)
 
     def _by_number(self, path):
         return {int(each["metadata"]["name"][-1]): each for each in self._api.request_ok("GET", path)["items"]}
 
-    def _stop(self, number):
-        del self._pod_uids[number]
-        self.fewest_ready = min(self.fewest_ready, sum(map(self.is_ready, self._pod_uids)))
-        self._hosts[number].run("sh", "-c", "kill $(cat node.pid)", code=None)  # it may have exited
-        self._processes.pop(number).wait()
+    def _bind(self, pod):
+        """Bind a pod in place of the scheduler, which would wait for a real volume."""
+        metadata = {key: pod["metadata"][key] for key in ("name", "uid")}
+        binding = {"metadata": metadata, "target": {"name": "node"}}
+        self._api.request("POST", f"{PODS}/{metadata['name']}/binding", binding)
+
+    def _terminate(self, number, pod):
+        if (process := self._processes.pop(number, None)) is not None:
+            self.fewest_ready = min(self.fewest_ready, sum(map(self.is_ready, self._processes)))
+            self._hosts[number].run("sh", "-c", "kill $(cat node.pid)", code=None)  # it may have exited
+            process.wait()
+
+        options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}}
+        self._api.request("DELETE", f"{PODS}/{pod['metadata']['name']}", options)
 
     def _keep_running(self, number, pod, claim_uid):
         if number in self._processes and self._processes[number].runs:
@@ -92,7 +103,6 @@ class Kubelet:
         if self._claim_uids.get(number) != claim_uid:
             shutil.rmtree(host.directory / "kv", ignore_errors=True)
         self._claim_uids[number] = claim_uid
-        self._pod_uids[number] = pod["metadata"]["uid"]
 
         (container,) = pod["spec"]["containers"]
         templates = {each["name"]: each.get("value", "$(KV_NAME)") for each in container["env"]}
@@ -102,9 +112,7 @@ class Kubelet:
 
     def _report(self, number, pod):
         status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(self.is_ready(number))}]}
-        # With the uid, the patch fails if the pod has been replaced.
-        patch = {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status}
-        self._api.request("PATCH", f"{PODS}/{pod['metadata']['name']}/status", patch)
+        self._api.request("PATCH", f"{PODS}/{pod['metadata']['name']}/status", {"status": status})
 
     def _write_script(self, name, host, env, *command):
         variables = [f"{key}={value}" for key, value in env.items() if key.startswith(("KV_", "PATH", "PYTHONPATH"))]
