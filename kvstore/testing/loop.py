@@ -358,9 +358,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         if self.on_error is not None:
             self.on_error(error)
 
-    def get_debug(self) -> bool:
-        """Always False."""
-        return False
+    get_debug = staticmethod(bool)  # always False; every new future asks, so it is not a Python function
 
     def is_running(self) -> bool:
         """Whether a callback of this loop runs right now."""

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import importlib
 import math
+import struct
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -212,8 +213,7 @@ class Run:
         raise EndedEarly(reason)
 
     def _trace_delivery(self, source: str, target: str, data: bytes) -> None:
-        self._hash.update(f"{self.cluster.time.now!r}{source}{target}".encode())
-        self._hash.update(data)
+        self._hash.update(struct.pack("d", self.cluster.time.now) + (source + target).encode() + data)
         if self._trace is not None:
             self._trace(f"{self.cluster.time.now:10.6f}   {source} > {target} {len(data)} bytes {short_hash(data)}")
 

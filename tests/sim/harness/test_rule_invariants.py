@@ -251,4 +251,4 @@ def test_every_numbered_rule_has_an_invariant_or_a_reason():
     def numbers(*modules):
         return {number for module in modules for number in re.findall(r"(?m)^(?:- )?([RM]\d+)", module.__doc__)}
 
-    assert numbers(rules, membership) == numbers(raft, replication, elections, invariants.membership)
+    assert numbers(rules, membership) == numbers(raft, replication, elections, invariants.reads, invariants.membership)

@@ -1,4 +1,7 @@
-"""The invariant of rule R11: every read index is confirmed by a majority, and covers all that was committed before."""
+"""The rule of reads.
+
+- R11: Every read index is confirmed by a majority, and covers all that was committed before.
+"""
 
 from collections.abc import Collection
 

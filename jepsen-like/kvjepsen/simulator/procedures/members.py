@@ -124,7 +124,9 @@ class MemberChanges:
         cluster, index = self._cluster, 0
         for _ in range(self._rng.randint(1, 4)):
             while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= index:
-                await asyncio.sleep(0.002)
+                leader = cluster.node(cluster.leader() or "")
+                may_get_entries = leader is not None and name in leader.engine.configuration.names
+                await asyncio.sleep(0.002 if may_get_entries else 0.02)
             index = node.engine.status().last_index
             if self._rng.random() < 0.5:
                 cluster.note(f"{name} loses its join flag")
