@@ -10,9 +10,10 @@ DESTROY = ["chaos", "odds", "--fault", "destroy", "-o", "json"]
 
 
 @pytest.mark.long
-def test_write_is_lost_only_with_all_its_disks(capfd):
-    assert main.run([*DESTROY, "--nodes", "3,5"]) == 0
-    assert len(json.loads(capfd.readouterr().out)["disk_losses"]) == 2 * (6 + 30)
+@pytest.mark.parametrize("n", [3, 5])
+def test_write_is_lost_only_with_all_its_disks(n, capfd):
+    assert main.run([*DESTROY, "--nodes", str(n)]) == 0
+    assert len(json.loads(capfd.readouterr().out)["disk_losses"]) == 2 * (2**n - 2)
 
 
 @pytest.mark.long

@@ -1,8 +1,8 @@
 """Trials on a real cluster. It is written to once, and each trial starts from copies of its data directories."""
 
 import shutil
-import subprocess
 import tempfile
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -10,6 +10,7 @@ from typing import Final
 from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen.odds.clusters import RealCluster, real_cluster_factory
 from kvjepsen.odds.disk_loss.trial import DiskLoss, Result, Write, observe, write_with_known_holders
+from kvjepsen.odds.trials import POLL_S
 from kvjepsen.run.observer import in_thread
 from kvjepsen.run.setup import setting_up
 from kvstore.encryption.key_file import add_key
@@ -67,10 +68,12 @@ def _recover(processes: Cluster, directories: Sequence[Path], name: str) -> None
     """Run `kv member recover` into the data directory of the node `name`. Raises NotReady."""
     topology = processes.topology
     member = ["--name", name, "--data-dir", str(topology.data_dir(name)), "--listen-peer", topology.node(name).peer]
-    with processes.spawn(["member", "recover", *map(str, directories), *member, "--yes"], topology.home(name)) as child:
-        try:
-            child.wait(_RECOVERY_S_MAX)
-        except subprocess.TimeoutExpired:
-            child.kill()
-    if child.returncode:
-        raise NotReady(f"kv member recover ended with status {child.returncode}: {processes.log_tail(name)}")
+    child = processes.spawn(["member", "recover", *map(str, directories), *member, "--yes"], topology.home(name))
+    until = time.monotonic() + _RECOVERY_S_MAX
+    while child.poll() is None and time.monotonic() < until:
+        time.sleep(POLL_S)
+    if child.poll() is None:
+        child.kill()
+
+    if status := child.wait():
+        raise NotReady(f"kv member recover ended with status {status}: {processes.log_tail(name)}")
