@@ -29,13 +29,13 @@ class Service:
         """Without any permission check."""
         self._stores: dict[Caller, Store] = {}
         # The random part makes request ids unique across processes, the counter within one.
-        self._id_stem = secrets.token_hex(6).encode()
+        self.id_stem = secrets.token_hex(6).encode()
         self._id_count = itertools.count(1)
         node.on_auth_changed(self._stores.clear)
 
     def new_request_id(self) -> bytes:
         """An id for a request that brings none. Clients of 0.15 tell nodes apart by its stem of 12 digits."""
-        return b"%b-%x" % (self._id_stem, next(self._id_count))
+        return b"%b-%x" % (self.id_stem, next(self._id_count))
 
     def authenticate(self, authorization: str | None, certificate: Mapping[str, Any] | None) -> Caller:
         """The caller with this Authorization header or, without one, this certificate. Raises Unauthenticated."""

@@ -135,9 +135,9 @@ class Connection(asyncio.Protocol):
 
     @property
     def node(self) -> str:
-        """Identifies the node that sent the last response; empty if that is unknown."""
-        if name := self.headers.get("KV-Node"):
-            return name
+        """Identifies the process that sent the last response; empty if that is unknown."""
+        if node := self.headers.get("KV-Node"):
+            return node
         match = _REQUEST_ID.fullmatch(self.headers.get("X-Request-Id") or "")
         return match[1] if match else ""
 

@@ -48,6 +48,7 @@ from kvstore.client.transport import (
     Stream,
     TimedOut,
     WrongLoop,
+    node_name,
 )
 from kvstore.tls.certificates import ClientContext, Tls
 from kvstore.util.tasks import Tasks
@@ -187,7 +188,7 @@ class HttpTransport:
             received_at = connection.idle_since if request.only_endpoint else connection.contact.received_at
             if connection.loop.time() - received_at >= limits.CLIENT_PROBE_S_MIN:
                 return True
-            if request.avoid and connection.node in ("", *request.avoid):
+            if request.avoid and node_name(connection.headers) in ("", *request.avoid):
                 return True
         return connection.began_ms < self._last_restore.ms
 
@@ -238,10 +239,10 @@ class HttpTransport:
         return connection
 
     def _check_not_avoided(self, probed: Connection, request: Request) -> None:
-        if probed.node in request.avoid:
+        if (name := node_name(probed.headers)) in request.avoid:
             self.leave_node(probed)
             self._discard(probed)
-            raise NotSent(f"{probed.node} was reported unreachable")
+            raise NotSent(f"{name} was reported unreachable")
 
     async def _probe_on(self, connection: Connection, ends: float, idle_s: float, *, movable: bool = False) -> None:
         """Without a response, it closes `connection` and raises NotSent."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from kvstore.client._retry.attempt import Attempt
-from kvstore.client.transport import NotSent
+from kvstore.client.transport import NotSent, node_name
 from kvstore.errors import KvError, MembersUnreachable
 
 
@@ -32,7 +32,7 @@ class Rotation:
     def _on_members_missing(self, error: KvError, attempt: Attempt) -> None:
         if lacks_member_for_all(error):
             # A node that is catching up may name itself.
-            reporter = "" if attempt.last_reply is None else attempt.last_reply.headers.get("KV-Node", "")
+            reporter = "" if attempt.last_reply is None else node_name(attempt.last_reply.headers)
             self.avoid = frozenset(error.missing) - {reporter}
         elif self._write and self.avoid is None:
             self.avoid = frozenset()  # no names: a node that is cut off misses the very members that can serve

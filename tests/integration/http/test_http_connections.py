@@ -203,9 +203,10 @@ async def test_address_cannot_be_bound_twice(node: HttpFixture) -> None:
 
 
 async def test_every_kind_of_response_names_the_node(node: HttpFixture) -> None:
-    assert (await node.request("PUT", "/v1/kv/a", body=b"v")).headers["KV-Node"] == node.store.name
+    header = (await node.request("PUT", "/v1/kv/a", body=b"v")).headers["KV-Node"]
+    assert header.startswith(f"{node.store.name};process=")
     for target in ("/v1/kv/a", "/v1/kv/absent", "/livez", "/no/route", "/not http"):
-        assert (await node.request("GET", target)).headers["KV-Node"] == node.store.name
+        assert (await node.request("GET", target)).headers["KV-Node"] == header
 
 
 @pytest.mark.parametrize("reader", [b"", b"Connection: close\r\n"], ids=["plain", "aiohttp"])

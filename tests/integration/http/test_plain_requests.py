@@ -141,6 +141,7 @@ async def responses_to(batches: list[list[bytes]], *, aiohttp: bool) -> list[obj
             for each in batch:
                 status, headers, body = await conn.reply("HEAD" if each.startswith(b"HEAD") else "GET")
                 generated = headers["X-Request-Id"] != "r"
+                headers["KV-Node"] = headers["KV-Node"].partition(";")[0]  # each server has a random process id
                 headers = {name: value for name, value in headers.items() if name not in ("Date", "X-Request-Id")}
                 found.append((status, generated, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
                 if headers.get("Connection") == "close":

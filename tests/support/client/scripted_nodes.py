@@ -32,7 +32,7 @@ class Node:
         request_id = self.proxy_id or (given_id[1] if given_id else f"{self.name * 12}-1")
         headers = [f"X-Request-Id: {request_id}", "Content-Type: application/json"]
         if self.sends_name:
-            headers.append(f"KV-Node: {self.name}")
+            headers.append(f"KV-Node: {self.name};process=1")
 
         begins = max(now(), self.frozen_until)
         if b"/livez" in head:

@@ -89,6 +89,7 @@ class HttpFixture:
 def check_golden(name: str, reply: Reply) -> None:
     """Compare `reply` with tests/golden/http/NAME.json. With KV_GOLDEN=write, write the file first."""
     headers = {key: value for key, value in reply.headers.items() if key != "Date"}
+    headers["KV-Node"] = headers["KV-Node"].partition(";")[0]  # the id of the process is random
     seen = {"status": reply.status, "headers": headers, "body": reply.json}
     path = GOLDEN / f"{name}.json"
     if os.environ.get("KV_GOLDEN") == "write":
