@@ -27,6 +27,10 @@
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
 # user of its own, who must be able to read it. If npm is there, also etcd3 for Node.js.
 #
+# With --etcd-go-client DIR nothing but Go and etcd's client for it, which are linked into DIR.
+#
+# With --openapi-generators DIR nothing but openapi-python-client, openapi-generator (with Java) and TypeScript, in DIR.
+#
 # With --references only Redis and etcd with their command-line clients, which the default tests compare with.
 #
 # With --project-tools DIR nothing but Poetry and Pipenv, in an environment in DIR.
@@ -87,6 +91,23 @@ if [ "${1:-}" = --etcd-clients ]; then
         micromamba create -y -q -p "$2/traefik" -c conda-forge traefik
     fi
     touch "$2/installed"
+    exit
+fi
+
+if [ "${1:-}" = --etcd-go-client ]; then
+    [ -x /usr/bin/go ] && [ -d /usr/share/gocode/src/go.etcd.io/etcd ] || install golang-go golang-etcd-server-dev || exit 0
+    mkdir -p "$2"
+    ln -sf /usr/share/gocode /usr/bin/go "$2"
+    exit
+fi
+
+if [ "${1:-}" = --openapi-generators ]; then
+    command -v java >/dev/null 2>&1 || install default-jre-headless || exit 0
+    command -v npm >/dev/null 2>&1 || install npm || exit 0
+    . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+    "$(find_python)" -m venv "$2"
+    "$2/bin/pip" install -q --no-compile openapi-python-client==0.29.1 openapi-generator-cli==7.26.0 urllib3 python-dateutil
+    npm install --prefix "$2" --ignore-scripts --no-audit --no-fund typescript@5
     exit
 fi
 

@@ -4,6 +4,7 @@ The real programs are used. Missing ones are installed, or reported as missing.
 """
 
 import asyncio
+import os
 import subprocess
 import sys
 import threading
@@ -20,6 +21,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
 from tests.support.programs.etcd import Etcd, EtcdClientPrograms, Stub, channel, etcd_endpoints
+from tests.support.programs.extras import MissingProgram, install_extra
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -42,6 +44,23 @@ def test_python_etcd_libraries_work_at_every_node(kv_cluster: ClusterFactory, et
             command = [python / "python", SCRIPTS / f"use_{library}.py", *endpoint.split(":")]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
             assert done.returncode == 0, f"{library}: {done.stderr[-2000:]}"
+
+
+def test_packages_of_the_go_client_work_as_the_guide_says(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+    tools = tmp_path / "tools"
+    try:
+        install_extra("--etcd-go-client", tools, "go")
+    except MissingProgram as missing:
+        pytest.skip(str(missing))
+    env = os.environ | {"GO111MODULE": "off", "GOPATH": str((tools / "gocode").resolve()), "CGO_ENABLED": "0"}
+    program = tmp_path / "use_clientv3"
+    subprocess.run(
+        [tools / "go", "build", "-o", program, SCRIPTS / "use_clientv3.go"], env=env, timeout=600, check=True
+    )
+
+    command = [program, *etcd_endpoints(kv_cluster(3, etcd=True))]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr[-2000:]
 
 
 def test_local_writes_are_readable_locally_without_a_majority(kv_cluster: ClusterFactory) -> None:
