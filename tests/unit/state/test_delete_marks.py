@@ -1,5 +1,7 @@
 """A client's delete supersedes older hints, whether or not it finds a key, for as long as its mark is kept."""
 
+from functools import partial
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -73,7 +75,7 @@ def test_expiries_do_not_displace_a_delete():
     assert supersedes(machine, 99)
 
 
-@pytest.mark.parametrize(("remove", "bound"), [(delete, 3), (lambda key: delete_range(key, key + b"\0"), 1_000)])
+@pytest.mark.parametrize(("remove", "bound"), [(delete, 3), (lambda key: delete_range(key, key + b"/"), 1_000)])
 def test_least_recent_mark_is_dropped_beyond_the_bound(remove, bound):
     machine = small_machine(tombstones_max=3)
     apply(machine, *(remove(b"%d" % n) for n in (*range(bound), 0)), at=100)
@@ -82,6 +84,13 @@ def test_least_recent_mark_is_dropped_beyond_the_bound(remove, bound):
     machine = load(machine.snapshot())
     apply(machine, remove(b"k"))
     assert [supersedes(machine, 99, key) for key in (b"0", b"1", b"2", b"k")] == [True, False, True, True]
+
+
+@pytest.mark.parametrize("remove", [delete_range, partial(commands.DeleteKeys, keys_max=10, bytes_max=1_000)])
+def test_range_of_one_key_counts_as_a_key(remove):
+    machine = new_machine()
+    apply(machine, delete_range(b"j", b"l"), *(remove(b"%d" % n, b"%d\0" % n) for n in range(1_001)), at=100)
+    assert [supersedes(machine, 99, key) for key in (b"k", b"0", b"0\0")] == [True, True, False]
 
 
 def test_long_keys_are_bounded_in_bytes(monkeypatch):

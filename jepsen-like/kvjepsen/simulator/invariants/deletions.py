@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from kvjepsen.simulator.invariants.replay import AppliedEntry
 from kvstore.model import commands, steps, txn_steps
+from kvstore.model.primitives import successor
 from kvstore.model.results import APPLIED, NOT_FOUND
 from kvstore.model.transactions import Transaction
 
@@ -86,6 +87,8 @@ def _count_deletes(entry: AppliedEntry) -> int:
         match op:
             case commands.Delete():
                 count += 1
+            case commands.DeleteRange():
+                count += op.end == successor(op.start)
             case commands.DeleteKeys():
                 count += op.keys_max
             case commands.Txn() | commands.LargeTxn():
@@ -94,7 +97,13 @@ def _count_deletes(entry: AppliedEntry) -> int:
 
 
 def _count_in_transaction(transaction: Transaction) -> int:
-    return sum(
-        _count_in_transaction(step) if isinstance(step, txn_steps.Nested) else isinstance(step, txn_steps.Delete)
-        for step in (*transaction.then, *transaction.otherwise)
-    )
+    count = 0
+    for step in (*transaction.then, *transaction.otherwise):
+        match step:
+            case txn_steps.Delete():
+                count += 1
+            case txn_steps.DeleteRange():
+                count += step.end == successor(step.start)
+            case txn_steps.Nested():
+                count += _count_in_transaction(step)
+    return count
