@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+import redis
 
 from kvcluster import probe, processes
 from kvcluster.pytest_plugin import ClusterFactory
@@ -17,6 +18,7 @@ from kvcluster.supervisor import Cluster
 from kvjepsen.run.plan import read_scenario
 from kvjepsen.run.runner import run
 from kvstore.client import Client
+from kvstore.model.primitives import database_prefix
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -72,6 +74,53 @@ def test_replacement_worker_has_all_data_and_users(kv_cluster: ClusterFactory) -
             assert get(connection, "/v1/kv/before", token) == (200, b"1")
             assert get(connection, "/v1/kv/before", "wrong")[0] == 401
             assert get(connection, "/v1/snapshot", token)[1].startswith(b"kvsnap")  # the next worker begins with it
+
+
+def test_deletes_at_a_worker_supersede_only_permitted_pending_writes(kv_cluster: ClusterFactory) -> None:
+    cluster = kv_cluster(3, env={"KV_WORKERS": "1"}, redis=True, timeout_s=120)
+    with Client(cluster.endpoints, timeout_s=60) as client:
+        client.add_role("app")
+        for prefix in ("app/", database_prefix(1)):
+            client.grant_permission("app", ["delete"], prefix=prefix)
+        client.add_user("app", "long enough")
+        client.grant_role("app", "app")
+        client.enable_auth("long enough")
+
+    kept = [database_prefix(2) + b"key", b"other"]
+    with Client(cluster.endpoints[2:], user="root", password="long enough", timeout_s=60) as holder:
+        token, _ = holder.get_token("app", "long enough")
+        holder.delete_range(prefix="", level="all")
+        for name in ("n1", "n2"):
+            cluster.stop(name)
+        for key in ("app/key", "app/range/key", "app/redis", database_prefix(1) + b"key", *kept):
+            holder.put(key, "v", level="one")
+        cluster.stop("n3")
+
+        starts = len(log_events(cluster, "worker_serving"))
+        for name in ("n1", "n2"):
+            cluster.start(name)
+        cluster.wait_ready(["n1", "n2"], 120)
+        wait_for_worker(cluster, starts + 1)
+
+        with closing(connection_to_worker(cluster)) as connection:
+            for path, status in {"/app/key": 404, "?prefix=app/range/": 200, "/other": 403, "?prefix=": 403}.items():
+                connection.request("DELETE", f"/v1/kv{path}", headers={"Authorization": f"Bearer {token}"})
+                response = connection.getresponse()
+                body = response.read()
+                assert response.status == status, body
+
+        address = cluster.topology.node("n1").redis
+        with redis.from_url(f"redis://{address}/0", username="app", password="long enough") as database:
+            assert database.delete("app/redis") == 0
+            for flush in (database.flushdb, database.flushall, database.pipeline().flushall().execute):
+                with pytest.raises(redis.exceptions.NoPermissionError):
+                    flush()
+        with redis.from_url(f"redis://{address}/1", username="app", password="long enough") as database:
+            assert database.flushdb()
+
+        cluster.start("n3")
+        cluster.wait_ready(cluster.topology.names, 120)
+        assert [key for key, _ in holder.scan("")] == kept
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])

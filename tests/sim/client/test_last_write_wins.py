@@ -17,6 +17,7 @@ from kvstore.errors import ConnectionLost, KvError, LocalError, NotFound
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster, SimLoop
 from kvstore.testing.cluster import silence_logs
+from tests.support.client.trial import APPLICATION, enable_auth
 from tests.support.servers.simulated_http import HttpHosts
 
 PUTS = ["put one", "put quorum", "put all"]
@@ -85,6 +86,7 @@ class Scenario(NamedTuple):
     target: str
     clock_ms: int = 0
     slow_elections: bool = False  # a leader then keeps its role through a short stall
+    auth: bool = False
 
 
 async def outcome_of(client, request, key, value):
@@ -110,7 +112,7 @@ async def outcome_of(client, request, key, value):
 async def allowed_values(client, key, sequence, size, begin_at):
     """Send the requests. The key may end with the last acknowledged write, or one with an unknown outcome."""
     for level in ("one", *["quorum"] * (size - 1)):  # opens a session and connections; the first endpoint is next
-        await client.put("warm-up", "", level=level)
+        await client.put("app/warm-up", "", level=level)
     await asyncio.sleep(begin_at - asyncio.get_running_loop().time())
 
     acknowledged, requests = sequence
@@ -145,13 +147,21 @@ def start(cluster, scenario):
     return endpoints
 
 
+async def log_in(hosts, endpoints):
+    """Enable auth, and return the client options of a user who may only use the keys under app/."""
+    async with hosts.client(endpoints) as client:
+        await enable_auth(client)
+        token, _ = await client.get_token(APPLICATION["user"], APPLICATION["password"])
+    return {"token": token}
+
+
 def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
     """Run all sequences side by side. Returns those that end with a wrong value, and that value."""
     silence_logs()
     rng = random.Random(str(scenario))
     nodes = [f"n{number}" for number in range(1, scenario.size + 1)]
     settings = RaftSettings(election_s_min=1.0, election_s_max=2.0) if scenario.slow_elections else RaftSettings()
-    cases = {f"k/{number}/": case for number, case in enumerate(product(clients, MOMENTS_S, SEQUENCES))}
+    cases = {f"app/k/{number}/": case for number, case in enumerate(product(clients, MOMENTS_S, SEQUENCES))}
 
     with closing(SimCluster(nodes, seed=str(scenario), settings=settings, segment_bytes=1 << 20)) as cluster:
         if feature_level is not None:
@@ -159,14 +169,15 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
         hosts = HttpHosts(cluster)
         hosts.wires_to = {node: SimLoop(cluster.time, name=f"wire to {node}") for node in nodes}
         endpoints = start(cluster, scenario)
-        observer = hosts.client(endpoints, timeout_s=30)
+        login = cluster.run(log_in(hosts, endpoints)) if scenario.auth else {}
+        observer = hosts.client(endpoints, timeout_s=30, **login)
         cluster.run(observer.batch([batches.Put(key, first) for key, (*_, (first, _)) in cases.items() if first]))
 
         fault_at = cluster.loop.time() + 3 + rng.random()
         tasks = {}
         opened = [observer]
         for key, (kind, moment_s, sequence) in cases.items():
-            client = hosts.client(endpoints, discover=False, **CLIENTS[kind])
+            client = hosts.client(endpoints, discover=False, **login, **CLIENTS[kind])
             opened.append(client)
             begin_at = fault_at + rng.uniform(*moment_s)
             tasks[key] = cluster.loop.create_task(allowed_values(client, key, sequence, scenario.size, begin_at))
@@ -175,8 +186,8 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
         FAULTS[scenario.fault](cluster, endpoints[0] if scenario.target == "own follower" else cluster.leader())
         cluster.run_for(HEALED_AFTER_S)
         cluster.run(asyncio.wait(tasks.values()))
-        cluster.run(observer.get("warm-up", level="all"))
-        finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("k/")).records}
+        cluster.run(observer.get("app/warm-up", level="all"))
+        finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("app/k/")).records}
         for client in opened:  # only now, because closing a session discards its abandoned requests
             cluster.run(client.close())
     return [(cases[key], finals.get(key)) for key, task in tasks.items() if finals.get(key) not in task.result()]
@@ -187,6 +198,8 @@ SCENARIOS = [
     *(Scenario(*each) for each in product((3, 5), FAULTS, TARGETS)),
     *(Scenario(3, *each) for each in product(FAULTS, TARGETS[:2], (-900, 900))),
     *(Scenario(size, "short stall", "own leader", slow_elections=True) for size in (3, 5)),
+    Scenario(3, "short stall", "own leader", slow_elections=True, auth=True),
+    *(Scenario(3, fault, "own follower", clock_ms=900, auth=True) for fault in ("cut off", "killed")),
 ]
 WORST_CASES = [
     (Scenario(3, "cut off", "own follower", clock_ms=900), "round robin"),
