@@ -23,6 +23,9 @@ from kvjepsen import limits
 Event = Literal["invoke", "ok", "fail", "info"]
 Outcome = Literal["ok", "fail", "info"]
 
+ANY_NODE: Final = "any"
+"""The node of a client that moves between nodes. The receipt of a write at ONE replaces it with the write's holder."""
+
 NEMESIS: Final = "nemesis"
 OBSERVER: Final = "observer"
 FINAL: Final = "final"

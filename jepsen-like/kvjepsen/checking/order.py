@@ -11,13 +11,13 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
-from kvjepsen.records import ABSENT, NEVER, UNMET, History, Operation
-
-ANY_NODE: Final = "any"
-"""The node in the operations of a client that moves between nodes."""
+from kvjepsen.records import ABSENT, ANY_NODE, NEVER, UNMET, Fault, History, Operation
 
 GIVES_UP_S_MIN: Final = 0.1
 """With the timeouts of the workloads, no faster request can have given up on another node's write."""
+
+_RECOVERY_NS: Final = 3_000_000_000  # for how long after its end a fault may keep a node from handing off its writes
+_PARTITIONS: Final = ("halves", "isolate", "isolate-leader", "bridge", "one-way")  # they also cut other nodes' links
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +69,7 @@ def _promised(operations: list[Operation], history: History) -> list[Operation]:
     """The operations on a key up to the first one that failed, or that an exception to the promise covers."""
     answered = list(takewhile(lambda op: op.outcome == "ok" or op.error in (ABSENT, UNMET, "superseded"), operations))
     for position, op in enumerate(answered):
-        if excuse := _excuse_for(op, history):
+        if excuse := _excuse_for(op, answered[:position], history):
             mismatches = Findings()
             compare(answered, mismatches)
             excuse.covers(mismatches and max(mismatches[0].ops) >= op.i)
@@ -77,14 +77,38 @@ def _promised(operations: list[Operation], history: History) -> list[Operation]:
     return answered
 
 
-def _excuse_for(op: Operation, history: History) -> Excuse | None:
+def _excuse_for(op: Operation, earlier: list[Operation], history: History) -> Excuse | None:
     clock_faults = (fault for fault in history.faults if fault.f.startswith(("clock", "reboot")))
     if op.error == "superseded" and any(fault.i < op.answered for fault in clock_faults):
         return Excuse.WRONG_CLOCKS
+
     took_s = ((op.answered_ns or NEVER) - (op.t_ns or 0)) / 1e9
     if op.node == ANY_NODE and took_s >= GIVES_UP_S_MIN:
-        return Excuse.UNREACHABLE_HOLDER
+        holders = {write.node for write in earlier if write.level == "one"}
+        if any(_impairs(fault, holder) for fault in _recent_faults(op, history) for holder in holders):
+            return Excuse.UNREACHABLE_HOLDER
+
     return Excuse.FULL_DISKS if _had_full_disks(op, history) else None
+
+
+def _recent_faults(op: Operation, history: History) -> list[Fault]:
+    """The faults that were in effect during `op`, or shortly before it."""
+    begun: list[Fault] = []
+    for fault in takewhile(lambda fault: fault.i < op.answered, history.faults):
+        if not fault.f.endswith(" ends"):
+            begun.append(fault)
+        elif (fault.t_ns or 0) + _RECOVERY_NS < (op.t_ns or 0):
+            begun = [each for each in begun if f"{each.f} ends" != fault.f]
+    return begun
+
+
+def _impairs(fault: Fault, holder: str | None) -> bool:
+    """Whether `fault` hits the node `holder`, or one of its links to the other nodes."""
+    if fault.f.startswith(("clock", "cut-clients")):
+        return False
+    if holder == ANY_NODE:
+        return True  # histories before 0.16 do not name the holder
+    return fault.f in _PARTITIONS or holder in (fault.node or "").split(",")
 
 
 def _had_full_disks(op: Operation, history: History) -> bool:

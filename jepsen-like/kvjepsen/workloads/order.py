@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from kvjepsen.checking import order
-from kvjepsen.records import History
+from kvjepsen.records import ANY_NODE, History
 from kvjepsen.workloads.workload import WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import LevelName
 
@@ -53,7 +53,7 @@ class Order(Workload):
         if name not in self._moving:
             client = self.context.access.client(list(self.context.nodes.values()), balance="round_robin")
             await self._clients.enter_async_context(client)
-            self._moving[name] = Worker(self.context, name, order.ANY_NODE, client, worker.rng)
+            self._moving[name] = Worker(self.context, name, ANY_NODE, client, worker.rng)
         return self._moving[name]
 
     async def _request(self, worker: Worker, f: str, key: str, value: int, level: LevelName) -> None:

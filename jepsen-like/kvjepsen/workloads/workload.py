@@ -21,12 +21,13 @@ from kvjepsen import checker
 from kvjepsen.checking.models import MODELS, to_calls
 from kvjepsen.checking.verdict import Finding, Result, Verdict
 from kvjepsen.programs.receiver import Receiver
-from kvjepsen.records import ABSENT, FINAL, GONE, UNMET, History, Line, Recorder
+from kvjepsen.records import ABSENT, ANY_NODE, FINAL, GONE, UNMET, History, Line, Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient, LevelName, WriteResult
 from kvstore.client.txn import TxnResult
 from kvstore.errors import CannotConnect, KvError, LocalError, NotFound, PreconditionFailed
 from kvstore.model.results import Record
+from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.redis.client import RedisClient
 
 if TYPE_CHECKING:
@@ -330,12 +331,13 @@ class Workload(ABC):
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for invocation, receipt in self._receipts:
                 found = await client.wait_receipt(receipt, FINAL_S_MAX)
+                holder = parse_receipt_id(receipt).node if invocation.node == ANY_NODE else invocation.node
                 if found.state == "committed":
                     self.context.last_revision = max(self.context.last_revision, found.revision or 0)
-                    self.context.recorder.ok(invocation, revision=found.revision)
+                    self.context.recorder.ok(invocation, revision=found.revision, node=holder)
                     self.context.counts["receipts committed"] += 1
                 elif found.state == "superseded":
-                    self.context.recorder.fail(invocation, "superseded")
+                    self.context.recorder.fail(invocation, "superseded", node=holder)
                     self.context.counts["receipts superseded"] += 1
                 else:
                     self.context.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1

@@ -4,7 +4,7 @@ import pytest
 
 from kvjepsen.checking import order
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.records import ABSENT, UNMET, Fault
+from kvjepsen.records import ABSENT, ANY_NODE, UNMET, Fault
 from tests.support.harness.histories import history, op
 
 
@@ -31,9 +31,27 @@ def test_request_must_see_the_write_at_level_one(in_order, overtaking):
 
 
 def test_only_a_slow_request_of_a_moving_client_may_have_given_up():
-    assert verdict(at_quorum("read", ended=500, node=order.ANY_NODE)) is Verdict.UNKNOWN
-    assert verdict(at_quorum("read", ended=500, node="n1")) is Verdict.INVALID
-    assert verdict(at_quorum("read", node=order.ANY_NODE)) is Verdict.INVALID
+    assert verdict(at_quorum("read", ended=500, node=ANY_NODE), "kill", node="n1") is Verdict.UNKNOWN
+    assert verdict(at_quorum("read", ended=500, node="n1"), "kill", node="n1") is Verdict.INVALID
+    assert verdict(at_quorum("read", node=ANY_NODE), "kill", node="n1") is Verdict.INVALID
+
+
+@pytest.mark.parametrize(
+    ("faults_of_n1", "holder", "began_ms", "expected"),
+    [
+        ([], "n1", 12, Verdict.INVALID),
+        (["clock-set"], "n1", 12, Verdict.INVALID),
+        (["kill"], "n2", 12, Verdict.INVALID),
+        (["bridge"], "n2", 12, Verdict.UNKNOWN),
+        (["kill"], ANY_NODE, 12, Verdict.UNKNOWN),
+        (["kill", "kill ends"], "n1", 2_000, Verdict.UNKNOWN),
+        (["kill", "kill ends"], "n1", 4_000, Verdict.INVALID),
+        (["kill", "kill ends", "kill"], "n1", 4_000, Verdict.UNKNOWN),
+    ],
+)
+def test_giving_up_needs_a_recent_fault_of_the_holder(faults_of_n1, holder, began_ms, expected):
+    slow_read = op("read", None, (began_ms, began_ms + 500), level="quorum", node=ANY_NODE)
+    assert verdict(slow_read, *faults_of_n1, node=holder) is expected
 
 
 def test_full_disks_are_an_exception_while_they_last():
