@@ -66,37 +66,45 @@ class TransportStats:
     reconnects: int = 0
 
 
-class RepeatLog:
-    """Logs an event that may repeat forever: the first time, and then every hundredth time.
+class Refusals:
+    """The known peers that refuse this node's handshake, or whose handshake it refuses."""
 
-    `on_refusal` gets the name of a known peer each time that either side refuses the other.
-    """
-
-    def __init__(self, node: str, on_refusal: Callable[[str], None]) -> None:
+    def __init__(self, on_refusal: Callable[[str], None]) -> None:
         self._on_refusal = on_refusal
+        self._latest: dict[str, tuple[float, str]] = {}  # by peer: the loop time, and the reason
+
+    def record(self, peer: str, reason: str) -> None:
+        """Record a refusal, and report it to `on_refusal`."""
+        self._latest[peer] = asyncio.get_running_loop().time(), reason
+        self._on_refusal(peer)
+
+    def clear(self, peer: str) -> None:
+        """Forget the last refusal, because a connection to `peer` has begun or ended since."""
+        self._latest.pop(peer, None)
+
+    def reason(self, peer: str) -> str | None:
+        """Why either side currently refuses the other. A refused peer redials soon, unless its process has ended."""
+        at, reason = self._latest.get(peer, (-math.inf, ""))
+        return reason if asyncio.get_running_loop().time() - at < 3 * limits.PEER_REDIAL_S_MAX else None
+
+
+class RepeatLog:
+    """Logs an event that may repeat forever: the first time, and then every hundredth time."""
+
+    def __init__(self, node: str) -> None:
         self._log = structlog.get_logger().bind(node=node)
         self._counts: Counter[tuple[str, str]] = Counter()
-        self._refusals: dict[str, tuple[float, str]] = {}  # by peer: when, and why, one of both refused the other last
 
     def change(self, event: str, peer: str, **details: Any) -> None:
         """Log a change of state; these are never suppressed."""
-        self._refusals.pop(peer, None)
         self._log.info(event, peer=peer, **details)
 
     def warn(self, event: str, peer: str, **details: Any) -> None:
         """Log a recurring problem. `peer` is a known peer's name, or '' for any other, which bounds the counters."""
-        if peer and "reason" in details:
-            self._refusals[peer] = asyncio.get_running_loop().time(), str(details["reason"])
-            self._on_refusal(peer)
         self._counts[event, peer] += 1
         times = self._counts[event, peer]
         if times % _LOG_EVERY == 1:
             self._log.warning(event, peer=peer, times=times, **details)
-
-    def refusal(self, peer: str) -> str | None:
-        """Why either side currently refuses the other. A refused peer redials soon, unless its process has ended."""
-        at, reason = self._refusals.get(peer, (-math.inf, ""))
-        return reason if asyncio.get_running_loop().time() - at < 3 * limits.PEER_REDIAL_S_MAX else None
 
     def reset(self, event: str, peer: str) -> None:
         """Reset the count of `event`, so that its next occurrence is logged."""
@@ -126,6 +134,7 @@ class Registry:
     identity_position: Callable[[], tuple[int, int]]
     call_later: CallLater
     log: RepeatLog
+    refusals: Refusals
     on_incoming: Callable[[Peer], None]
     supersedes: Callable[[Peer], bool]
     unlisted_at: Callable[[Peer], int]
@@ -203,9 +212,11 @@ class Registry:
         return None
 
     def refuse(self, hello: framing.Hello, reason: str) -> None:
-        """Count and log a rejected handshake."""
+        """Count, record and log a rejected handshake."""
         self.stats.handshakes_refused += 1
         name = hello.name if hello.name in self.known else ""
+        if name:
+            self.refusals.record(name, reason)
         self.log.warn("peer_handshake_refused", name, said=hello.name, reason=reason)
 
     def limit_pending_handshakes(self) -> None:
@@ -489,6 +500,7 @@ class Outgoing(Link):
             self.abort()
         elif reason := self.registry.certificate_mismatch(self, self.name, dialed=True):
             self.registry.stats.handshakes_refused += 1
+            self.registry.refusals.record(self.name, reason)
             self.registry.log.warn("peer_handshake_refused", self.name, reason=reason)
             self.abort()
         else:
@@ -508,6 +520,7 @@ class Outgoing(Link):
             self.registry.events.peer_reports_unlisted(greeting.unlisted_at, greeting.lineage)
 
     def _on_refusal(self, refusal: framing.Refusal) -> None:
+        self.registry.refusals.record(self.name, refusal.reason)
         self.registry.log.warn("peer_refuses_us", self.name, reason=refusal.reason)
         self.abort()
         if refusal.outdated:
@@ -545,8 +558,10 @@ class Outgoing(Link):
             and self.registry.tls is not None
             and (reason := self.registry.tls.rejected(exc, self.name))
         ):
+            self.registry.refusals.record(self.name, reason)
             self.registry.log.warn("peer_refuses_us", self.name, reason=reason)
         if self.peer is not None:
+            self.registry.refusals.clear(self.name)
             self.registry.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)
             self.registry.events.peer_disconnected(self.name)
 

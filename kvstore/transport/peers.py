@@ -33,6 +33,7 @@ from kvstore.transport.connection import (
     Incoming,
     Outgoing,
     Probe,
+    Refusals,
     Registry,
     RepeatLog,
     Timer,
@@ -83,7 +84,8 @@ class PeerTransport:
         `identity_position` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of
         dialing. With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected.
         `supersedes` returns whether a peer displaces a connected one with its name but another identity. The result of
-        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`). `on_refusal`: see `RepeatLog`.
+        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`).
+        `on_refusal` is called with the name of a known peer each time that either side refuses the other.
         `connector` opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is
         one now. Raises ValueError if `hello` exceeds the bounds of a handshake.
         """
@@ -111,7 +113,7 @@ class PeerTransport:
             )
         )
         later = call_later or _loop_call_later
-        log = RepeatLog(hello.name, on_refusal)
+        log = RepeatLog(hello.name)
         self._registry = Registry(
             greeting,
             events,
@@ -121,6 +123,7 @@ class PeerTransport:
             identity_position,
             later,
             log,
+            Refusals(on_refusal),
             on_incoming,
             supersedes,
             unlisted_at,
@@ -300,7 +303,7 @@ class PeerTransport:
         return None if link is None else link.peer
 
     def refusal(self, name: str) -> str | None:
-        return self._registry.log.refusal(name)
+        return self._registry.refusals.reason(name)
 
 
 class _Dialer:
@@ -365,6 +368,7 @@ class _Dialer:
         self._connected_at = asyncio.get_running_loop().time()
         for trouble in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
             self._registry.log.reset(trouble, self.name)
+        self._registry.refusals.clear(self.name)
         self._registry.log.change("peer_connected", self.name, incarnation=peer.incarnation)
         self._registry.events.peer_connected(peer)
 
@@ -373,7 +377,7 @@ class _Dialer:
             try:
                 await self._connect()
             except Exception as error:  # no failure may end the dialing
-                self._log_failure(error)
+                self._on_failure(error)
                 self._next_address()
             else:
                 await self._wait_until_closed()
@@ -396,10 +400,13 @@ class _Dialer:
         self._link = Outgoing(self._registry, self)
         return self._link
 
-    def _log_failure(self, error: Exception) -> None:
+    def _on_failure(self, error: Exception) -> None:
         problem = "timed out" if isinstance(error, TimeoutError) else str(error)
-        # A running process whose certificate is refused counts like one that sends a refusal.
-        refused = {"reason": problem} if isinstance(error, ssl.SSLError) else {}
+        refused = {}
+        if isinstance(error, ssl.SSLError):
+            # A running process whose certificate is refused counts like one that sends a refusal.
+            self._registry.refusals.record(self.name, problem)
+            refused["reason"] = problem
         self._registry.log.warn("peer_dial_failed", self.name, address=self.address, problem=problem, **refused)
 
     async def _wait_until_closed(self) -> None:
