@@ -145,9 +145,18 @@ class BackupDirectory:
         Returns those that were removed. Raises StorageFull, with none removed, if the new backup cannot fit.
         """
         missing = self._missing_bytes(backup_bytes)
-        if missing <= 0:
+        if missing <= 0 or not self._choose_for_removal(missing, backup_bytes):
             return []
 
+        # The backup that stays may have been damaged since it was verified. Reading it at each check would be costly.
+        self._intact.clear()
+        chosen = self._choose_for_removal(missing, backup_bytes)
+        for backup in chosen:
+            self._disk.remove(self.path(backup))
+        return chosen
+
+    def _choose_for_removal(self, missing: int, backup_bytes: int) -> list[BackupFile]:
+        """The oldest backups that free `missing` bytes, as far as possible. Raises StorageFull; see `make_room`."""
         # Sizes are added up, because some file systems report the space of a removed file only later.
         chosen = []
         for backup in self._removable(self._oldest_first()):
@@ -161,9 +170,6 @@ class BackupDirectory:
                 f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because the node needs the room on that disk; "
                 f"{missing / _MIB:.1f} MiB are missing"
             )
-
-        for backup in chosen:
-            self._disk.remove(self.path(backup))
         return chosen
 
     def _missing_bytes(self, backup_bytes: int) -> int:

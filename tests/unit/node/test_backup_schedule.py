@@ -275,3 +275,16 @@ async def test_lower_keep_frees_space_without_a_new_backup(tmp_path):
     await eventually(lambda: scheduled.last_s)
     await scheduled.close()
     assert disk.indices() == [4, 5, 6]
+
+
+async def test_backup_that_was_damaged_after_it_was_written_does_not_displace_the_last_good_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.node.recovery.backup_schedule.ROOM_CHECK_S", 0.001)
+    disk = SharedDisk(tmp_path, 2, spare=5)
+    scheduled, alarms = disk.start()
+    await eventually(lambda: scheduled.made_total)
+
+    disk.flip(f"backups/{disk.list('backups')[-1]}", 30)
+    disk.leave(-SharedDisk.RESERVED)
+    await eventually(alarms.raised.is_set)
+    await scheduled.close()
+    assert disk.indices() == [2, 7]
