@@ -15,7 +15,7 @@ from kvstore.model import commands
 from kvstore.model.commands import HintedWrite, Origin
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.records import WriteRecord, decode_record
-from kvstore.node.recovery.survivors import Survivor
+from kvstore.node.recovery.survivors import UNKNOWN_IDENTITY, Survivor
 from kvstore.state.machine import Machine
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.util.plurals import plural
@@ -62,7 +62,7 @@ def handoff_commands(writes: Sequence[PendingWrite], machine: Machine, wall_ms: 
 def lost_pending_writes(survivor: Survivor, machine: Machine) -> list[str]:
     """Describe the unreadable parts of a hint log that may hold writes which `machine` lacks."""
     hints = survivor.hints
-    writes = _hint_log_writes(survivor)
+    writes = _hint_log_writes(survivor, machine)
     # A node hands off in order, so all records before an applied write are applied too.
     applied = [position for position, write in writes.items() if _is_applied(write, machine)]
     applied_position = max(applied, default=0)
@@ -83,7 +83,7 @@ def lost_pending_writes(survivor: Survivor, machine: Machine) -> list[str]:
 
 def _writes_of(survivor: Survivor, machine: Machine, snapshot_index: int) -> Iterator[PendingWrite]:
     """All writes at level ONE in a directory, except for those whose results may have expired (O4)."""
-    for position, write in _hint_log_writes(survivor).items():
+    for position, write in _hint_log_writes(survivor, machine).items():
         if position > survivor.hints.commit_index or write.epoch >= machine.oldest_epoch(write.node):
             yield write
 
@@ -95,14 +95,20 @@ def _writes_of(survivor: Survivor, machine: Machine, snapshot_index: int) -> Ite
             yield write
 
 
-def _hint_log_writes(survivor: Survivor) -> dict[int, PendingWrite]:
+def _hint_log_writes(survivor: Survivor, machine: Machine) -> dict[int, PendingWrite]:
     """The writes in a hint log, by position."""
-    writes = {}
+    records = {}
     # A hint log is never truncated, so its doubtful records are valid too.
     for position, entry in (survivor.hints.doubtful | survivor.hints.entries).items():
         if isinstance(record := decode_record(entry), WriteRecord):
-            writes[position] = PendingWrite(survivor.identity.name, record.epoch, record.sequence, record.op)
-    return writes
+            records[position] = record
+
+    node = survivor.identity.name
+    if survivor.identity == UNKNOWN_IDENTITY:
+        # Under another name, the writes that it has handed off would be applied again.
+        names = (machine.node_of_epoch(record.epoch) for record in records.values())
+        node = next(filter(None, names), node)
+    return {position: PendingWrite(node, each.epoch, each.sequence, each.op) for position, each in records.items()}
 
 
 def _handed_off_writes(entries: Iterable[LogEntry]) -> Iterator[PendingWrite]:

@@ -2,12 +2,13 @@
 
 1. The log that ends with the highest term, and then the highest index, is chosen, as in an election (Raft 5.4.1). A log
    that lacks an entry which another survivor knows to be committed is never chosen.
-2. A snapshot holds only committed entries, so the newest intact one of any survivor is a prefix of that log.
+2. A snapshot holds only committed entries, so the newest intact one of any survivor is a prefix of that log. That
+   of a diverged member is used only if entries would be lost without it.
 3. An unreadable entry after the snapshot is taken from any survivor that is certain to have the same one.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import permutations
 from typing import Final, NamedTuple
 
@@ -51,11 +52,6 @@ class Survivor(NamedTuple):
     def snapshot_end(self) -> EntryId:
         """The last entry that its snapshot covers."""
         return FIRST_ENTRY if self.snapshot is None else EntryId(self.snapshot.index, self.snapshot.term)
-
-    @property
-    def has_lost_snapshot(self) -> bool:
-        """Whether its log continues from a snapshot that is damaged or missing."""
-        return max(self.log.compacted_index, self.initial.index) > self.snapshot_end.index
 
     @property
     def last(self) -> EntryId:
@@ -128,15 +124,13 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
     """The most complete log of the members of one cluster. Raises Unrecoverable."""
     _check_committed_entries_agree(survivors)
     chosen, reason = choose_log(survivors)
-    base = max(survivors, key=lambda each: (not each.has_lost_snapshot and not each.has_diverged, each.snapshot_end))
+    base = _choose_snapshot(survivors, chosen)
 
     entries: dict[int, LogEntry] = {}
     missing: list[int] = []
-    following = chosen.last
-    for index in range(chosen.last.index, base.snapshot_end.index, -1):
-        if (entry := _find_entry(survivors, index, following)) is not None:
+    for index, entry in _entries_newest_first(survivors, chosen.last, after=base.snapshot_end.index):
+        if entry is not None:
             entries[index] = entry
-            following = entry.id
         elif base.snapshot is None and index <= max(chosen.log.compacted_index, chosen.initial.index):
             raise Unrecoverable(_lost_snapshot_message(chosen))
         else:
@@ -171,6 +165,19 @@ def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
     return chosen, "no other is newer"
 
 
+def _choose_snapshot(survivors: Sequence[Survivor], chosen: Survivor) -> Survivor:
+    """The survivor from whose snapshot the log of `chosen` continues (rule 2)."""
+    newest = max(survivors, key=lambda each: each.snapshot_end)
+    preferred = max(survivors, key=lambda each: (not each.has_diverged, each.snapshot_end))
+    if preferred is newest:
+        return newest
+
+    for index, entry in _entries_newest_first(survivors, chosen.last, after=preferred.snapshot_end.index):
+        if entry is None and index <= newest.snapshot_end.index:
+            return newest
+    return preferred
+
+
 def _reaches(log: SalvagedLog, entry: EntryId) -> bool:
     """Whether `log` extends to `entry`, and has no other entry in its place."""
     is_long_enough = log.last.index >= entry.index and log.last.term >= entry.term
@@ -185,6 +192,18 @@ def _check_committed_entries_agree(survivors: Sequence[Survivor]) -> None:
                 f"{behind.path} and {ahead.path} have committed different entries at index {committed.index}. Name "
                 "only the one whose writes you want to keep: see docs/runbooks/diverged-member.md"
             )
+
+
+def _entries_newest_first(
+    survivors: Sequence[Survivor], last: EntryId, *, after: int
+) -> Iterator[tuple[int, LogEntry | None]]:
+    """Each index of the log that ends with `last`, and its entry if a survivor can supply it (rule 3)."""
+    following = last
+    for index in range(last.index, after, -1):
+        entry = _find_entry(survivors, index, following)
+        yield index, entry
+        if entry is not None:
+            following = entry.id
 
 
 def _find_entry(survivors: Sequence[Survivor], index: int, following: EntryId) -> LogEntry | None:

@@ -10,6 +10,7 @@ from kvstore.model import commands
 from kvstore.model.commands import HintedDelete, Origin
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
+from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, Bootstrap, open_directory
 from kvstore.node.hinted.records import WriteRecord
 from kvstore.node.recovery.log_replay import recover_state
@@ -254,11 +255,45 @@ def test_snapshot_of_a_diverged_member_is_avoided(disk):
     assert (keys_of(state), state.log.snapshot.index) == ("ab", 3)
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_stale_survivor_does_not_displace_the_only_snapshot_that_the_log_continues(disk, has_snapshot):
+    diverged = Member(disk, "n1").put("abc").snapshot()
+    diverged.journal.reset(5, 1, diverged.opened.initial)
+    diverged.put("d").close()
+    disk.open(f"n1/{DIVERGED_MARKER_PREFIX}4", create=True).close()
+
+    stale = Member(disk, "n2").put("a")
+    if has_snapshot:
+        stale.snapshot()
+    stale.close()
+    assert keys_of(recover(disk, "n1")) == keys_of(recover(disk, "n1", "n2")) == "abcd"
+
+
+def test_older_snapshot_of_a_member_that_has_lost_its_newest_is_used(disk):
+    member = Member(disk, "n1").put("abc").snapshot()
+    member.journal.reset(6, 1, member.opened.initial)
+    member.put("e").close()
+    Member(disk, "n2").put("a").snapshot().close()
+    state = recover(disk, "n1", "n2", skip_bad_entries=True)
+    assert (keys_of(state), state.losses) == ("abce", ("log entry 6",))
+
+
 def test_damaged_identity_loses_nothing(disk):
     Member(disk, "n1").put("ab").accept(hint("x")).close()
     Member(disk, "n2").put("a").close()
     disk.flip("n1/identity.json", 30)
     assert keys_of(recover(disk, "n1", "n2")) == "abx"
+
+
+def test_damaged_identity_does_not_bring_back_a_deleted_write(disk):
+    member = Member(disk, "n1").accept(hint("x"), hint("y")).hand_off("n1", 1, "x").put("a")
+    # The second delete pushes out the tombstone of the first.
+    for op in (commands.set_setting(TOMBSTONES_MAX, 1), commands.delete(b"x"), commands.delete(b"a")):
+        member.append(commands.encode([op], Stamp(3_000, 0, "n1", 0)), 1)
+    member.commit().snapshot().close()
+    disk.flip("n1/identity.json", 30)
+    state = recover(disk, "n1")
+    assert (keys_of(state), [write.node for write in state.pending]) == ("y", ["n1"])
 
 
 @pytest.mark.parametrize("other", [{"token": "other"}, {"founded_ms": 2}], ids=["id", "founding"])
