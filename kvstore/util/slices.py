@@ -48,17 +48,22 @@ async def take(items: int = 1, size: int = 0) -> None:
 
 @contextmanager
 def stop_when(is_abandoned: Callable[[], bool]) -> Iterator[None]:
-    """In the block, sliced work that has had to wait raises DeadlineExceeded if `is_abandoned()`. Blocks do not nest.
+    """In the block, sliced work that has had to wait raises DeadlineExceeded if `is_abandoned()`.
 
-    This applies to the current task only: a task that it starts may serve other clients too.
+    This applies to the current task only: a task that it starts may serve other clients too. Of nested blocks, the
+    innermost counts.
     """
     conditions = _budget().stop_conditions
     task = asyncio.current_task()
+    outer = conditions.get(task)
     conditions[task] = is_abandoned
     try:
         yield
     finally:
-        del conditions[task]
+        if outer is None:
+            del conditions[task]
+        else:
+            conditions[task] = outer
 
 
 def spend(items: int, size: int = 0) -> None:

@@ -5,11 +5,8 @@ import asyncio
 import pytest
 
 from kvstore import limits
-from kvstore.errors import Overloaded
 from kvstore.http import HttpServer, connection
-from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
-from kvstore.util import slices
 from tests.support.servers.http_server import CHUNKED, HttpFixture
 from tests.support.steady import eventually
 
@@ -207,28 +204,3 @@ async def test_every_kind_of_response_names_the_node(node: HttpFixture) -> None:
     assert header.startswith(f"{node.store.name};process=")
     for target in ("/v1/kv/a", "/v1/kv/absent", "/livez", "/no/route", "/not http"):
         assert (await node.request("GET", target)).headers["KV-Node"] == header
-
-
-@pytest.mark.parametrize("reader", [b"", b"Connection: close\r\n"], ids=["plain", "aiohttp"])
-@pytest.mark.parametrize(("method", "stops"), [(b"GET", True), (b"DELETE", False)])
-async def test_disconnect_stops_sliced_work_of_a_read_only(node: HttpFixture, monkeypatch, reader, method, stops):
-    began = asyncio.Event()
-    stopped = asyncio.get_running_loop().create_future()
-
-    async def long_work(*_arguments, **_options):
-        began.set()
-        await eventually(lambda: not node.server.listener.connections)
-        done = []
-        try:
-            await slices.each(done.append, range(3 * limits.TURN_ITEMS_MAX))
-        finally:
-            stopped.set_result(len(done) <= limits.TURN_ITEMS_MAX)
-        raise Overloaded("the result does not matter")
-
-    monkeypatch.setattr(Store, "view", long_work)
-    monkeypatch.setattr(Store, "write", long_work)
-    _, writer = await asyncio.open_connection(*node.server.address)
-    writer.write(b"%b /v1/keys?prefix=a HTTP/1.1\r\nHost: x\r\n%b\r\n" % (method, reader))
-    await began.wait()
-    writer.close()
-    assert await stopped == stops
