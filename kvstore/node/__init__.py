@@ -2,10 +2,10 @@
 
 Where each level is implemented:
 
-    level    write                                         read
-    ONE      hinted/local_writes.py, then handoff.py       reads/reads.py, with local/overlay.py
-    QUORUM   writes/writes.py, then leader_writes.py       reads/read_index.py
-    ALL      the same, after hinted/drains.py              reads/all_reads.py
+    level    write                                             read
+    ONE      hinted/local_writes.py, then handoff.py           reads/reads.py, with local/overlay.py
+    QUORUM   writes/writes.py, then admission/proposals.py     reads/read_index.py
+    ALL      writes/leader_writes.py, with hinted/drains.py    reads/all_reads.py
 
 From the top down; each part imports only those below it:
 

@@ -24,7 +24,7 @@ from hypothesis.stateful import (
 
 from kvstore import limits
 from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
-from kvstore.node.hinted.hints import Hint
+from kvstore.node.hinted.numbering import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss

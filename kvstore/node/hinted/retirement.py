@@ -12,9 +12,7 @@ from typing import Final
 
 import structlog
 
-from kvstore.errors import (
-    StorageFull,
-)
+from kvstore.errors import StorageFull
 from kvstore.node import peer_api
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
@@ -53,6 +51,7 @@ class Retirement:
             return True  # the removal may still be committed
         if self._context.engine.leader is None:
             return True  # it may have been removed, and would then acknowledge writes that are never replicated
+
         with suppress(StorageFull):
             hints.retire(False)
         return hints.retired
@@ -76,6 +75,7 @@ class Retirement:
         self._hints.retire(True, lambda: None if durable.done() else durable.set_result(None))
         # A restart that forgot the flag would accept writes again, after the leader has counted them.
         await self._context.deadlines.wait(durable, deadline)
+
         try:
             await self._drains.drain_local(self._context.deadline_in(DRAIN_S_MAX))
         except Expired:

@@ -29,6 +29,7 @@ class VoterStatus:
         self._retirement = retirement
         journal = opened.journal
         self._listed_as_voter = self.is_voter_in(journal.configuration)
+
         self.replay_end = journal.commit_index
         """The last log index that this node knew to be committed when it started. It gets there without a leader."""
         self.serves_from = self.replay_end
@@ -70,13 +71,14 @@ class VoterStatus:
     def refusal(self, level: Level, *, read: bool) -> KvError | None:
         """The error with which to refuse a request at `level`, or None if it may proceed.
 
-        A fenced node refuses every request. A new node refuses level ONE until it has heard from its peers, because it
+        A fenced node refuses every request. A new node refuses level ONE until it has reached its peers, because it
         may be a member that has lost its disk. It would then lack data, and its writes would never be replicated.
         """
         if (fenced := self._context.fence.refusal(read=read, level=level)) is not None:
             return fenced
         if level is not Level.ONE:
             return None
+
         waits_for = self._context.engine.waits_for
         if not waits_for:
             return None

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvstore.errors import BadRequest
 from kvstore.model.primitives import Stamp
-from kvstore.node.hinted.hints import Hint
+from kvstore.node.hinted.numbering import Hint
 from kvstore.node.hinted.receipts import ReceiptId, parse_receipt_id, receipt_id
 
 NAMES = st.from_regex(r"[a-z0-9][a-z0-9_.-]{0,63}", fullmatch=True)
