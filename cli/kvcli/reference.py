@@ -1,6 +1,4 @@
-"""docs/reference/cli.md, made from the commands: `python -m kvcli.reference > docs/reference/cli.md`. A test
-says when it is old.
-"""
+"""Prints docs/reference/cli.md, from the commands, for `make generate`."""
 
 import inspect
 import re
@@ -18,10 +16,14 @@ from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.main import cli
 
 _COLUMNS: Final = 140
+_REPEATED_WORDS_MAX: Final = 12  # a repetition up to this length is easier to read than a link
+
+_Option = tuple[str, str]
+"""How an option is written, and its description."""
 
 _HEAD: Final = """# The command line
 
-<!-- Made by `python -m kvcli.reference > docs/reference/cli.md` from the commands themselves; do not edit. -->
+<!-- Made by `make generate` from the commands themselves; do not edit. -->
 
 `kv --help` lists the commands, and `kv help put` (or `kv put --help`) explains one. `kv help` also has topics:
 options, exit codes, settings, levels, output. A mistyped word gets suggestions.
@@ -95,13 +97,14 @@ def page() -> str:
     root = next(walk())[2]
     parts = [_HEAD, *_common(root), *_exits(), _COMPLETION, *_shapes(), "## Commands\n"]
     grouped = ""
+    described_at: dict[_Option, str] = {}
     for path, command, ctx in walk():
         if not path:
             continue
         if path in COMMANDS and COMMANDS[path].group != grouped:
             grouped = COMMANDS[path].group
             parts.append(f"### {grouped}\n")
-        parts += _command(path, command, ctx)
+        parts += _command(path, command, ctx, described_at)
     return "\n".join(parts).rstrip("\n") + "\n"
 
 
@@ -135,7 +138,7 @@ def _shapes() -> Iterator[str]:
     yield _JSON + "".join(f"| {', '.join(names)} | {document} |\n" for document, names in commands.items())
 
 
-def _command(path: str, command: click.Command, ctx: click.Context) -> Iterator[str]:
+def _command(path: str, command: click.Command, ctx: click.Context, described_at: dict[_Option, str]) -> Iterator[str]:
     level = "####" if " " not in path else "#####"
     yield f"{level} kv {path}\n"
     formatter = ctx.make_formatter()
@@ -149,7 +152,29 @@ def _command(path: str, command: click.Command, ctx: click.Context) -> Iterator[
         yield "Its flags are the settings of [configuration.md](configuration.md).\n"
     elif options:
         yield "| option | meaning |\n|---|---|"
-        yield "\n".join(f"| {_code(written)} | {_cell(text)} |" for written, text in options) + "\n"
+        yield "\n".join(_option_rows(path, options, described_at)) + "\n"
+
+
+def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, str]) -> Iterator[str]:
+    """The table rows for the options of a command. Those that an earlier command describes become a link to it.
+
+    `described_at` maps each option to the first command that has it, and is updated.
+    """
+    by_command: dict[str, list[_Option]] = {}
+    for option in options:
+        by_command.setdefault(described_at.setdefault(option, path), []).append(option)
+    linked = {
+        other: shared
+        for other, shared in by_command.items()
+        if other != path and sum(len(text.split()) for _, text in shared) > _REPEATED_WORDS_MAX
+    }
+
+    for written, text in options:
+        if described_at[written, text] not in linked:
+            yield f"| {_code(written)} | {_cell(text)} |"
+    for other, shared in linked.items():
+        names = ", ".join(_code(re.findall(r"--[\w-]+", written)[0]) for written, _ in shared)
+        yield f"| {names} | As for [kv {other}](#kv-{other.replace(' ', '-')}). |"
 
 
 def _text(text: str) -> str:

@@ -2,8 +2,7 @@
 
 `SETTINGS` is the table. `load` reads it from the four sources, flag > environment > file > default, and returns a
 frozen `ServerConfig` that has been checked as a whole. `render_markdown` writes docs/reference/configuration.md; the
-tests fail when that page and this table differ. To regenerate it: `python -m kvstore.config >
-docs/reference/configuration.md`.
+tests fail when that page and this table differ. To regenerate it: `make generate`.
 
 Nothing here decides the result of a command: what the state machine reads is replicated, never configured on one node.
 

@@ -383,7 +383,7 @@ def _check_variables(env: Mapping[str, str]) -> None:
 _PAGE = """\
 # Configuration
 
-<!-- Made by `python -m kvstore.config > docs/reference/configuration.md`; do not edit. -->
+<!-- Made by `make generate`; do not edit. -->
 
 Every setting of `kv serve` can be given as a flag, as an environment variable, or in a TOML file under `[serve]`,
 where its key is its name. The flag wins over the variable, the variable over the file, the file over the default; an

@@ -382,9 +382,7 @@ def _default(schema: Mapping[str, Any]) -> str:
 # The table of all calls in docs/reference/http-api.md, made from the route table; `python -m kvstore.http` puts it
 # there.
 
-BEGIN: Final = (
-    "<!-- Made from the route table by `python -m kvstore.http docs/reference/http-api.md`; do not edit. -->\n"
-)
+BEGIN: Final = "<!-- Made from the route table by `make generate`; do not edit. -->\n"
 END: Final = "<!-- End of what is made. -->\n"
 
 _HEAD: Final = "| call | meaning | takes | needs |\n|---|---|---|---|\n"

@@ -49,7 +49,7 @@ def page() -> str:
         commands = commands.replace(f"See {topic}.", f"See [{topic}]({target}).")
     parts = [
         "# Redis commands",
-        "<!-- Made by `python -m kvstore.redis > docs/reference/redis-commands.md`; do not edit. -->",
+        "<!-- Made by `make generate`; do not edit. -->",
         "[Redis semantics](redis.md) explains the differences from Redis, and [permissions](redis.md#permissions).",
         commands,
         "## Unsupported commands",

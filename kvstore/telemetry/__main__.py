@@ -1,4 +1,4 @@
-"""`python -m kvstore.telemetry > docs/reference/metrics.md`."""
+"""Prints docs/reference/metrics.md, for `make generate`."""
 
 from kvstore.telemetry.page import page
 

@@ -24,8 +24,8 @@ def page() -> str:
     lines = [
         "# Metrics",
         "",
-        "Made from the table in `kvstore/telemetry/metric_table.py` by "
-        "`python -m kvstore.telemetry > docs/reference/metrics.md`. "
+        "<!-- Made by `make generate` from `kvstore/telemetry/metric_table.py`; do not edit. -->",
+        "",
         "`GET /metrics` on every node, in the text",
         "format of Prometheus, or OpenMetrics on request. Alerts, a dashboard and an example of a "
         "configuration are in `cluster/deploy/`; what to do when",

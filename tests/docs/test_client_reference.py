@@ -11,7 +11,7 @@ PAGE = "docs/reference/python-api.md"
 
 
 def test_page_is_up_to_date() -> None:
-    assert read(PAGE) == client_reference.page(), f"python -m tests.tools.client_reference > {PAGE}"
+    assert read(PAGE) == client_reference.page(), "run `make generate`"
 
 
 def test_every_method_is_described_and_has_an_asyncio_form() -> None:

@@ -1,4 +1,4 @@
-"""Prints docs/reference/python-api.md, from the docstrings of the client: `python -m tests.tools.client_reference`."""
+"""Prints docs/reference/python-api.md, from the docstrings of the client, for `make generate`."""
 
 import ast
 import dataclasses
@@ -16,7 +16,7 @@ from kvstore.client import tables, txn
 _INTRODUCTION = """\
 # Python API
 
-<!-- Made by `python -m tests.tools.client_reference > docs/reference/python-api.md` from docstrings; do not edit. -->
+<!-- Made by `make generate` from docstrings; do not edit. -->
 
 The public names of `kvstore.client`. [The guide](../guides/python-client.md) shows how to use them.
 

@@ -1,5 +1,6 @@
 """The output of `kv --help` and of each command's help, from which docs/reference/cli.md is generated."""
 
+import re
 import shlex
 from functools import cache
 from pathlib import Path
@@ -10,7 +11,7 @@ from kvcli import main, reference
 from kvcli.catalog import COMMANDS
 from kvcli.exit_codes import MEANINGS, Exit
 from kvcli.help.examples import EXAMPLES
-from kvcli.help.pages import COLUMNS, LINES_MAX, Group
+from kvcli.help.pages import COLUMNS, LINES_MAX, Group, own_options
 from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.help.usage_errors import did_you_mean, similar_words
 from kvcli.options import Common
@@ -177,8 +178,21 @@ class TestTypos:
 
 
 def test_reference_page_matches_the_commands() -> None:
-    """To regenerate the page: python -m kvcli.reference > docs/reference/cli.md"""
-    assert (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8") == reference.page()
+    assert (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8") == reference.page(), "run `make generate`"
+
+
+def test_reference_page_describes_every_option_or_links_to_its_description() -> None:
+    sections = {part.partition("\n")[0]: part for part in reference.page().split("#### kv ")[1:]}
+    for path, command, ctx in reference.walk():
+        if path in ("", "serve"):
+            continue
+        links = re.findall(r"(?m)^\| (.*) \| As for \[kv (.*)\]", sections[path])
+        for written, text in own_options(command, ctx):
+            if written.startswith("-h"):
+                continue
+            name = re.search(r"--[\w-]+", written)[0]
+            source = next((other for names, other in links if f"`{name}`" in names), path)
+            assert f"| `{written}` | {text} |".replace("\\", "") in sections[source].replace("\\", ""), (path, name)
 
 
 def test_every_golden_help_file_belongs_to_a_command() -> None:

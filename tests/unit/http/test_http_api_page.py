@@ -16,7 +16,7 @@ PAGE = (ROOT / "docs/reference/http-api.md").read_text(encoding="utf-8")
 
 
 def test_route_table_is_up_to_date() -> None:
-    assert openapi.with_current_table(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
+    assert openapi.with_current_table(PAGE) == PAGE, "run `make generate`"
     for route in ROUTES:
         assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
 

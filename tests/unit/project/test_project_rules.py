@@ -115,7 +115,7 @@ def test_no_file_contains_a_machine_specific_path():
 
 def test_configuration_page_matches_the_settings_table():
     assert (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8") == render_markdown(), (
-        "python -m kvstore.config > docs/reference/configuration.md"
+        "run `make generate`"
     )
 
 

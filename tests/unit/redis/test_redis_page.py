@@ -21,9 +21,7 @@ DISCARD WATCH UNWATCH WAIT SUBSCRIBE PSUBSCRIBE READONLY READWRITE KV.LEVEL
 
 
 def test_page_of_commands_is_up_to_date() -> None:
-    assert (REFERENCE / "redis-commands.md").read_text(encoding="utf-8") == page.page(), (
-        "python -m kvstore.redis > docs/reference/redis-commands.md"
-    )
+    assert (REFERENCE / "redis-commands.md").read_text(encoding="utf-8") == page.page(), "run `make generate`"
 
 
 @pytest.mark.parametrize("name", REQUIRED_COMMANDS.split())
@@ -83,5 +81,5 @@ def test_documented_limits_match_the_code() -> None:
         f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text
-    upgrades = (ROOT / "docs/operations/upgrades.md").read_text(encoding="utf-8")
-    assert f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms" in upgrades
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms" in changelog

@@ -162,7 +162,7 @@ def test_names_follow_the_conventions() -> None:
 
 def test_metrics_page_matches_the_table() -> None:
     page = ROOT / "docs/reference/metrics.md"
-    assert page.read_text(encoding="utf-8") == metrics_page(), "python -m kvstore.telemetry > docs/reference/metrics.md"
+    assert page.read_text(encoding="utf-8") == metrics_page(), "run `make generate`"
 
 
 def test_slow_request_log_is_rate_limited() -> None:
