@@ -2,8 +2,8 @@
 
 A run deploys a series of releases of two services, some of them faulty, for some minutes of virtual time. Services are
 also removed and redeployed. The seed chooses the faults: all processes of a host crash, agents are killed, hosts are
-partitioned, and nodes fail. Agents, controllers and the store run their real code. Only the services' processes are
-simulated; like real ones, they outlive their agent. These invariants are checked after each second:
+partitioned, and nodes fail. Agents, runners, controllers and the store run their real code. The services' processes and
+the results of HAProxy's checks are simulated. These invariants are checked after each second:
 
 1. The number of ready instances does not fall below its value before the deployment, whatever the new release does.
 2. A `single` service has at most one process.
@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any, Final, cast
+from typing import Any, Final
 from unittest import mock
 
 import msgspec
@@ -35,20 +35,22 @@ from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import (
     DeploymentStatus,
     DeploymentStrategy,
+    HostStatus,
     ServiceSpec,
     find_release,
     release_key,
     serving_target,
 )
+from kvfleet.deploy.reports import ProxyStatus
 from kvfleet.host import assignments, host_keys, local_state, preparation, task_reports
 from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process import ports, runner
-from kvfleet.process.runner import Runner
 from kvfleet.registry import agent as agents
 from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import ServiceInstance
 from kvjepsen.simulator.fleet import NODES, Hosts, Violation, simulation_directory
-from kvjepsen.simulator.machines import STOP_S, Machine, SimRunner, with_proxy_report
+from kvjepsen.simulator.machines import LEASE_MARGIN_S, Machine, Process, SimRunner
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
@@ -67,11 +69,11 @@ _STRATEGY: Final = DeploymentStrategy(deadline_s=60.0)
 _SLOW_STORE: Final = RaftSettings(
     heartbeat_s=0.5, election_s_min=1.6, election_s_max=2.4, snapshot_log_bytes=200_000, log_keep_bytes=50_000
 )
-_PORT: Final = 8000
+_PORT: Final = 7000
 _RELEASE_KINDS: Final = ("good", "good", "good", "good", "crashes", "late", "brief", "agent-only", "proxy-only")
 # Bad releases with the reason that must be reported; `kvjepsen.simulator.machines` describes them.
 _FAILURE_REASONS: Final = {
-    "late": "fails the agent's check",
+    "late": "nothing listens",
     "agent-only": "fails the check of HAProxy",
     "brief": "ended with status 3",
     "unsteady": "ended with status 3",
@@ -83,29 +85,64 @@ class DeployingHosts(Hosts):
 
     def __init__(self, nodes: tuple[str, ...], directory: Path, seed: int = 1) -> None:
         self.machines: dict[str, Machine] = {}
-        self._homes, self._seed = directory, seed
+        self._addresses: dict[str, str] = {}
+        self._process_rng = random.Random(f"{seed} instances")
         self._controllers: dict[str, Controller] = {}  # keeps their tasks alive: the loop holds only weak references
         super().__init__(nodes, directory, seed, _SLOW_STORE)
 
+    def address(self, host: str) -> str:
+        """The IP address of a host. Hosts are numbered in the order of their first start."""
+        return self._addresses[host]
+
+    def machine_at(self, address: str) -> Machine | None:
+        """The machine with this IP address."""
+        return next((self.machines[host] for host, its in self._addresses.items() if its == address), None)
+
+    def processes(self) -> list[tuple[str, Process]]:
+        """The processes of all hosts, with their task ids."""
+        return [each for machine in self.machines.values() for each in machine.processes.items()]
+
     def start_agent(self, host: str) -> Agent:
         """Starts the agent of a host, with the host's existing files and processes."""
-        agent = super().start_agent(host)
-        rng = random.Random(f"{self._seed} {host}")
-        machine = self.machines.setdefault(host, Machine(lambda: self.now_s, rng))
-        simulated = SimRunner(machine, self._homes / host)
+        if host not in self.machines:
+            self.machines[host] = self._new_machine(host)
+            self._addresses[host] = f"10.0.0.{len(self.machines)}"
 
         async def begin(agent: Agent) -> None:
-            client = self.clients[host]
-            host_part = AssignmentSync(
-                client, agent, cast(Runner, simulated), self._homes / host, services=("*",), labels={}, user="nobody"
-            )
-            host_part.reporters.append(partial(with_proxy_report, self.machines.values()))
-            await host_part.start({})
-            self._controllers[host] = Controller(client, host, agent.registry)
+            await self._start_components(agent, SimRunner(agent, self.machines[host]))
+            self._controllers[host] = Controller(self.clients[host], host, agent.registry)
             await self._controllers[host].start()
 
+        agent = super().start_agent(host)
         self.run_on(host, begin)
         return agent
+
+    def _new_machine(self, host: str) -> Machine:
+        machine = Machine(host, self._directory / host, lambda: self.now_s, self._process_rng)
+        machine.stop_s = self._process_rng.uniform(0.5, 3.5)
+        return machine
+
+    async def _start_components(self, agent: Agent, runner: SimRunner) -> None:
+        home = self._directory / agent.name
+        sync = AssignmentSync(self.clients[agent.name], agent, runner, home, services=("*",), labels={}, user="nobody")
+        sync.reporters.append(self._with_proxy_report)
+        await sync.start({})
+
+    def _with_proxy_report(self, status: HostStatus) -> HostStatus:
+        """Add what a HAProxy on the reporting host would find in its health checks of all instances."""
+        up = []
+        down = {}
+        for task_id, process in self.processes():
+            if self.machines[process.host].passes_proxy_check(process.port):
+                up.append(task_id)
+            else:
+                down[task_id] = "status 400"
+        return msgspec.structs.replace(status, proxy=ProxyStatus(tuple(sorted(up)), down))
+
+    async def check_health(self, instance: ServiceInstance) -> str | None:
+        """Simulate an agent's health check. Return the problem, or None if the instance is healthy."""
+        machine = self.machine_at(instance.host)
+        return None if machine and machine.passes_agent_check(instance.port) else "nothing listens"
 
     def close(self) -> None:
         """Kills the cluster and all agents."""
@@ -153,7 +190,7 @@ class _Run:
         self._ready_min = 0
         for name in (SHOP, SINGLETON):
             self._remove_and_check(name)
-        hosts.cluster.run_for(STOP_S + 10.0)
+        hosts.cluster.run_for(LEASE_MARGIN_S + 10.0)
         self._check_final_state()
 
     # -- events and faults
@@ -229,13 +266,12 @@ class _Run:
             if not self._request(partial(_is_ending, name)):
                 break
             self.hosts.cluster.run_for(1.0)
-        every = [each for machine in self.hosts.machines.values() for each in machine.processes.items()]
-        if left := [task_id for task_id, process in every if process.service == name]:
+        if left := [task_id for task_id, process in self.hosts.processes() if process.service == name]:
             raise Violation(f"{left[0]} still runs, and {name} counts as removed")
 
     def _break_host(self) -> None:
         machines = self.hosts.machines
-        if any(machine.crashing_since_s is not None for machine in machines.values()):
+        if any(machine.is_crashing for machine in machines.values()):
             return
         host = self._rng.choice(HOSTS)
         self._ready_min = max(0, self._ready_min - machines[host].serving(SHOP))  # only this host's instances
@@ -275,8 +311,6 @@ class _Run:
 
     def _check_invariants(self) -> None:
         machines = self.hosts.machines
-        for machine in machines.values():
-            machine.reap()
         if (ready := self._ready_count()) < self._ready_min:
             raise Violation(f"{ready} instances of {SHOP} are ready, of {self._ready_min}")
         # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
@@ -289,23 +323,20 @@ class _Run:
             and self._has_complete_release()
         ):
             self._ready_min = 3
-        singletons = [
-            f"{task_id} on {host}"
-            for host, machine in machines.items()
-            for task_id, each in machine.processes.items()
-            if each.service == SINGLETON
-        ]
+
+        processes = self.hosts.processes()
+        singletons = [f"{task_id} on {each.host}" for task_id, each in processes if each.service == SINGLETON]
         if len(singletons) > 1:
             raise Violation(f"{' and '.join(singletons)} run at once")
-        present = [task_id for machine in machines.values() for task_id in machine.processes]
+        present = [task_id for task_id, _ in processes]
         if twice := {task_id for task_id in present if present.count(task_id) > 1}:
             raise Violation(f"{min(twice)} runs twice")
 
     def _check_final_state(self) -> None:
         services = self._request(lambda deployments: deployments.services())
-        running = [each for machine in self.hosts.machines.values() for each in machine.processes.values()]
+        running = [process for _, process in self.hosts.processes()]
         for name in sorted({SHOP, SINGLETON} - services.keys()):
-            if left := [each.release for each in running if each.service == name] or self._request(
+            if left := [f"release {each.release}" for each in running if each.service == name] or self._request(
                 partial(_keys_mentioning, name)
             ):
                 raise Violation(f"in the end {left[0]} is left of {name}, which was removed")
@@ -319,7 +350,7 @@ class _Run:
             number, count = serving_target(service, state)
             command = self._request(partial(_release_command, name, number)) if number else ""
             present = [(each.release, each.command) for each in running if each.service == name]
-            if present != [(f"{name}/{number}", command)] * (count if number else 0):
+            if present != [(number, command)] * (count if number else 0):
                 raise Violation(f"in the end {present} run, and not {count} of release {number}, {command!r}")
 
 
@@ -353,8 +384,8 @@ def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
         yield directory
 
 
-def use_virtual_time(stack: ExitStack, hosts: Hosts) -> None:
-    """Until `stack` is closed, the clocks that agents read are those of the simulation."""
+def attach_agents(stack: ExitStack, hosts: DeployingHosts) -> None:
+    """Until `stack` is closed, agents use the clocks, addresses and ports of the simulated hosts."""
     clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=lambda _: hosts.now_s)
 
     def wall_ms() -> int:
@@ -364,6 +395,12 @@ def use_virtual_time(stack: ExitStack, hosts: Hosts) -> None:
         stack.enter_context(mock.patch.object(module, "wall_ms", wall_ms))
     for module in (agents, assignments):
         stack.enter_context(mock.patch.object(module, "time", clock))
+
+    stack.enter_context(mock.patch.object(agents, "is_own_address", return_value=True))
+    stack.enter_context(mock.patch.object(checks.HealthChecker, "run_check", hosts.check_health))
+    # No other program takes a port.
+    stack.enter_context(mock.patch.object(ports, "is_free", return_value=True))
+    stack.enter_context(mock.patch.object(ports, "is_listening", return_value=False))
 
 
 def _old_instances_end_too_early() -> Any:
@@ -434,7 +471,7 @@ def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
     """Runs the deployment scenario for one seed."""
     with simulated_agents(seed) as directory, MUTANTS[mutant]() if mutant else ExitStack(), ExitStack() as stack:
         run = _Run(seed, directory)
-        use_virtual_time(stack, run.hosts)
+        attach_agents(stack, run.hosts)
         problem = None
         try:
             run.execute()

@@ -1,8 +1,9 @@
-"""Simulates the service processes of a host: their ports, their crashes, and the results of their health checks.
+"""Simulated service processes, under the real `Runner`. Like real ones, they outlive their host's agent.
 
 The first word of a command says how its processes behave:
 
     good        healthy a few seconds after the start
+    faulty      like good, but fails every fifth request
     late        never listens
     crashes     ends right after each start
     brief       healthy, then ends before `min_ready_s` is over; again after each start
@@ -11,204 +12,244 @@ The first word of a command says how its processes behave:
     proxy-only  fails the agent's check, and passes HAProxy's
 """
 
+import asyncio
+import itertools
+import math
+import os
+import pwd
 import random
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
-from kvfleet.deploy.releases import HostStatus
-from kvfleet.deploy.reports import ProxyStatus
-from kvfleet.process import ports
-from kvfleet.process.runner import Assignment
-from kvfleet.process.supervisor import Status
-from kvfleet.registry.rows import HealthState, HealthStatus, ServiceInstance
+from kvfleet.process.program import Task
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.process.supervisor import Status, Supervisor
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import ServiceInstance
 from kvstore.testing.loop import EPOCH_MS
 
-STOP_S: Final = 2.0
+LEASE_MARGIN_S: Final = 2.0
+"""A process with a lease ends this long before its lease does."""
 
-_NEVER: Final = float("inf")
-_CRASH_LOOP_PERIOD_S: Final = 1.0
+_NEVER: Final = math.inf
+_FIRST_PORT: Final = 8000
+_DRAIN_S: Final = 1.5
 _RESTART_DELAY_S: Final = 2.0
 _CRASHES_AFTER_S: Final = {"brief": 5.0, "unsteady": 40.0}
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Process:
-    """The simulated process of an instance, across all its restarts. `listens_s` is the time when it first responds."""
+    """The process of a service instance, across all its restarts. The times are those of its current or next run."""
 
-    service: str
-    release: str
-    command: str
-    port: int
-    began_s: float
-    listens_s: float
-    lease: bool
-    ends_s: float = _NEVER
+    host: str
+    task: Task
+    pid: int
+    started_s: float
+    ready_s: float = _NEVER
+    """When it begins to accept connections."""
+    crash_s: float = _NEVER
     exits: int = 0
+    ending: bool = False
+    """Whether its runner has decided to stop it."""
+    started_open: bool = False
+    """Whether no firewall protected its port when it started."""
+    cpu_s: float = 0.0
+    requests: int = 0
+
+    @property
+    def service(self) -> str:
+        """The name of its service."""
+        return self.task.env["SERVICE_NAME"]
+
+    @property
+    def release(self) -> int:
+        """The number of the release that it runs."""
+        return int(self.task.env["SERVICE_ID"].split("-")[-2])
+
+    @property
+    def port(self) -> int:
+        """The port on which it listens."""
+        return int(self.task.env["PORT"])
+
+    @property
+    def command(self) -> str:
+        """Its shell command."""
+        return self.task.command[-1]
 
     @property
     def kind(self) -> str:
-        """The first word of the process's command, which selects the simulated behaviour."""
+        """The first word of its command, which selects its behaviour."""
         return self.command.partition(" ")[0]
 
-    def healthy_since_s(self, now_s: float) -> float:
-        """Return the time since which the process has responded without a crash, or a future time if it is not
-        responding.
-        """
-        if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
-            return self.listens_s
-        into_s = (now_s - self.listens_s) % (lasts_s + _RESTART_DELAY_S)
-        return now_s - into_s if into_s < lasts_s else _NEVER
 
-    def late_exits(self, now_s: float) -> int:
-        """Return how often the process has crashed after becoming healthy."""
-        if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
-            return 0
-        return int((now_s - self.listens_s + _RESTART_DELAY_S) // (lasts_s + _RESTART_DELAY_S))
-
-
-@dataclass(slots=True)
 class Machine:
-    """The simulated processes of one host. They keep running when the host's agent dies."""
+    """The processes of one host, with the interface of `kvfleet.process.supervisor.Supervisor`."""
 
-    now: Callable[[], float]
-    rng: random.Random
-    processes: dict[str, Process] = field(default_factory=dict)
-    allowed: dict[str, float] = field(default_factory=dict)
-    crashing_since_s: float | None = None
-    """Since when every process crashes here."""
+    def __init__(self, host: str, directory: Path, now: Callable[[], float], rng: random.Random) -> None:
+        self.host = host
+        self.directory = directory
+        self.now = now
+        self.stop_s = 0.5
+        """How long a process takes to stop."""
+        self.stalled_until_s = 0.0
+        """The runner begins to stop no process before this time."""
+        self.is_crashing = False
+        self._rng = rng
+        self._pids = itertools.count(1000)
+        self._processes: dict[str, Process] = {}
+        self._task_dirs: set[str] = set()
+        self._lease_deadlines_s: dict[str, float] = {}
+
+    @property
+    def processes(self) -> dict[str, Process]:
+        """The current processes by task id, oldest first."""
+        self._advance()
+        return self._processes
+
+    def _advance(self) -> None:
+        """Apply the crashes and ends of leases that are due. Timers would be lost with the agent's event loop."""
+        now_s = self.now()
+        for task_id, process in [*self._processes.items()]:
+            if process.task.lease and self._lease_deadlines_s.get(task_id, 0.0) - LEASE_MARGIN_S <= now_s:
+                del self._processes[task_id]
+            while process.crash_s <= now_s:
+                process.exits += 1
+                process.started_s = process.crash_s + _RESTART_DELAY_S
+                self._plan_run(process)
+
+    def _plan_run(self, process: Process) -> None:
+        """Decide when the run that begins at `started_s` becomes ready, and when it crashes."""
+        if self.is_crashing or process.kind == "crashes":
+            process.ready_s = _NEVER
+            process.crash_s = process.started_s
+        else:
+            process.ready_s = process.started_s + self._startup_s(process)
+            process.crash_s = process.ready_s + _CRASHES_AFTER_S.get(process.kind, _NEVER)
+
+    def _startup_s(self, process: Process) -> float:
+        return _NEVER if process.kind == "late" else self._rng.uniform(1.0, 8.0)
+
+    # -- faults
 
     def start_crashing(self) -> None:
-        """Make every process on this host crash, until `heal` is called."""
-        self.crashing_since_s = self.now()
+        """Make every process crash, now and after each start, until `heal` is called."""
         for process in self.processes.values():
-            process.exits += process.late_exits(self.now())
-            process.listens_s = _NEVER
+            process.crash_s = self.now()
+        self.is_crashing = True
 
     def heal(self) -> None:
         """Stop the crashes that `start_crashing` began."""
-        for process in self.processes.values():
-            if process.kind != "crashes":
-                process.exits = self.exits(process)
-        self.crashing_since_s = None
-        for process in self.processes.values():
-            process.listens_s = self.listens_s(process.command)
+        self._advance()
+        self.is_crashing = False
 
-    def listens_s(self, command: str) -> float:
-        """Return the time at which a process that starts now with `command` will respond; infinite if it never will."""
-        starts = not command.startswith(("late", "crashes")) and self.crashing_since_s is None
-        return self.now() + self.rng.uniform(1.0, 8.0) if starts else _NEVER
+    # -- what clients see
 
-    def exits(self, process: Process) -> int:
-        """Return how often `process` has crashed so far."""
-        since_s = process.began_s if process.kind == "crashes" else self.crashing_since_s
-        at_start = 0 if since_s is None else int((self.now() - max(since_s, process.began_s)) / _CRASH_LOOP_PERIOD_S)
-        return process.exits + at_start + process.late_exits(self.now())
+    def listener(self, port: int) -> Process | None:
+        """The process that accepts connections at `port`. If several were given that port, the oldest holds it."""
+        holder = next((each for each in self.processes.values() if each.port == port), None)
+        return holder if holder is not None and holder.ready_s <= self.now() else None
 
-    def reap(self) -> None:
-        """Remove the processes that have finished stopping, or whose lease has run out."""
-        for task_id, process in [*self.processes.items()]:
-            if process.ends_s <= self.now() or (process.lease and not self.may_run(task_id)):
-                del self.processes[task_id]
+    def passes_agent_check(self, port: int) -> bool:
+        """Whether the agent's health check passes at `port`."""
+        listener = self.listener(port)
+        return listener is not None and listener.kind != "proxy-only"
 
-    def may_run(self, task_id: str) -> bool:
-        """Whether the instance's lease lasts long enough for it to keep running."""
-        return self.allowed.get(task_id, 0.0) > self.now() + STOP_S
-
-    def responder(self, process: Process) -> Process:
-        """Return the process that answers on the port of `process`. If several use that port, it is the oldest."""
-        return next(each for each in self.processes.values() if each.port == process.port) if process.port else process
-
-    def passes_proxy(self, process: Process) -> bool:
-        """Whether HAProxy's check passes at the port of `process`."""
-        responder = self.responder(process)
-        return responder.healthy_since_s(self.now()) <= self.now() and responder.kind != "agent-only"
+    def passes_proxy_check(self, port: int) -> bool:
+        """Whether HAProxy's health check passes at `port`."""
+        listener = self.listener(port)
+        return listener is not None and listener.kind != "agent-only"
 
     def serving(self, service: str, *, staying: bool = False) -> int:
-        """Count the healthy processes of a service on this host. With `staying`, omit those that are being stopped."""
-        until_s = _NEVER if staying else self.now()
+        """Count the good processes of `service` that respond. With `staying`, omit those that are being stopped."""
         good = [each for each in self.processes.values() if each.service == service and each.kind == "good"]
-        return sum(self.responder(each) is each and self.passes_proxy(each) and each.ends_s >= until_s for each in good)
+        return sum(self.listener(each.port) is each for each in good if not (staying and each.ending))
 
+    # -- the interface of Supervisor
 
-def with_proxy_report(machines: Iterable[Machine], status: HostStatus) -> HostStatus:
-    """Return `status` with the results of HAProxy's health checks of all instances added."""
-    results = {key: each.passes_proxy(process) for each in machines for key, process in each.processes.items()}
-    down = {key: "status 400" for key, passes in results.items() if not passes}
-    return msgspec.structs.replace(status, proxy=ProxyStatus(tuple(sorted(results.keys() - down.keys())), down))
+    def start(self, task_id: str, task: Task) -> None:
+        """Start the process of a task."""
+        process = Process(self.host, task, next(self._pids), self.now())
+        self._plan_run(process)
+        self._processes[task_id] = process
 
+    async def stop(self, task_id: str) -> None:
+        """Stop the process of a task, and wait until it has ended."""
+        await asyncio.sleep(self.stop_s)
+        self._processes.pop(task_id, None)
 
-class SimRunner:
-    """A stand-in for `kvfleet.process.runner.Runner` that runs instances on a simulated machine."""
+    def status(self, task_id: str) -> Status:
+        """The status of a task."""
+        if (process := self.processes.get(task_id)) is None:
+            return Status("ended")
 
-    def __init__(self, machine: Machine, directory: Path) -> None:
-        self.problems: dict[str, str] = {}
-        self.blocked: dict[str, str] = {}
-        self.supervisor = SimpleNamespace(
-            task_dir=lambda task_id: directory / task_id, set_lease_deadline=machine.allowed.__setitem__
+        is_running = process.started_s <= self.now()
+        since_s = process.started_s if is_running else process.started_s - _RESTART_DELAY_S
+        return Status(
+            "running" if is_running else "waiting",
+            process.task.digest,
+            process.pid,
+            since_ms=EPOCH_MS + int(1000 * since_s),
+            exits=process.exits,
+            last="ended with status 3" if process.exits else "",
         )
+
+    def statuses(self) -> dict[str, Status]:
+        """The status of every task that has a directory."""
+        return {task_id: self.status(task_id) for task_id in sorted(self._task_dirs)}
+
+    def task_dir(self, task_id: str) -> Path:
+        """The directory of a task, which counts as created from now on."""
+        self._task_dirs.add(task_id)
+        return self.directory / task_id
+
+    def remove(self, task_id: str) -> None:
+        """Forget the directory of a task that has ended."""
+        self._task_dirs.discard(task_id)
+
+    def orphaned_process(self, _task_id: str) -> None:
+        """There is none, because simulated shims are never killed."""
+
+    def set_lease_deadline(self, task_id: str, boot_s: float) -> None:
+        """Allow a task with a lease to run until `boot_s`."""
+        self._advance()  # a late renewal revives no process
+        self._lease_deadlines_s[task_id] = boot_s
+
+
+class SimRunner(Runner):
+    """The real runner on a simulated machine."""
+
+    def __init__(self, agent: Agent, machine: Machine) -> None:
+        super().__init__(agent, machine.directory, user=pwd.getpwuid(os.geteuid()).pw_name)
+        self.supervisor = cast(Supervisor, machine)
         self._machine = machine
 
-    async def start(self, wanted: Mapping[str, Assignment]) -> None:
-        """See Runner."""
-        self.set_desired(wanted)
+    def set_desired(self, desired: Mapping[str, Assignment]) -> None:
+        """See Runner. Also marks the processes that will be stopped."""
+        if desired == self._desired and self._background:
+            return  # saves CPU time; the runner polls anyway
 
-    def set_desired(self, wanted: Mapping[str, Assignment]) -> None:
-        """See Runner."""
-        machine = self._machine
-        machine.reap()
-        for task_id, process in machine.processes.items():
-            changed = task_id not in wanted or str(wanted[task_id].program.command) != process.command
-            if changed and process.ends_s == _NEVER:
-                process.ends_s = machine.now() + machine.rng.uniform(1.0, 5.0)
-        for task_id, each in wanted.items():
-            if task_id not in machine.processes and (not each.lease or machine.may_run(task_id)):
-                command, port = str(each.program.command), self._port(each)
-                machine.processes[task_id] = Process(
-                    each.service_name,
-                    each.version,
-                    command,
-                    port,
-                    machine.now(),
-                    machine.listens_s(command),
-                    each.lease,
-                )
+        for task_id, process in self._machine.processes.items():
+            if task_id not in desired:
+                process.ending = True
+        super().set_desired(desired)
 
-    def _port(self, assignment: Assignment) -> int:
-        held = {each.port for each in self._machine.processes.values()}
-        return assignment.port and ports.choose(
-            assignment.port, assignment.exact_port, 0, lambda port: port not in held
-        )
+    def _choose_port(
+        self, task_id: str, assignment: Assignment, registered: ServiceInstance | None, status: Status
+    ) -> int:
+        if not assignment.port:  # the lowest free port instead of a random one, so that services reuse each other's
+            assignment = msgspec.structs.replace(assignment, port=_FIRST_PORT, exact_port=False)
+        return super()._choose_port(task_id, assignment, registered, status)
 
-    def is_running(self, task_id: str) -> bool:
-        """See Runner."""
-        self._machine.reap()
-        return task_id in self._machine.processes
+    async def _stop_task(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
+        if process := self._machine.processes.get(task_id):
+            process.ending = True  # also one that is still desired, but with another command
+        await asyncio.sleep(self._machine.stalled_until_s - self._machine.now())
+        await super()._stop_task(task_id, status, instance)
 
-    def tasks(self) -> dict[str, tuple[Status, ServiceInstance | None]]:
-        """See Runner."""
-        self._machine.reap()
-        return {task_id: self._task(task_id, each) for task_id, each in self._machine.processes.items()}
-
-    def _task(self, task_id: str, process: Process) -> tuple[Status, ServiceInstance]:
-        now_s, responder = self._machine.now(), self._machine.responder(process)
-        exits, since_s = self._machine.exits(process), responder.healthy_since_s(now_s)
-        if since_s <= now_s and responder.kind != "proxy-only":
-            health = HealthStatus(HealthState.HEALTHY, _wall_ms(since_s))
-        else:
-            health = HealthStatus(HealthState.UNHEALTHY, _wall_ms(process.began_s), "fails the agent's check")
-        maintenance = "ends" if process.ends_s < _NEVER else ""
-        instance = ServiceInstance(
-            task_id, process.service, "127.0.0.1", 1, 0, health_status=health, maintenance=maintenance
-        )
-        return Status(
-            "running", "", 1, _wall_ms(process.began_s), exits, "ended with status 3" if exits else ""
-        ), instance
-
-
-def _wall_ms(virtual_s: float) -> int:
-    return EPOCH_MS + int(1000 * virtual_s)
+    async def _drain(self, _port: int, _timeout_s: float) -> None:
+        await asyncio.sleep(_DRAIN_S)

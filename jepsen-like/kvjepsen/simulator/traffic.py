@@ -58,11 +58,11 @@ from kvfleet.deploy.releases import (
 from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.proxy.firewall import Firewall
 from kvfleet.registry.events import DEPLOYMENTS_STREAM
+from kvjepsen.simulator.deployments import SHOP
 from kvjepsen.simulator.fleet import NODES, Violation
+from kvjepsen.simulator.haproxy import REQUESTS_PER_S
 from kvjepsen.simulator.loaded_hosts import (
     PROXIES,
-    REQUESTS_PER_S,
-    SHOP,
     UNKNOWN_ADDRESS,
     WORKERS,
     LoadedHosts,
@@ -119,7 +119,8 @@ class _Run:
         hosts.cpus = 0.4
         self._run_seconds(30)
         self._expect_scaling("after a spike of 20 s", 2, 2)
-        hosts.cpus, hosts.hangs = 7.0, True
+        hosts.cpus = 7.0
+        hosts.next_start_hangs = True
         self._run_seconds(120, faults=True)
         self._run_seconds(330)
         self._expect_scaling("when the load rises", 2, 10)
@@ -137,7 +138,8 @@ class _Run:
         self._run_seconds(quiet_s)
         if entries := hosts.last_index - before:
             raise Violation(f"a quiet fleet has added {entries} entries to the log in {quiet_s} s")
-        hosts.response_ms = 3000
+        for haproxy in hosts.haproxies.values():
+            haproxy.response_ms = 3000
         self._run_seconds(150)
         self._expect_scaling("with a slow database", 2, 3)
 
@@ -146,7 +148,7 @@ class _Run:
         events = self._request(lambda client: client.events(DEPLOYMENTS_STREAM, limit=1000))
         steps = [int(each.text("to")) for each in events if each.text("type") == "deployment.scaled"]
         numbers, self._steps_seen = [first, *steps[self._steps_seen :]], len(steps)
-        running = sum(not each.ending for each in self.hosts.instances.values())
+        running = sum(not each.ending for _, each in self.hosts.processes())
         if numbers != sorted({*numbers}, reverse=last < first) or numbers[-1] != last or running != last:
             raise Violation(f"{when} the number went {numbers} and {running} run, instead of from {first} to {last}")
 
@@ -158,7 +160,7 @@ class _Run:
         for strategy, share in ((StrategyType.CANARY, 0.1), (StrategyType.BLUE_GREEN, 1.0)):
             superseded = self._deploy(_spec("good", strategy))
             self._check_observation_period(superseded, share)
-            self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only traffic shares exclude `superseded`
+            self.hosts.delay_stops(10)  # so only traffic shares exclude `superseded`
             number = self._deploy(_spec("good", strategy))
             self._run_seconds(_SETTLING_TIME_S)
             self._check_observation_period(number, share, without=superseded)
@@ -192,7 +194,7 @@ class _Run:
         requests = self._run_seconds(_RELEASE_WATCH_S // 2)
         if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
-        if sum(each.release == good and not each.ending for each in self.hosts.instances.values()) != _REPLICA_COUNT:
+        if sum(each.release == good and not each.ending for _, each in self.hosts.processes()) != _REPLICA_COUNT:
             raise Violation(f"release {good} is not whole while release {number} is watched")
 
     # -- callers
@@ -209,7 +211,7 @@ class _Run:
             )
         self._flush_firewall(self._rng.choice(WORKERS))
         self._run_seconds(2 * _FIREWALL_RESTORE_S_MAX)
-        self.hosts.stalled_until_s = self.hosts.now_s + 30  # so that old instances outlast their deployment
+        self.hosts.delay_stops(30)  # so that old instances outlast their deployment
         for faults in (False, True, True):
             self._new_token(_ALLOWED_CALLER)
             self._run_seconds(self._rng.randrange(8))  # the next token supersedes this one at any stage
@@ -239,7 +241,8 @@ class _Run:
         hosts = self.hosts
         for host in {*WORKERS} - hosts.agents.keys() - hosts.tables.keys():
             self._flushed_s[host] = hosts.now_s + 1  # only its next agent can restore it
-        for (host, task_id), instance in hosts.instances.items():
+        for task_id, instance in hosts.processes():
+            host = instance.host
             flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _FIREWALL_RESTORE_S_MAX
             is_open, instance.started_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open, False
             if instance.service == SHOP and is_open and not flushed:
@@ -253,7 +256,7 @@ class _Run:
         for host, haproxy in hosts.haproxies.items():
             if haproxy.admits(""):
                 raise Violation(f"HAProxy on {host} admits a request without a token")
-            for (_, task_id), instance in hosts.instances.items():
+            for task_id, instance in hosts.processes():
                 if instance.service == SHOP or instance.ready_s > hosts.now_s:
                     continue
                 admitted = haproxy.admits(instance.task.env[TOKEN_SETTING])

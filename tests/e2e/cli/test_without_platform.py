@@ -34,7 +34,10 @@ def test_only_modules_for_the_platform_fail_to_load(no_platform: dict[str, str],
     assert failed.split() == [
         "kvcli.fleet.deploy_request",
         "kvcli.fleet.log_following",
-        *(f"kvjepsen.simulator.{name}" for name in ("deployments", "fleet", "loaded_hosts", "machines", "traffic")),
+        *(
+            f"kvjepsen.simulator.{name}"
+            for name in ("deployments", "fleet", "haproxy", "loaded_hosts", "machines", "traffic")
+        ),
     ]
 
 
