@@ -10,7 +10,7 @@ raises NodeOutdated in place of a refusal that depends on them.
 import asyncio
 import secrets
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from kvstore import limits
@@ -109,6 +109,13 @@ def _caller_of(token: ShortToken) -> Caller:
     return Caller(token.user, "token", token.expires_s, token.since, key=token.key)
 
 
+class Guard(Protocol):
+    """Ends a long-lived request, such as a watch, when its caller loses the permission for it."""
+
+    def recheck(self) -> None:
+        """Users or roles have changed."""
+
+
 class Authenticator:
     """Authenticates the callers of one node. `keys` and `audience` verify JWTs, if any are accepted. `token_s`: the
     lifetime of its tokens. `required`: admit no client until auth has been enabled (`kvstore.auth.first_start`).
@@ -132,8 +139,8 @@ class Authenticator:
         """Whether auth is enabled in the applied state, or this node admits no client yet."""
         self.metrics_private = metrics_private
         self.passwords = Passwords()
-        self.guards: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
-        """The guards of long-lived requests (`kvstore.service.guards`). Their order is fixed, for the simulator."""
+        # Not a WeakSet: the simulator needs the guards in a fixed order.
+        self._guards: WeakKeyDictionary[Guard, None] = WeakKeyDictionary()
         self.denied_total = 0
         self.audit = audit
         self._keys = keys
@@ -178,13 +185,21 @@ class Authenticator:
         if self.store.may_be_outdated():
             raise NodeOutdated(_OUTDATED) from None
 
+    def add_guard(self, guard: Guard) -> None:
+        """Notify `guard` of each change of users or roles. Only a weak reference to it is kept."""
+        self._guards[guard] = None
+
+    def remove_guard(self, guard: Guard) -> None:
+        """Stop notifying `guard`. Idempotent."""
+        self._guards.pop(guard, None)
+
     def _on_auth_changed(self) -> None:
         was_enabled, self.enabled = self.enabled, self._needs_credentials()
         self.known.clear()
         self._track_signing_keys()
         if self.enabled and not was_enabled:
             self.store.end_watches()  # they were opened without credentials
-        for guard in list(self.guards):
+        for guard in list(self._guards):
             guard.recheck()
 
     def _track_signing_keys(self) -> None:

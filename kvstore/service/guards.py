@@ -28,7 +28,7 @@ class GuardedWatch:
         self._check = check
         self.refused: Exception | None = None
         """What `check` raised, if that ended the watch."""
-        authenticator.guards[self] = None
+        authenticator.add_guard(self)
 
     @property
     def revision(self) -> int:
@@ -65,7 +65,7 @@ class GuardedWatch:
 
     def close(self) -> None:
         """Ends it. Idempotent."""
-        self._authenticator.guards.pop(self, None)
+        self._authenticator.remove_guard(self)
         self._watch.close()
 
 
@@ -82,7 +82,7 @@ class GuardedLines:
         self._need = need
         self._stop = stop
         self._timer = asyncio.get_running_loop().call_later(limits.WATCH_PROGRESS_S, self._poll)
-        authenticator.guards[self] = None
+        authenticator.add_guard(self)
 
     def check(self) -> None:
         """Raises Unauthenticated, Forbidden."""
@@ -107,7 +107,7 @@ class GuardedLines:
     def close(self) -> None:
         """Ends the checks. Idempotent."""
         self._timer.cancel()
-        self._authenticator.guards.pop(self, None)
+        self._authenticator.remove_guard(self)
 
 
 class GuardedBackup:

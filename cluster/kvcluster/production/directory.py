@@ -185,7 +185,7 @@ class Directory:
             os.close(descriptor)
 
     def adopt_command(self, *hosts: str) -> str:
-        """The command that updates this copy from `hosts`. Without any, it has a placeholder."""
+        """The command line that updates this directory from `hosts`, or from the placeholder HOST if none is given."""
         return shlex.join(["kv", "cluster", "adopt", *(hosts or ["HOST"]), "--dir", str(self.path)])
 
     # -- what the hosts should run

@@ -307,7 +307,7 @@ def make_schedule(
     - `hardware`: healthy disks and links take as long as real ones, and differ from each other (most plans).
     - `aimed`: further faults wait for elections and other transitions (three quarters), and logs are short (a third).
 
-    `workloads` names the Redis workloads, which are otherwise drawn.
+    `workloads` names the Redis workloads, which are otherwise drawn. Random requests never replace them.
     """
     rng = random.Random(f"{seed} schedule")
     size, shape = rng.choice((3, 3, 3, 5)), Shape()
@@ -378,9 +378,12 @@ def make_schedule(
     order = order and random.Random(f"{seed} order").random() < 0.5 and not has_copies
     if workloads is None:
         workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
-    rng = random.Random(f"{seed} requests")
-    if requests and redis and not has_copies and rng.random() < 0.2:
-        workloads, clients, expiry, cache, order = (rng.choice(RANDOM_REQUESTS),), (), False, False, False
+        rng = random.Random(f"{seed} requests")
+        if requests and redis and not has_copies and rng.random() < 0.2:
+            # Random requests may change any key, so no other client could check its results.
+            workloads = (rng.choice(RANDOM_REQUESTS),)
+            clients = ()
+            expiry = cache = order = False
     plan = Schedule(
         seed,
         tight,

@@ -26,7 +26,7 @@ class SubscriptionGuard:
         self._task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(limits.WATCH_PROGRESS_S, self._poll)
-        authenticator.guards[self] = None
+        authenticator.add_guard(self)
 
     def recheck(self) -> None:
         """Users or roles have changed."""
@@ -35,7 +35,7 @@ class SubscriptionGuard:
 
     def close(self) -> None:
         """End the checks."""
-        self._authenticator.guards.pop(self, None)
+        self._authenticator.remove_guard(self)
         self._timer.cancel()
         self._tasks.cancel()
 

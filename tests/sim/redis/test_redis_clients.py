@@ -52,7 +52,7 @@ def test_default_plans_have_every_workload():
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
 def test_a_seed_gives_one_trace_in_every_process(seeds):
     """The other process has another hash seed, and runs the seeds in the opposite order."""
-    options = {"copies": False, "gray": False, "requests": False, "workloads": tuple(CHANCES)}
+    options = {"copies": False, "gray": False, "workloads": tuple(CHANCES)}
     results = [run(make_schedule(seed, **options)) for seed in seeds]
     code = (
         "from kvjepsen.simulator.run import make_schedule, run\n"
@@ -141,6 +141,10 @@ def test_a_subscriber_that_stays_connected_to_an_isolated_node_is_detected():
     plans = (without_faults(seed, "channels")._replace(faults=isolation) for seed in range(10))
     with mock.patch.object(UnavailableListeners, "on_check"), mock.patch.object(server.RedisServer, "_on_cut_off"):
         assert any("is still connected" in str(run(plan).problem) for plan in plans)
+
+
+def test_given_workloads_are_never_replaced():
+    assert {make_schedule(seed, operations=1, workloads=("jobs",)).redis for seed in range(30)} == {("jobs",)}
 
 
 def test_shrinking_drops_the_workloads_that_do_not_matter():

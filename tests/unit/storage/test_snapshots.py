@@ -227,7 +227,7 @@ def test_full_disk_is_reported_at_the_last_encrypted_chunk(step):
 
 @pytest.mark.parametrize("operation", ["pwrite", "sync", "rename"])
 def test_full_disk_is_reported_although_a_received_snapshot_was_allocated(operation):
-    """Copy-on-write file systems reserve nothing."""
+    """On a copy-on-write file system, preallocation reserves no space, so any later step can find the disk full."""
     source, disk = node_disk(), node_disk()
     data = source.read(save(SnapshotStore(source, DIRECTORY), 10, FRAMES).path)
     incoming = SnapshotStore(disk, DIRECTORY).incoming(10, 2, len(data))

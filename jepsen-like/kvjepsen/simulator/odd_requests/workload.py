@@ -52,10 +52,10 @@ _TOPICS: Final = (
 
 
 def unique_value(number: int) -> bytes:
-    """The value of the request `number`, which a command that edits other values does not produce by chance.
+    """A value that identifies the request `number`.
 
-    It has no digits, because SETRANGE writes those. Its letters all have three bits set, so the AND or OR of two
-    different letters is not one of them.
+    Commands that edit other values must not produce it by chance. SETRANGE writes digits, so the number is spelled in
+    letters. Each letter has exactly three bits set, so BITOP AND or OR of two different letters never gives a third.
     """
     return (b"v%04d." % number).translate(bytes.maketrans(b"0123456789", b"CEFIJLQRTX"))
 
