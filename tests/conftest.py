@@ -39,7 +39,8 @@ def pytest_asyncio_loop_factories(item: pytest.Item):
     if not any(map(item.path.is_relative_to, IN_PROCESS_TIERS)):
         return {"loop": asyncio.new_event_loop}
     is_long = item.get_closest_marker("long")
-    if item.path.parent.name in ASYNCIO_FOLDERS:
+    _tier, folder, *_ = item.path.relative_to(Path(__file__).parent).parts
+    if folder in ASYNCIO_FOLDERS:
         return {"loop": asyncio.new_event_loop if is_long else StallProofLoop}
     return {"loop": uvloop.new_event_loop if is_long else StallProofUvloop}
 

@@ -45,8 +45,8 @@ from kvstore.model.features import EVICTION_BY_USE, NAMED_ADMINISTRATION
 from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.datatypes import keys
-from kvstore.state.dumps import Cursor
-from kvstore.state.inventory import Position
+from kvstore.state.views.dumps import Cursor
+from kvstore.state.views.inventory import Position
 from kvstore.util import slices
 
 T = TypeVar("T")

@@ -64,7 +64,7 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_events
 from kvstore.service.groups import create_group
-from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
+from kvstore.state.datatypes.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.cloudevents import (
     STRUCTURED,

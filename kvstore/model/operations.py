@@ -1,6 +1,6 @@
 """The properties of each kind of operation (OPERATIONS): its validation, permission, limits and feature level.
 
-The fields of each kind are in `kvstore.model.commands`, its cost and its effect in `kvstore.state.operations`.
+The fields of each kind are in `kvstore.model.commands`, its cost and its effect in `kvstore.state.effects.operations`.
 """
 
 from collections.abc import Callable, Sequence

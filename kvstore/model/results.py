@@ -47,7 +47,7 @@ class OpResult(NamedTuple):
     - IDEMPOTENCY_CONFLICT: another request used this idempotency key or sequence number.
     - EXPIRED: the session has expired, or the client has already acknowledged this result.
     - FULL: the limit named in `detail` is reached.
-    - DUPLICATE, GAP (`revision` is the mark), WRONG_EPOCH: see `kvstore.state.applied_hints`.
+    - DUPLICATE, GAP (`revision` is the mark), WRONG_EPOCH: see `kvstore.state.retries.applied_hints`.
     - TOO_LARGE: it would change, attach or read more than one operation may; `version` is the count or size.
     - LEASE_NOT_FOUND: a lease that it names does not exist.
     - STALE_TERM: the leader that proposed it has been replaced.
@@ -55,7 +55,7 @@ class OpResult(NamedTuple):
     - AUTH_OLD: it was not authorized at the current auth revision, which is in `revision`.
     - AUTH_REFUSED, AUTH_NOT_FOUND: a change of users or roles is impossible; `detail` says why.
     - STREAM_NOT_FOUND (`version` 1: the group is missing), STREAM_FULL, GROUP_EXISTS, EVENT_ID_LOW (a new event's id is
-      not above the last one), EVENT_NOT_PENDING: see `kvstore.state.stream_store`.
+      not above the last one), EVENT_NOT_PENDING: see `kvstore.state.datatypes.stream_store`.
     - WRONG_TYPE: the name holds a list, hash, set or sorted set.
     - INVALID: its arguments are invalid. Only leaders before 0.15 append such an operation.
 

@@ -147,7 +147,7 @@ def database_bytes_max(database: int) -> str:
     return f"db{database}_bytes_max"
 
 
-# The eviction policies; see `kvstore.state.eviction.policies`. 0 is none.
+# The eviction policies; see `kvstore.state.effects.eviction_policies`. 0 is none.
 EVICT_VOLATILE: Final = 1
 EVICT_ANY: Final = 2
 

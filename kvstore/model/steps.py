@@ -14,10 +14,12 @@ The result's detail has (error, value) for each step. The elements of a sorted s
 AB5. `Pop` with `hold_ms` keeps the popped elements until their delivery is confirmed. This is a hand-out; its id is
      that of a lease of `hold_ms`. `Release` forgets the hand-out: the client has received it. `Return`, or the end of
      the lease, puts the elements back where they came from. Deleting the name discards its hand-outs.
-AB6. A batch that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
-AB7. `ttl_ms` becomes a deadline (`kvstore.state.expiry_deadlines`); before feature level 8, a lease.
+AB6. A batch that would take too much work (`kvstore.state.effects.work`) is refused with TOO_LARGE, and nothing is
+     applied.
+AB7. `ttl_ms` becomes a deadline (`kvstore.state.lifetimes.expiry_deadlines`); before feature level 8, a lease.
 
-Each kind of step has its properties in `kvstore.model.step_properties`, its cost and effect in `kvstore.state.steps`.
+Each kind of step has its properties in `kvstore.model.step_properties`, its cost and effect in
+`kvstore.state.effects.steps`.
 """
 
 from collections.abc import Sequence
@@ -71,7 +73,7 @@ _Score = float | int
 
 
 class Guard(Fields, frozen=True):
-    """A precondition of a batch: the key `name` is unchanged (`kvstore.state.steps`).
+    """A precondition of a batch: the key `name` is unchanged (`kvstore.state.effects.steps`).
 
     `revision` is that of the string's last change, `version` that of all collections, and `mark` describes the stream.
     For the other form of a guard, see `pending_guard`.
@@ -334,7 +336,7 @@ class NextRevision(Tagged, frozen=True, tag=25):
 
 @final
 class Pin(_OnOneName, frozen=True, tag=30):
-    """Marks a key as a possible lock, which eviction may spare (`kvstore.state.eviction.pins`). Value: 0."""
+    """Marks a key as a possible lock, which eviction may spare (`kvstore.state.effects.pins`). Value: 0."""
 
 
 @final

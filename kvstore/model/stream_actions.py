@@ -87,7 +87,8 @@ class Remove(Fields, frozen=True):
 class SetBounds(Fields, frozen=True):
     """Limits the number, total size and age of events; 0 means no limit.
 
-    With `discard`, even unacknowledged events are dropped to keep within the limits (E4 of `state.stream_store`).
+    With `discard`, even unacknowledged events are dropped to keep within the limits (E4 of
+    `state.datatypes.stream_store`).
     """
 
     events: Count

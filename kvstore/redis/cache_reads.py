@@ -1,4 +1,4 @@
-"""Reports reads of cached keys through the log, so that every member counts them as uses (`kvstore.state.eviction`).
+"""Reports reads of cached keys through the log, so that every member counts them as uses (`eviction_policies`).
 
 Only a key that is halfway to its eviction is reported, so a popular key costs about two reports while the cache turns
 over once, and a cache without writes soon costs none. Reads never wait for a report, and a lost one is not repeated.
@@ -15,7 +15,7 @@ from kvstore.model import commands, steps
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record
 from kvstore.node.store import NodeStore
-from kvstore.state.databases import database_of
+from kvstore.state.base.databases import database_of
 from kvstore.util.tasks import Tasks
 
 # Reads are collected for this time, and then reported in batches of this size.

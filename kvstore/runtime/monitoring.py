@@ -23,7 +23,7 @@ from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.raft.busy_reports import BusyReports
 from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.memory_guard import MemoryGuard
-from kvstore.state.eviction.policies import DatabaseUsage
+from kvstore.state.effects.eviction_policies import DatabaseUsage
 from kvstore.storage.disk import OsDisk
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import dropped_lines

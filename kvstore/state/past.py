@@ -17,9 +17,9 @@ from sortedcontainers import SortedList
 
 from kvstore.limits import PAST_KEYS_MAX
 from kvstore.model.results import Record
+from kvstore.state.base.keyspace import Keyspace, count_between
+from kvstore.state.base.records import PackedRecord, record_of
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import Keyspace, count_between
-from kvstore.state.records import PackedRecord, record_of
 
 _CACHED_OVERLAYS_MAX: Final = 8
 _OVERLAY_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision

@@ -38,8 +38,8 @@ TARGETS = {
     "key-commands": "commands/put commands/get commands/delete commands/txn commands/watch commands/receipt "
     "commands/import_ commands/export commands/du",
     "node": "node/**/*",
-    "leases": "state/leases etcd/lease etcd/locks",
-    "recovery": "state/applied_hints state/new_cluster",
+    "leases": "state/lifetimes/leases etcd/lease etcd/locks",
+    "recovery": "state/retries/applied_hints state/effects/new_cluster",
     "redis-writes": "redis/connections/pipeline redis/transactions/executor redis/transactions/batching "
     "redis/commands/strings redis/commands/lists redis/commands/hashes redis/commands/*sets redis/commands/ttl",
 }

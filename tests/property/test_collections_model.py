@@ -11,8 +11,9 @@ from kvstore.model.commands import KIND_OPS, Command
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, EXPIRED, FULL, SUPERSEDED, WRONG_TYPE
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET, unpack_results
-from kvstore.state import collection_store, collection_types, snapshot
+from kvstore.state.datatypes import collection_store, collection_types
 from kvstore.state.machine import Machine
+from kvstore.state.snapshots import snapshot
 from tests.support.store import wire
 from tests.support.store.machines import new_machine
 

@@ -34,11 +34,11 @@ from kvstore.model.results import (
     OpResult,
     Record,
 )
-from kvstore.state import applied_hints as origins_module
-from kvstore.state import sessions as sessions_module
-from kvstore.state import snapshot as snapshot_module
-from kvstore.state.digest import hash_bytes, raw_stamp, tombstone_hasher
-from kvstore.state.records import record_packer
+from kvstore.state.base.digest import hash_bytes, raw_stamp, tombstone_hasher
+from kvstore.state.base.records import record_packer
+from kvstore.state.retries import applied_hints as origins_module
+from kvstore.state.retries import sessions as sessions_module
+from kvstore.state.snapshots import snapshot as snapshot_module
 from tests.support.examples import examples
 from tests.support.store import wire
 from tests.support.store.machines import contents_of, load, small_machine

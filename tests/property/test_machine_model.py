@@ -13,10 +13,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from kvstore.model.commands import Command, Op, Put, delete, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
-from kvstore.state import snapshot as snapshot_module
-from kvstore.state.digest import hash_bytes, raw_stamp, tombstone_hasher
+from kvstore.state.base.digest import hash_bytes, raw_stamp, tombstone_hasher
+from kvstore.state.base.records import record_packer
 from kvstore.state.machine import Machine
-from kvstore.state.records import record_packer
+from kvstore.state.snapshots import snapshot as snapshot_module
 from tests.support.examples import examples
 from tests.support.store.machines import new_machine
 

@@ -39,8 +39,8 @@ from kvstore.model.results import (
     OpResult,
 )
 from kvstore.model.transactions import transaction
+from kvstore.state.base.records import record_of
 from kvstore.state.machine import Compacted
-from kvstore.state.records import record_of
 from tests.support.examples import examples
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, new_machine, small_machine

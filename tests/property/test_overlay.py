@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from kvstore.state import collection_types, overlay
-from kvstore.state.collection_types import Hash, List, SortedSet, index_range
+from kvstore.state.datatypes import collection_types, overlay
+from kvstore.state.datatypes.collection_types import Hash, List, SortedSet, index_range
 
 
 def random_member(rng):

@@ -7,9 +7,9 @@ from kvstore.client import RangePage
 from kvstore.client.keyspace import KeyCounts
 from kvstore.model.dumps import KeyInfo, KeyPart
 from kvstore.model.primitives import prefix_end, successor
-from kvstore.state import dumps, inventory
-from kvstore.state.inventory import Position
 from kvstore.state.machine import Machine
+from kvstore.state.views import dumps, inventory
+from kvstore.state.views.inventory import Position
 
 
 class BackupReader:

@@ -24,7 +24,7 @@ from kvstore.model.dumps import (
 )
 from kvstore.model.streams import FIRST_ID, LAST_ID, id_after, parse_id, show_id
 from kvstore.redis.client import Command, RedisClient
-from kvstore.state.steps import ELEMENTS_MAX
+from kvstore.state.effects.steps import ELEMENTS_MAX
 from kvstore.tls.certificates import Tls
 
 _DEFAULT_PORT: Final = 6379

@@ -1,4 +1,4 @@
-"""Mutants that disable rules of streams (`kvstore.state.stream_store`).
+"""Mutants that disable rules of streams (`kvstore.state.datatypes.stream_store`).
 
 The consumers in a simulated run must detect them.
 """
@@ -13,7 +13,8 @@ from kvjepsen.mutants import Patch
 from kvstore.model import stream_actions
 from kvstore.model.commands import ChangeStream
 from kvstore.model.results import OpResult
-from kvstore.state import operations, stream_store
+from kvstore.state.datatypes import stream_store
+from kvstore.state.effects import operations
 
 
 def delivery_counts_as_acknowledged() -> Patch:

@@ -9,8 +9,8 @@ from kvjepsen.mutants import Patch
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.leases.lease_timers import LeaseTimers
-from kvstore.state import expiry
-from kvstore.state.expiry_deadlines import Deadlines
+from kvstore.state.effects import expiry
+from kvstore.state.lifetimes.expiry_deadlines import Deadlines
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 

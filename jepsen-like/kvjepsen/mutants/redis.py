@@ -11,7 +11,7 @@ from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.commands import groups
 from kvstore.redis.connections.handouts import Deliveries
 from kvstore.redis.transactions.view import View
-from kvstore.state.collection_store import Collections
+from kvstore.state.datatypes.collection_store import Collections
 
 
 def stale_listing() -> Patch:

@@ -9,7 +9,8 @@ from kvstore.model import commands
 from kvstore.model.auth import check_name
 from kvstore.model.results import WRONG_TYPE
 from kvstore.node.admission import gate
-from kvstore.state import applied_hints, machine
+from kvstore.state import machine
+from kvstore.state.retries import applied_hints
 
 
 def refusal_as_result() -> AbstractContextManager[object]:

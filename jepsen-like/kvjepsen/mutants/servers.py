@@ -49,10 +49,10 @@ from kvstore.redis.transactions.executor import Executor
 from kvstore.redis.transactions.view import Call, View
 from kvstore.redis.wire.replies import Reply
 from kvstore.runtime.busy_reporter import BusyReporter
-from kvstore.state import changes, operations, transactions
-from kvstore.state.collection_types import List
+from kvstore.state.base.records import metadata, record_packer
 from kvstore.state.contents import Contents
-from kvstore.state.records import metadata, record_packer
+from kvstore.state.datatypes.collection_types import List
+from kvstore.state.effects import changes, operations, transactions
 from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 from kvstore.util.slices import Budget

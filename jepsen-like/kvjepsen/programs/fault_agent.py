@@ -39,7 +39,7 @@ from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
 from kvstore.runtime.memory import MemoryLimit
 from kvstore.runtime.memory_guard import MemoryGuard
-from kvstore.state.records import metadata, record_of
+from kvstore.state.base.records import metadata, record_of
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.util.atomic_file import write_atomically
 from kvstore.util.clock import SystemClock

@@ -1,7 +1,7 @@
 """Knobs: internal sizes and replicated settings that are very small in some runs, as in FoundationDB's simulation.
 
 A knob in upper case is a constant of the store, and one in lower case is the default of a setting. Every size and
-setting needs a knob here, or a reason in tests/unit/harness/test_knobs.py.
+setting needs a knob here, or a reason in tests/unit/harness/simulator/test_knobs.py.
 """
 
 import random

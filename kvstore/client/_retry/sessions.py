@@ -1,5 +1,5 @@
 """The client's half of replicated sessions: every write gets a sequence number, so that it can be retried safely. The
-server's half is in kvstore/state/sessions.py.
+server's half is in kvstore/state/retries/sessions.py.
 
 1. The first write that needs a session opens it, as part of its attempt. Concurrent writes wait for the same opening.
 2. A write gets its sequence when it is sent, and keeps it for all its attempts, which carry SESSION/SEQUENCE/FLOOR.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
-from kvstore.state.eviction.protected_prefixes import protected_prefixes
+from kvstore.state.lifetimes.protected_prefixes import protected_prefixes
 from kvstore.state.machine import Machine
 
 

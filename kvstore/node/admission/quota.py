@@ -29,12 +29,12 @@ from kvstore.model.settings import database_bytes_max
 from kvstore.model.step_properties import STEPS, QuotaRole
 from kvstore.node.admission.protection import has_client_lease
 from kvstore.node.base.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
-from kvstore.state.databases import database_of
-from kvstore.state.eviction.protected_prefixes import protected_prefixes
-from kvstore.state.leases import LEASE_BYTES
+from kvstore.state.base.databases import database_of
+from kvstore.state.base.records import KEY_OVERHEAD_BYTES
+from kvstore.state.datatypes.stream_types import CONSUMER_BYTES, PENDING_EVENT_BYTES
+from kvstore.state.lifetimes.leases import LEASE_BYTES
+from kvstore.state.lifetimes.protected_prefixes import protected_prefixes
 from kvstore.state.machine import MachineOwner
-from kvstore.state.records import KEY_OVERHEAD_BYTES
-from kvstore.state.stream_types import CONSUMER_BYTES, PENDING_EVENT_BYTES
 
 # Above a bound on stored data, locks and consumers each have a reserve of this share of it.
 RESERVE_SHARE: Final = 0.03

@@ -1,5 +1,6 @@
 """The first leader of a restored cluster commits its wall clock, from which revisions and ids continue
-(`kvstore.state.new_cluster`). The members restore their directories separately, so they cannot agree on a time earlier.
+(`kvstore.state.effects.new_cluster`). The members restore their directories separately, so they cannot agree on a time
+earlier.
 
 The operation is queued at the election, ahead of every write, or else when a hold on the feature level ends. Quorum
 reads wait for it.

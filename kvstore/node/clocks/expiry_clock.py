@@ -1,4 +1,4 @@
-"""A process's estimate of the expiry clock, on which deadlines run (`kvstore.state.expiry_deadlines`).
+"""A process's estimate of the expiry clock, on which deadlines run (`kvstore.state.lifetimes.expiry_deadlines`).
 
 No key expires early as long as the clock never advances faster than real time along the log. None expires late as long
 as each leader continues from where the clock really is. Therefore:

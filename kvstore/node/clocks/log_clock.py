@@ -7,7 +7,7 @@ is closed only when the wall clock is steady and agrees with those of a majority
 
 - a gap of up to `limits.CLOCK_GAP_MS_MAX` counts as time that has passed;
 - a larger one is closed by a clock step: an entry that sets log time without ageing anything
-  (`kvstore.state.clock_steps`).
+  (`kvstore.state.ordering.clock_steps`).
 
 A step needs feature level 7. Writes wait while a gap is closed, and so does a rise of the level. Below level 7, a step
 is therefore made only if it is needed, because time would run backwards or data would expire, and if every member has

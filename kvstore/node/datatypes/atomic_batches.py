@@ -27,7 +27,7 @@ from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.model.steps import Guard, Step, StepResult, unpack_results, with_ttl_at_least
 from kvstore.node.store import NodeStore
 from kvstore.node.writes.refusals import SessionFull
-from kvstore.state.sessions import NODE_USER
+from kvstore.state.retries.sessions import NODE_USER
 from kvstore.util.tasks import Tasks
 
 _TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded, SessionFull)

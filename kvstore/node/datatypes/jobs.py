@@ -16,7 +16,7 @@ from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.primitives import database_prefix, prefix_end
 from kvstore.node.queries import Query, State
-from kvstore.state.collection_types import Collection, Hash, Set, SortedSet
+from kvstore.state.datatypes.collection_types import Collection, Hash, Set, SortedSet
 from kvstore.state.machine import Machine
 
 C = TypeVar("C", bound=Collection)

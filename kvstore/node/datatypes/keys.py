@@ -18,10 +18,10 @@ from kvstore.model.results import Record
 from kvstore.node.admission.protection import unprotected
 from kvstore.node.local.overlay import PendingOverrides
 from kvstore.node.queries import Query, State
-from kvstore.state import dumps, inventory
-from kvstore.state.dumps import Copies, Copy, Cursor
-from kvstore.state.inventory import Counts, Position
 from kvstore.state.machine import Machine
+from kvstore.state.views import dumps, inventory
+from kvstore.state.views.dumps import Copies, Copy, Cursor
+from kvstore.state.views.inventory import Counts, Position
 
 # The copies of large keys that are being dumped: how many are kept, and for how long.
 DUMP_COPIES_MAX: Final = 16

@@ -28,8 +28,8 @@ from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.health.health import fail_wait
 from kvstore.node.store import DataStore
+from kvstore.state.datatypes.stream_types import Stream
 from kvstore.state.machine import Machine, MachineOwner
-from kvstore.state.stream_types import Stream
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from kvstore import limits
 from kvstore.model.settings import database_bytes_max
 from kvstore.node.base.alarms import DATABASE_FULL, DATABASE_NEARLY_FULL, TABLE_FULL, Alarm, Alarms
-from kvstore.state.eviction.policies import DatabaseUsage
+from kvstore.state.effects.eviction_policies import DatabaseUsage
 
 
 def update_database_alarms(alarms: Alarms, node: str, databases: Mapping[int, DatabaseUsage]) -> None:

@@ -3,7 +3,7 @@
     position   a record's index in this node's hint log. It never leaves the node.
     epoch      one run of the node's process.
     sequence   counts the hints of an epoch from 1. With the node and the epoch, it identifies a hint in the cluster.
-    mark       the sequence of a node's last applied hint. It is replicated state (`kvstore.state.applied_hints`).
+    mark       the sequence of a node's last applied hint. It is replicated state (`state.retries.applied_hints`).
     index      the Raft log entry that carries a batch of hints.
 
 An epoch is a rising counter followed by 32 random bits. The counter orders the epochs of one node, so the pairs

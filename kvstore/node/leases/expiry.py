@@ -1,6 +1,7 @@
 """Key expiry on the leader: a timer for the nearest deadline proposes the log entries that delete expired keys.
 
-Which keys are due is decided when the entry is applied (`kvstore.state.expiry`), so a new leader has nothing to load.
+Which keys are due is decided when the entry is applied (`kvstore.state.effects.expiry`), so a new leader has nothing to
+load.
 """
 
 import asyncio

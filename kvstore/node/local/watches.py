@@ -29,9 +29,9 @@ from kvstore.model.footprints import KeyRange
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Change, Record
 from kvstore.node.base.request_timeouts import RequestTimeouts
-from kvstore.state.changes import RawChange
+from kvstore.state.base.records import record_of
 from kvstore.state.machine import MachineOwner
-from kvstore.state.records import record_of
+from kvstore.state.ordering.history import RawChange
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account, MemoryBudget
 from kvstore.util.tasks import Tasks

@@ -30,7 +30,7 @@ from kvstore.node.recovery.survivors import (
 )
 from kvstore.raft.membership import latest_configuration
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import NOOP, REGULAR_ENTRY, LogEntry
 from kvstore.storage.snapshots import SnapshotInfo, read_snapshot

@@ -4,7 +4,7 @@ Both write a new data directory, and only read their sources. The new directory 
 durable. Until then no node starts in it, and repeating the command starts over.
 
 The new directory has a snapshot, a new identity, and the members of the new cluster. Its cluster id is new, so no
-member of the old cluster is accepted. `kvstore.state.new_cluster` describes the new state.
+member of the old cluster is accepted. `kvstore.state.effects.new_cluster` describes the new state.
 
 A restore makes one directory per member from the same backup; they derive the same id from the same inputs. A recovery
 makes a cluster of one, with the state that `log_replay` has rebuilt. Until it is started, it also serves as a backup.
@@ -35,8 +35,8 @@ from kvstore.node.base.directory import (
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.recovery.log_replay import RecoveredState
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
-from kvstore.state.snapshot_verifier import verify_frames
+from kvstore.state.snapshots.snapshot import CorruptSnapshot, is_from_newer_version
+from kvstore.state.snapshots.snapshot_verifier import verify_frames
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, make_durable_directory, write_file_atomically
 from kvstore.storage.snapshots import (

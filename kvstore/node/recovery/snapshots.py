@@ -22,8 +22,8 @@ from kvstore.node.recovery.snapshot_interval import SnapshotInterval
 from kvstore.node.recovery.snapshot_pacing import SnapshotPacing, take_frames
 from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine, MachineOwner
-from kvstore.state.snapshot import CorruptSnapshot
-from kvstore.state.snapshot_verifier import SnapshotVerifier
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot_verifier import SnapshotVerifier
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter

@@ -17,7 +17,7 @@ from kvstore.redis.commands.strings import clamped_range, padded
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import Reply
-from kvstore.state import work
+from kvstore.state.effects import work
 
 _OFFSET_END: Final = 1 << 32
 _CONVERTED_BYTES_PER_UNIT: Final = 4  # of work, to turn a string into an integer and compute with it

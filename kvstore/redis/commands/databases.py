@@ -24,9 +24,9 @@ from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import OK, Error, Reply
-from kvstore.state import work
-from kvstore.state.databases import database_of
-from kvstore.state.eviction.protected_prefixes import protected_prefixes
+from kvstore.state.base.databases import database_of
+from kvstore.state.effects import work
+from kvstore.state.lifetimes.protected_prefixes import protected_prefixes
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 

@@ -55,7 +55,7 @@ from kvstore.redis.transactions.view import Deferred, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, Error, Reply
 from kvstore.service.groups import create_group
-from kvstore.state.stream_types import UNKNOWN, Group, PendingEntry, Stream
+from kvstore.state.datatypes.stream_types import UNKNOWN, Group, PendingEntry, Stream
 
 _COUNT_DEFAULT: Final = 100
 _IN_XREADGROUP: Final = " in XREADGROUP with GROUP option"

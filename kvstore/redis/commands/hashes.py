@@ -9,7 +9,7 @@ from kvstore.redis.commands.rows import add_decimals, array, listing, number, ro
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import OK, Reply
-from kvstore.state.collection_types import Hash
+from kvstore.state.datatypes.collection_types import Hash
 
 
 def _fields(view: View, arguments: list[bytes]) -> dict[bytes, bytes]:

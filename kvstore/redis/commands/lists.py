@@ -24,8 +24,8 @@ from kvstore.redis.commands.rows import (
 from kvstore.redis.transactions.view import Function, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
-from kvstore.state import work
-from kvstore.state.collection_types import List, index_range
+from kvstore.state.datatypes.collection_types import List, index_range
+from kvstore.state.effects import work
 
 _ENDS: Final = ("LEFT", "RIGHT")
 _BLOCK_ELEMENTS: Final = 64  # a deque is indexed block by block

@@ -26,8 +26,8 @@ from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
 from kvstore.redis.wire.replies import Error, Push
 from kvstore.service.guards import GuardedWatch
-from kvstore.state.databases import database_of
-from kvstore.state.expiry import EXPIRED_CHANNELS
+from kvstore.state.base.databases import database_of
+from kvstore.state.effects.expiry import EXPIRED_CHANNELS
 from kvstore.util import slices
 from kvstore.util.tasks import Tasks
 

@@ -12,7 +12,7 @@ from kvstore.model.auth import DELETE, READ, WRITE
 from kvstore.redis.command import Client, check_key
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.replies import Reply
-from kvstore.state.collection_types import List
+from kvstore.state.datatypes.collection_types import List
 
 Affixes = tuple[tuple[bytes, bytes], ...]
 """(prefix, suffix) around a job's id, for each of its keys."""

@@ -15,8 +15,8 @@ from kvstore.redis.command import Client, Command, Served, integer, options, pat
 from kvstore.redis.transactions.view import Function, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
-from kvstore.state import work
-from kvstore.state.collection_types import Scannable
+from kvstore.state.datatypes.collection_types import Scannable
+from kvstore.state.effects import work
 
 ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)

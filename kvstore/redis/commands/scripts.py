@@ -20,7 +20,7 @@ from kvstore.redis.commands.idioms import Idiom
 from kvstore.redis.transactions.view import Call, Function, RemainingTtlNeeded, View
 from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large, wrong_number
 from kvstore.redis.wire.replies import OK, Error, Paged, Reply
-from kvstore.state.collection_types import Hash, Set
+from kvstore.state.datatypes.collection_types import Hash, Set
 from kvstore.util import slices
 from kvstore.util.install_hints import install_command
 

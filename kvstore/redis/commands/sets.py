@@ -27,9 +27,9 @@ from kvstore.redis.commands.rows import (
 from kvstore.redis.transactions.view import Function, View
 from kvstore.redis.wire.error_replies import syntax_error
 from kvstore.redis.wire.replies import Members, Paged, Reply, Stepwise
-from kvstore.state import work
-from kvstore.state.collection_types import Set
-from kvstore.state.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
+from kvstore.state.datatypes.collection_types import Set
+from kvstore.state.datatypes.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
+from kvstore.state.effects import work
 from kvstore.util import slices
 
 # Of the operands of a union, intersection or difference, so many members are combined together.

@@ -29,7 +29,7 @@ from kvstore.redis.commands.rows import (
 from kvstore.redis.transactions.view import Function, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import NIL_ARRAY, Pairs, Reply, double
-from kvstore.state.collection_types import Set, SortedSet, index_range
+from kvstore.state.datatypes.collection_types import Set, SortedSet, index_range
 
 _FLAGS: Final = {
     "NX": steps.ONLY_NEW,

@@ -1,7 +1,7 @@
 """Commands that add, remove and read the events of streams, and the helpers that `groups` shares with them.
 
 Most have two forms: one that runs alone and uses the store, and one that runs on the view of a transaction or script.
-The rules of streams are in `kvstore.state.stream_store`.
+The rules of streams are in `kvstore.state.datatypes.stream_store`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -46,8 +46,8 @@ from kvstore.redis.wire.error_replies import (
 )
 from kvstore.redis.wire.replies import NIL_ARRAY, RESP3, Paged, Reply
 from kvstore.service import Store
-from kvstore.state import work
-from kvstore.state.stream_types import UNKNOWN, Consumer, Group, PendingEntry, Stream, event_of
+from kvstore.state.datatypes.stream_types import UNKNOWN, Consumer, Group, PendingEntry, Stream, event_of
+from kvstore.state.effects import work
 from kvstore.util import slices
 
 T = TypeVar("T")

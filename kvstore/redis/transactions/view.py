@@ -9,7 +9,7 @@ A command is a function on a View. It can change keys in two ways:
 
 Later commands see what earlier ones did, so several can be written together: a transaction, a script, or the commands
 of several clients on one key. A command that reads a name after a step has touched it reads a draft
-(`kvstore.state.draft`).
+(`kvstore.state.views.draft`).
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -41,11 +41,11 @@ from kvstore.redis.wire.error_replies import (
     wrong_type,
 )
 from kvstore.redis.wire.replies import Reply
-from kvstore.state import work
-from kvstore.state.collection_types import Collection
-from kvstore.state.draft import Draft
+from kvstore.state.datatypes.collection_types import Collection
+from kvstore.state.datatypes.stream_types import Stream
+from kvstore.state.effects import work
 from kvstore.state.machine import Machine
-from kvstore.state.stream_types import Stream
+from kvstore.state.views.draft import Draft
 from kvstore.util.clock import Clock
 
 C = TypeVar("C", bound=Collection)

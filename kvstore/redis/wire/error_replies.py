@@ -50,7 +50,7 @@ from kvstore.errors import (
 )
 from kvstore.model import steps
 from kvstore.redis.wire.replies import Error, Reply, error
-from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_MAX
+from kvstore.state.effects.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_MAX
 
 UNKNOWN_OUTCOME: Final = "UNKNOWNOUTCOME"
 LEVEL_NOT_MET: Final = "LEVELNOTMET"
@@ -194,7 +194,7 @@ def above_budget() -> CommandError:
 
 
 class TooMuchWork(CommandError):
-    """A transaction or script would keep the nodes busy for too long (`kvstore.state.work`)."""
+    """A transaction or script would keep the nodes busy for too long (`kvstore.state.effects.work`)."""
 
     def __init__(self) -> None:
         super().__init__(

@@ -14,7 +14,7 @@ from kvcluster.topology import Topology
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Compacted
 from kvstore.node.recovery.new_cluster import verify
-from kvstore.state.new_cluster import REVISIONS_SKIPPED
+from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk
 from tests.support.cli.kv_command import Captured, Kv
 from tests.support.cluster.nodes import ExtraNodes

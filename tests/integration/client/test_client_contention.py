@@ -15,7 +15,7 @@ from kvstore.client._blocking.runner import Latch
 from kvstore.client._calls.lock_queue import LocalContenders, Place, contender_key
 from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Reply, Request, TimedOut
-from kvstore.state.leases import Leases
+from kvstore.state.lifetimes.leases import Leases
 from kvstore.testing import InProcessStore
 from tests.support.steady import PATIENCE_S, eventually, wait_for
 

@@ -10,7 +10,7 @@ from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.scripts import _ScriptCommands
-from kvstore.state.collection_types import Collection
+from kvstore.state.datatypes.collection_types import Collection
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
 from tests.support.steady import eventually

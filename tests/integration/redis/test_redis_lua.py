@@ -194,7 +194,7 @@ async def test_runaway_script_is_stopped_without_effect_and_the_next_runs(redis,
 
 
 async def test_a_script_receives_only_the_elements_that_are_really_popped(redis, monkeypatch):
-    monkeypatch.setattr("kvstore.state.steps.RESULTS_BYTES_MAX", 250)
+    monkeypatch.setattr("kvstore.state.effects.steps.RESULTS_BYTES_MAX", 250)
     await redis("RPUSH", "q", *(letter * 100 for letter in "abc"))
     script = "local jobs = {} for i = 1, 3 do jobs[i] = redis.pcall('lpop', 'q') end return jobs"
     first, second, third = await redis("EVAL", script, 0)

@@ -9,7 +9,7 @@ from kvstore.errors import DeadlineExceeded, StorageFull
 from kvstore.model import commands
 from kvstore.model.features import LEVEL, PIPELINED_BATCHES
 from kvstore.model.settings import STREAMS_BYTES_MAX
-from kvstore.state.records import record_of
+from kvstore.state.base.records import record_of
 from kvstore.testing import InProcessStore
 from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
 

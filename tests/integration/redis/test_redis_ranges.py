@@ -9,7 +9,7 @@ from kvstore.model import commands, stream_actions
 from kvstore.model.features import LEVEL
 from kvstore.model.streams import event_id, pack_fields
 from kvstore.redis import lua
-from kvstore.state.stream_types import Stream
+from kvstore.state.datatypes.stream_types import Stream
 from tests.support.servers.redis_server import TextRedisFixture
 
 needs_lua = pytest.mark.skipif(not lua.is_installed(), reason="needs lupa")

@@ -19,8 +19,8 @@ SMALL_SIZES = {
     "kvstore.redis.commands.databases.REDIS_KEYS_PAGE_KEYS_MAX": 7,
     "kvstore.redis.commands.rows._PAGE_MEMBERS_MIN": 7,
     "kvstore.redis.commands.sets.REDIS_SET_SHARD_MEMBERS_MAX": 25,
-    "kvstore.state.collection_types.UNINDEXED_MEMBERS_MAX": 8,
-    "kvstore.state.scan_index._BUCKET_MEMBERS_MAX": 4,
+    "kvstore.state.datatypes.collection_types.UNINDEXED_MEMBERS_MAX": 8,
+    "kvstore.state.datatypes.scan_index._BUCKET_MEMBERS_MAX": 4,
 }
 NAMES = [f"k/{number:02}" for number in range(40)]
 IDS = [f"{number}-1" for number in range(40)]

@@ -9,8 +9,8 @@ from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, TOO_LARGE
-from kvstore.state import work
-from kvstore.state.collection_types import List
+from kvstore.state.datatypes.collection_types import List
+from kvstore.state.effects import work
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.store.machines import new_machine
 

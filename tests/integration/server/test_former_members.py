@@ -13,7 +13,7 @@ from kvstore.errors import CannotConnect, NotAVoter
 from kvstore.node.base.directory import bootstrap_of
 from kvstore.node.lineage import token_digest
 from kvstore.node.recovery.new_cluster import restore
-from kvstore.state.new_cluster import REVISIONS_SKIPPED
+from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk
 from kvstore.tls import authority
 from kvstore.transport.framing import Lineage

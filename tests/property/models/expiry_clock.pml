@@ -2,9 +2,9 @@
  * The expiry clock of three nodes, through elections, outages and restarts.
  *
  * It describes
- *   kvstore/node/clocks/expiry_clock.py   ExpiryClock: the inlines have the names of its methods
- *   kvstore/node/clocks/monitor.py        ClockMonitor, which sends readings and asks the voters
- *   kvstore/state/expiry_deadlines.py     Deadlines.advance: `resumed_term`
+ *   kvstore/node/clocks/expiry_clock.py          ExpiryClock: the inlines have the names of its methods
+ *   kvstore/node/clocks/monitor.py               ClockMonitor, which sends readings and asks the voters
+ *   kvstore/state/lifetimes/expiry_deadlines.py  Deadlines.advance: `resumed_term`
  *
  * Real time is `now`. It advances only by outages, each much longer than a message normally takes. A clock is
  * represented by its lag behind real time, which stays the same while it runs. So a lower lag is a higher clock, and a

@@ -2,11 +2,11 @@
  * Writes at level ONE to one key: stamps, tombstones, renewal and expiry.
  *
  * It describes
- *   kvstore/model/primitives.py      HybridClock                                     accept, catch_up
- *   kvstore/state/operations.py      apply_hints, _apply_hint, _delete               hand_off, quorum_write
- *   kvstore/state/changes.py         stamp_of, expire, _drop_tombstone               STAMP_OF, expire, drop_tombstone
- *   kvstore/state/value_stamps.py    add, remove                                     renew, store
- *   kvstore/state/clock_steps.py     ClockSteps.effective                            EFFECTIVE, step_back
+ *   kvstore/model/primitives.py            HybridClock                                     accept, catch_up
+ *   kvstore/state/effects/operations.py    apply_hints, _apply_hint, _delete               hand_off, quorum_write
+ *   kvstore/state/effects/changes.py       stamp_of, expire, _drop_tombstone               STAMP_OF, expire, drop_tombstone
+ *   kvstore/state/effects/value_stamps.py  add, remove                                     renew, store
+ *   kvstore/state/ordering/clock_steps.py  ClockSteps.effective                            EFFECTIVE, step_back
  *
  * Raft is taken as given: there is one state, of which each node has applied some earlier version. Any clock may be
  * ahead of the others. A deadline, an eviction, a rename and the end of a lease are all the step `expire`. Any change

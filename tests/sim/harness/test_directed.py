@@ -10,8 +10,8 @@ from kvstore import limits
 from kvstore.errors import CorruptData, KvError, MembershipRefused, MembersUnreachable, NotAVoter
 from kvstore.model.primitives import Level
 from kvstore.raft import membership, rules
-from kvstore.state import snapshot
 from kvstore.state.machine import MachineLoader
+from kvstore.state.snapshots import snapshot
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import NO_MESSAGE, Append, Call, SnapshotChunk, TimeoutNow

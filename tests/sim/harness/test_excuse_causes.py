@@ -104,7 +104,7 @@ def test_put_may_lose_to_a_dropped_tombstone_at_level_10(new_scene):
 
 
 def test_put_that_is_lost_before_any_tombstone_is_dropped_is_a_violation(new_scene, monkeypatch):
-    monkeypatch.setattr("kvstore.state.hint_order.is_superseded", lambda *_: True)
+    monkeypatch.setattr("kvstore.state.effects.hint_order.is_superseded", lambda *_: True)
     scene = new_scene(10)
     scene.put_and()
     scene.delete_other_keys(TOMBSTONES)

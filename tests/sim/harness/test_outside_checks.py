@@ -4,7 +4,7 @@ import pytest
 
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.run import Run, run
-from kvstore.state import operations
+from kvstore.state.effects import operations
 from tests.support.harness.pinned_plans import DEFAULT_FEATURES, pinned_plan
 
 

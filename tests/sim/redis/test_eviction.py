@@ -11,7 +11,7 @@ from kvstore.model import commands, steps
 from kvstore.model.primitives import Level
 from kvstore.model.settings import EVICT_ANY
 from kvstore.redis.cache_reads import CacheReads
-from kvstore.state.eviction import policies
+from kvstore.state.effects import eviction_policies
 from kvstore.testing import SimCluster
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import NODES, leader_and_followers, running, values
@@ -47,7 +47,7 @@ def test_key_that_is_read_at_a_follower_stays_on_all_members_for_few_entries(clu
 
 
 def test_idle_leader_classifies_and_evicts_keys_without_deadlines(cluster, monkeypatch):
-    monkeypatch.setattr(policies, "_KEYS_SCANNED_AT_ONCE_MAX", 5)
+    monkeypatch.setattr(eviction_policies, "_KEYS_SCANNED_AT_ONCE_MAX", 5)
     write(cluster, commands.atomic_batch((), [steps.Put((key,), b"v", 0) for key in KEYS]))
     bound(cluster)
     cluster.run_for(1.0)
@@ -68,7 +68,7 @@ def test_second_policy_is_refused_while_the_level_is_held():
     [("_is_spared", lambda *_: False, "was evicted"), ("_victims", lambda *_: iter(()), "exceeds its bound")],
 )
 def test_simulator_detects_a_faulty_eviction(cluster, monkeypatch, function, faulty, problem):
-    monkeypatch.setattr(policies, function, faulty)
+    monkeypatch.setattr(eviction_policies, function, faulty)
     workload = EvictionWorkload(cluster, seed=1)
     cluster.run(workload.run(), timeout_s=60.0)
     with pytest.raises(AssertionError, match=problem):

@@ -24,7 +24,7 @@ from kvstore.redis.connections.connection import Connection
 from kvstore.redis.connections.input import Input
 from kvstore.redis.sentinel import Sentinel
 from kvstore.service import Login
-from kvstore.state import steps
+from kvstore.state.effects import steps
 from kvstore.testing.cluster import silence_logs
 from tests.support.commands import SOURCES
 from tests.support.harness.pinned_plans import pinned_plan

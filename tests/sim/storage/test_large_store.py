@@ -14,7 +14,8 @@ from kvstore.model.settings import HISTORY_BYTES_MAX
 from kvstore.node.node import Node
 from kvstore.node.recovery import snapshot_interval
 from kvstore.raft.context import RaftSettings
-from kvstore.state import contents, snapshot
+from kvstore.state import contents
+from kvstore.state.snapshots import snapshot
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import SimFile

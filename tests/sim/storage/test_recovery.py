@@ -15,7 +15,7 @@ from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, Bootstrap, open_
 from kvstore.node.hinted.records import WriteRecord
 from kvstore.node.recovery.log_replay import recover_state
 from kvstore.node.recovery.survivors import Unrecoverable
-from kvstore.state.new_cluster import REVISIONS_SKIPPED
+from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing.disk import SimDisk
 from tests.support.store.journal_model import record_starts

@@ -11,8 +11,8 @@ from kvstore import limits
 from kvstore.model import commands, stream_actions
 from kvstore.model.features import CLOCK_STEPS, LEVEL
 from kvstore.model.streams import pack_fields
-from kvstore.state.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.state.machine import Machine
+from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.testing.loop import EPOCH_MS
 from tests.support.store.sim_levels import (
     ALL,

@@ -229,7 +229,7 @@ def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(reques
 
 
 def test_idle_leader_continues_an_eviction(cluster, monkeypatch):
-    monkeypatch.setattr("kvstore.state.eviction.policies._KEYS_EVICTED_AT_ONCE_MAX", 10)
+    monkeypatch.setattr("kvstore.state.effects.eviction_policies._KEYS_EVICTED_AT_ONCE_MAX", 10)
     set_keys(cluster, HOUR_MS, *(b"__db2__:%d" % number for number in range(100)))
     for setting in (("db2_evict", 1), ("db2_bytes_max", 2_000)):
         call(cluster, lambda node, setting=setting: node.write(commands.set_setting(*setting), timeout_s=2.0))

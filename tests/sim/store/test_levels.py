@@ -10,7 +10,7 @@ from kvstore.errors import DeadlineExceeded, Divergence, KvError, MembersUnreach
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.results import Receipt
 from kvstore.node.base.alarms import CLOCK_DRIFT, DIVERGENCE
-from kvstore.state.records import metadata, record_of
+from kvstore.state.base.records import metadata, record_of
 from kvstore.testing import SimCluster
 from kvstore.transport.messages import SnapshotChunk
 from tests.support.store.sim_levels import (

@@ -26,7 +26,7 @@ from kvstore.model.features import LEVEL
 from kvstore.node.admission import gate
 from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
-from kvstore.state import snapshot
+from kvstore.state.snapshots import snapshot
 from kvstore.testing import SimCluster
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.servers.simulated_protocols import Protocols

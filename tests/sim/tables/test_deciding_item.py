@@ -24,7 +24,7 @@ from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.staleness import StalenessTracker
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import SnapshotLoader
+from kvstore.state.snapshots.snapshot import SnapshotLoader
 from tests.support.servers.etcd_server import b64
 from tests.support.store.machines import apply, load, new_machine
 from tests.support.store.sick_nodes import Site

@@ -22,7 +22,7 @@ from kvfleet.process.runner import Assignment, Runner
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
-from kvstore.state.records import record_of
+from kvstore.state.base.records import record_of
 from tests.support.fleet.hosts import RUN_AS
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kvcluster.supervisor import PROGRAM as KV
 from kvstore.runtime import garbage
-from kvstore.state import changes
+from kvstore.state.effects import changes
 
 PROGRAM = "tests.support.programs.trigger_keys"
 COLLECTION_ENDED = "the long collection has ended"

@@ -9,7 +9,7 @@ from kvstore.model import commands, restore
 from kvstore.model.commands import Op
 from kvstore.model.dumps import split
 from kvstore.model.steps import Step
-from kvstore.state.collection_types import Hash
+from kvstore.state.datatypes.collection_types import Hash
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore

@@ -15,8 +15,8 @@ from kvstore.model.streams import pack_fields
 from kvstore.node import queries
 from kvstore.node.datatypes import keys
 from kvstore.node.recovery.snapshot_load import SNAPSHOT_LOAD_SLICE_BYTES, IncrementalSnapshotLoad
-from kvstore.state.dumps import Cursor
-from kvstore.state.inventory import Position
+from kvstore.state.views.dumps import Cursor
+from kvstore.state.views.inventory import Position
 from tests.support.store.machines import apply, new_machine
 
 COUNT = 20

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.runtime.memory import memory_bytes, return_free_memory, set_default_bound
-from kvstore.state.changes import History
+from kvstore.state.ordering.history import History
 from kvstore.storage.disk import OsDisk
 
 MIB = 1 << 20

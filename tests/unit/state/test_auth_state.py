@@ -28,7 +28,7 @@ from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.operations import frees_room, is_well_formed, op_bytes, required_level, within_limits
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSED, INVALID, OpResult
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, header_of, load, new_machine, with_header, with_settings
 

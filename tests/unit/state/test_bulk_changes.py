@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from kvstore.state import collection_types, scan_index
-from kvstore.state.collection_types import Hash, SortedSet
-from kvstore.state.ranking import Ranking
+from kvstore.state.datatypes import collection_types, scan_index
+from kvstore.state.datatypes.collection_types import Hash, SortedSet
+from kvstore.state.datatypes.ranking import Ranking
 
 ITEM_COUNT = 1_500
 

@@ -11,7 +11,7 @@ from sortedcontainers import SortedList
 
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, OVERHEAD_COUNTS
-from kvstore.state import changes, scan_index
+from kvstore.state.datatypes import scan_index
 from tests.support.store.growth import GROWTH, add_event, cache, create_group, delete, deliver, expire, key, push, run
 from tests.support.store.machines import load, with_settings
 
@@ -127,7 +127,7 @@ def test_every_table_of_the_state_has_a_row():
 
 
 def test_tombstones_of_long_keys_are_bounded_in_bytes_from_level_9(monkeypatch):
-    monkeypatch.setattr(changes, "_TOMBSTONE_KEYS_BYTES_MIN", 0)
+    monkeypatch.setattr("kvstore.state.ordering.tombstones._TOMBSTONE_KEYS_BYTES_MIN", 0)
     machine = with_settings(GROWTH["strings"]._replace(level=8).start(), tombstones_max=300)
     run(machine, ([commands.put(key(n, 2_552), b""), delete(n, 2_552)] for n in range(50)))
     assert machine.tombstone_count == 50

@@ -13,11 +13,11 @@ from kvstore.model.features import DEADLINES
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED
 from kvstore.model.streams import pack_fields
-from kvstore.state import deadline_index
-from kvstore.state.deadline_index import DeadlineIndex
-from kvstore.state.expiry_deadlines import DEADLINE_BYTES
-from kvstore.state.leases import LEASE_BYTES
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.lifetimes import deadline_index
+from kvstore.state.lifetimes.deadline_index import DeadlineIndex
+from kvstore.state.lifetimes.expiry_deadlines import DEADLINE_BYTES
+from kvstore.state.lifetimes.leases import LEASE_BYTES
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store import wire
 from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load, new_machine, small_machine
 

@@ -10,8 +10,8 @@ from kvstore.model import commands
 from kvstore.model.commands import MUST_EXIST, delete, delete_range, put
 from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
 from kvstore.model.primitives import Stamp
-from kvstore.state import delete_marks
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.ordering import delete_marks
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, contents_of, load, new_machine, small_machine, with_settings
 
 DELETES = [delete(b"k"), delete_range(b"j", b"l"), delete_range(b"", None)]

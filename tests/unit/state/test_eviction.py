@@ -5,8 +5,8 @@ import random
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.streams import pack_fields
-from kvstore.state.databases import database_of
-from kvstore.state.eviction import policies
+from kvstore.state.base.databases import database_of
+from kvstore.state.effects import eviction_policies
 from tests.support.store.machines import apply, load, new_machine
 
 
@@ -82,7 +82,7 @@ def test_lock_is_never_evicted_even_after_it_was_extended():
 
 
 def test_lowered_size_limit_evicts_in_bounded_log_entries(monkeypatch):
-    monkeypatch.setattr(policies, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
+    monkeypatch.setattr(eviction_policies, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
     machine = bounded_machine(1_000, evict=0)
     write(machine, *(put_step(b"__db2__:%d" % number, 1_000) for number in range(10)))
     assert (list(machine.full_databases()), machine.eviction_pending) == ([2], False)

@@ -10,7 +10,7 @@ from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
 from kvstore.model.streams import pack_fields
 from kvstore.node.base.alarms import Alarms
 from kvstore.node.health.database_alarms import update_database_alarms
-from kvstore.state.eviction import policies
+from kvstore.state.effects import eviction_policies
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, load
 
@@ -162,7 +162,7 @@ def test_database_is_full_only_of_spared_keys():
 
 
 def test_eviction_keeps_up_with_a_large_entry(monkeypatch):
-    monkeypatch.setattr(policies, "_KEYS_EVICTED_AT_ONCE_MAX", 2)
+    monkeypatch.setattr(eviction_policies, "_KEYS_EVICTED_AT_ONCE_MAX", 2)
     machine = cache()
     write(machine, *(page(b"%d" % number) for number in range(50)))
     assert machine.database_bytes(2) < 10_000
@@ -210,7 +210,7 @@ def random_operation(rng, machine):
 
 @pytest.mark.parametrize("entries", [300, pytest.param(5_000, marks=pytest.mark.long)])
 def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, entries):
-    monkeypatch.setattr(policies, "_KEYS_SCANNED_AT_ONCE_MAX", 3)
+    monkeypatch.setattr(eviction_policies, "_KEYS_SCANNED_AT_ONCE_MAX", 3)
     rng, machine = random.Random(entries), cache()
     run(machine, commands.set_setting("history_revisions_max", 10))
     for _ in range(entries):
@@ -223,7 +223,7 @@ def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, e
             usage = machine.database_usage()[2]
             assert len(index.evictable) + len(index.spared) == len(set(stored(machine)))
             assert usage.size < usage.bytes_max or len(index.evictable) <= 1
-            unevictable = index.spared_bytes + policies.INDEX_BYTES * len(index.unpinned_locks)
+            unevictable = index.spared_bytes + eviction_policies.INDEX_BYTES * len(index.unpinned_locks)
             assert len(index.evictable) or unevictable == usage.size
     assert machine.deadlines.evicted_total > entries // 10
 

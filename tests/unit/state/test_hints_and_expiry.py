@@ -8,7 +8,7 @@ from kvstore.model.commands import Origin
 from kvstore.model.features import DEADLINES, EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, SUPERSEDED
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, small_machine
 
 KEY = b"__db1__:k"

@@ -20,8 +20,8 @@ from kvstore.model.commands import (
 )
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, NOT_FOUND, SUPERSEDED, OpResult, Record
-from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.machine import Machine
+from kvstore.state.retries.applied_hints import AppliedHints
 from tests.support.store import wire
 from tests.support.store.machines import (
     apply,

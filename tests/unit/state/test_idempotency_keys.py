@@ -1,4 +1,4 @@
-"""Idempotency keys, tested through the state machine (rules I1 to I4 of kvstore/state/idempotency_keys.py)."""
+"""Idempotency keys, tested through the state machine (rules I1 to I4 of kvstore/state/retries/idempotency_keys.py)."""
 
 import pytest
 

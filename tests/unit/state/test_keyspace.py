@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from kvstore.model.commands import put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.state import records
+from kvstore.state.base import records
+from kvstore.state.base.records import metadata, record_of, record_packer, record_stamp, value_bytes
 from kvstore.state.machine import Machine
-from kvstore.state.records import metadata, record_of, record_packer, record_stamp, value_bytes
 from tests.support.store.machines import apply, load, small_machine
 
 UINT64_MAX = (1 << 64) - 1

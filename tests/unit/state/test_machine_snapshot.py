@@ -11,9 +11,9 @@ from kvstore.model.commands import Command, Op, delete, put
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.settings import default_settings
-from kvstore.state.keyspace import Keyspace
+from kvstore.state.base.keyspace import Keyspace
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot, SnapshotActive
+from kvstore.state.snapshots.snapshot import CorruptSnapshot, SnapshotActive
 from tests.support.store.machines import contents_of, header_of, load, new_machine, with_header, with_settings
 
 

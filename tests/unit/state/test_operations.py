@@ -11,8 +11,8 @@ from kvstore.model.auth import Rights
 from kvstore.model.operations import OPERATIONS, is_well_formed, permission
 from kvstore.model.step_properties import STEPS
 from kvstore.model.steps import Step
-from kvstore.state import operations as effects
-from kvstore.state.steps import STEP_EFFECTS
+from kvstore.state.effects import operations as effects
+from kvstore.state.effects.steps import STEP_EFFECTS
 from tests.support.store import wire
 
 ROOT = SimpleNamespace(user="root")

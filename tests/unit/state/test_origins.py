@@ -1,10 +1,10 @@
-"""How far each node's level ONE writes are applied (rules O1 to O5 of kvstore/state/applied_hints.py)."""
+"""How far each node's level ONE writes are applied (rules O1 to O5 of kvstore/state/retries/applied_hints.py)."""
 
 import pytest
 
 from kvstore.model.commands import Op, Origin, put
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult
-from kvstore.state import applied_hints
+from kvstore.state.retries import applied_hints
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, new_machine, small_machine
 
 DUPLICATE_RESULT = OpResult(DUPLICATE, 0, 0)

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from kvstore.model import commands
-from kvstore.state import keyspace
+from kvstore.state.base import keyspace
 from kvstore.state.past import PastOverrides
 from tests.support.store.machines import apply, new_machine
 

@@ -7,9 +7,9 @@ from kvstore.model.commands import auth, grant, open_session, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LINEAGE
 from kvstore.model.lineage import RESTORED_MS, began_ms
 from kvstore.model.operations import OPERATIONS
-from kvstore.state import new_cluster
+from kvstore.state.effects import new_cluster
+from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.state.machine import Machine
-from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from tests.support.store.machines import apply, load, new_machine
 
 NOW_MS = 1_800_000_000_000

@@ -8,9 +8,9 @@ from zlib import crc32
 
 import pytest
 
-from kvstore.state import scan_index
-from kvstore.state.collection_types import Hash, SortedSet
-from kvstore.state.scan_index import ScanIndex
+from kvstore.state.datatypes import scan_index
+from kvstore.state.datatypes.collection_types import Hash, SortedSet
+from kvstore.state.datatypes.scan_index import ScanIndex
 
 
 def filled_collection(kind, count):

@@ -1,4 +1,4 @@
-"""Client sessions, tested through the state machine (rules S1 to S7 of kvstore/state/sessions.py)."""
+"""Client sessions, tested through the state machine (rules S1 to S7 of kvstore/state/retries/sessions.py)."""
 
 import random
 
@@ -17,7 +17,7 @@ from kvstore.model.results import (
     bound_reached,
 )
 from kvstore.state.machine import Machine
-from kvstore.state.sessions import NODE_USER
+from kvstore.state.retries.sessions import NODE_USER
 from tests.support.store.machines import apply, load, new_machine, small_machine
 
 EXPIRED_RESULTS = [OpResult(EXPIRED, 0, 0)]

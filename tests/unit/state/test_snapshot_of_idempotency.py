@@ -12,7 +12,7 @@ from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
 from kvstore.model.commands import Origin, close_session, compact, delete, grant, open_session, put
 from kvstore.model.results import APPLIED, EXPIRED, GAP, WRONG_EPOCH, OpResult
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import (
     apply,
     apply_hints,

@@ -13,9 +13,9 @@ from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX
 from kvstore.model import commands, steps
 from kvstore.model.features import SPLIT_SESSIONS
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.state import snapshot
-from kvstore.state.snapshot import CorruptSnapshot
-from kvstore.state.snapshot_verifier import SnapshotVerifier, verify_frames
+from kvstore.state.snapshots import snapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot_verifier import SnapshotVerifier, verify_frames
 from tests.support.store.growth import GROWTH, ONE, batch, push, run, word
 from tests.support.store.machines import apply, contents_of, load, load_unverified, new_machine
 

@@ -7,9 +7,10 @@ from kvstore.model import commands
 from kvstore.model.commands import Origin
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.primitives import ZERO_STAMP
-from kvstore.state import records, snapshot
+from kvstore.state.base import records
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots import snapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load
 
 PREFIXES = (b"A", b"__db1__:", b"__db10__:", b"__db1x", b"__db2__:", b"z")

@@ -33,7 +33,7 @@ from kvstore.model.streams import (
 )
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
-from kvstore.state import stream_store
+from kvstore.state.datatypes import stream_store
 from kvstore.state.machine import Machine
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, new_machine, with_settings

@@ -8,9 +8,9 @@ from kvstore.model.commands import Origin
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, SUPERSEDED
-from kvstore.state import inventory
-from kvstore.state.snapshot import CorruptSnapshot
-from kvstore.state.value_stamps import VALUE_STAMP_BYTES
+from kvstore.state.effects.value_stamps import VALUE_STAMP_BYTES
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
+from kvstore.state.views import inventory
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, small_machine
 
 KEY = b"__db1__:k"

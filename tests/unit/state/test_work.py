@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.model import steps
-from kvstore.state.steps import estimate_work
-from kvstore.state.work import CHANGE_COST, Estimator
+from kvstore.state.effects.steps import estimate_work
+from kvstore.state.effects.work import CHANGE_COST, Estimator
 from tests.support.store.machines import new_machine
 
 ADD_TWO = steps.SetAdd((b"set",), (b"a", b"b"))

@@ -11,7 +11,7 @@ from kvjepsen.simulator.invariants.observer import Observer
 from kvstore.node.base.directory import DataDirectory
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import SnapshotActive
+from kvstore.state.snapshots.snapshot import SnapshotActive
 from kvstore.testing.cluster import SimCluster, SimProcess
 
 _RULE: Final = "derived state"

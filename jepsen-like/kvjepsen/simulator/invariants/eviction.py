@@ -10,7 +10,7 @@ from kvstore.model import commands, steps
 from kvstore.model.primitives import database_prefix
 from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE, database_bytes_max, eviction_setting_name
 from kvstore.model.steps import Step
-from kvstore.state.eviction.protected_prefixes import PROTECTION_MARKER_PREFIX
+from kvstore.state.lifetimes.protected_prefixes import PROTECTION_MARKER_PREFIX
 from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 

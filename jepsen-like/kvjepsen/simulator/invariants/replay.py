@@ -8,8 +8,8 @@ from kvstore.model import commands
 from kvstore.model.commands import AtomicBatch, Command
 from kvstore.model.results import Change, OpResult
 from kvstore.model.steps import Step
+from kvstore.state.base.records import record_of
 from kvstore.state.machine import Machine
-from kvstore.state.records import record_of
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 

@@ -27,7 +27,7 @@ from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.node.node import Node
 from kvstore.node.recovery import backup_schedule
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from kvstore.storage.disk import Disk
 from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot

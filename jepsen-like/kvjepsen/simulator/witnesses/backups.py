@@ -20,7 +20,7 @@ from kvstore.errors import LocalError
 from kvstore.model.primitives import Level
 from kvstore.node.base.directory import DataDirectory
 from kvstore.state.machine import Machine
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from kvstore.storage.disk import write_file_atomically
 from kvstore.storage.snapshots import read_snapshot
 from kvstore.testing import SimDisk

@@ -1,0 +1,199 @@
+"""The effect of a put and a delete on a key's record, tombstone and lease, on the history, and on the digest."""
+
+from typing import Final
+
+from kvstore.model.commands import KEEP_LEASE, NO_LEASE
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, VALUE_STAMPS
+from kvstore.state.base.digest import DIGEST_MASK, LOWEST_STAMP, RawStamp, tombstone_hasher
+from kvstore.state.base.records import (
+    KEY_OVERHEAD_BYTES,
+    PackedRecord,
+    RecordPacker,
+    metadata,
+    record_of,
+    record_stamp,
+    stored_bytes,
+    value_bytes,
+)
+from kvstore.state.contents import Contents
+from kvstore.state.effects import value_stamps
+
+_HIGHEST_STAMP: Final[RawStamp] = (1 << 64, 0, "", 0)
+
+
+def write(
+    contents: Contents,
+    revision: int,
+    key: bytes,
+    value: bytes,
+    old: PackedRecord | None,
+    pack: RecordPacker,
+    lease: int = NO_LEASE,
+    *,
+    sets_value: bool = False,
+    keeps_deadline: bool = False,
+) -> int:
+    """Store `value` under `key` at `revision`, replacing the record `old`. Returns the key's new version.
+
+    The key's deadline is removed, unless `lease` is KEEP_LEASE or `keeps_deadline` is set.
+
+    A write that changes the value supersedes older hints (SM8). One that leaves it as it was does so only with
+    `sets_value`: the client has chosen this value, and would have written it over theirs too.
+    """
+    if old is None:
+        create, version, replaced, prior, old_lease = revision, 1, 0, 0, NO_LEASE
+        contents.records_bytes += contents.databases.add(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
+        tombstone = contents.tombstones.get(key)
+        if tombstone is not None:
+            _, prior, replaced, _ = contents.tombstones.remove(key)
+    else:
+        create, prior, version, old_lease, replaced = metadata(old)
+        version += 1
+        if (growth := len(value) - value_bytes(old)) or contents.databases.tracked:
+            contents.records_bytes += contents.databases.add(key, growth)
+        if contents.deadlines.strings.get(key) is not None and lease != KEEP_LEASE and not keeps_deadline:
+            contents.deadlines.strings.pop(key)
+        if sets_value or growth or record_of(old).value != value:
+            if contents.value_stamps.get(key) is not None:
+                value_stamps.remove(contents, key)
+        elif contents.feature_level >= VALUE_STAMPS and contents.value_stamps.get(key) is None:
+            value_stamps.add(contents, key, record_stamp(old), prior)
+    if lease != old_lease:
+        if lease == KEEP_LEASE:
+            lease = old_lease
+        else:
+            _move_to_lease(contents, key if old is None else contents.records.interned(key), old_lease, lease)
+    record, added = pack(key, value, create, revision, version, lease)
+    contents.records.put(key, record)
+    contents.history.append(revision, key, record, old, prior)
+    contents.revision = revision
+    contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
+    return version
+
+
+def write_tombstone(
+    contents: Contents, revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp, expired_ms: int = 0
+) -> None:
+    """Write a tombstone for `key` at `revision`, replacing its record or older tombstone, if any."""
+    replaced = prior = 0
+    if old is not None:
+        contents.records.remove(key)
+        contents.records_bytes += contents.databases.add(key, -stored_bytes(key, old))
+        _, prior, _, old_lease, replaced = metadata(old)
+        if old_lease:
+            contents.leases.detach(old_lease, key)
+        contents.deadlines.strings.pop(key)
+        if contents.value_stamps.get(key) is not None:
+            value_stamps.remove(contents, key)
+    elif contents.tombstones.get(key) is not None:
+        _, prior, replaced, _ = contents.tombstones.remove(key)
+    added = tombstone_hasher(stamp)(key, revision)
+    contents.tombstones.put(key, (stamp, revision, added, expired_ms))
+    contents.history.append(revision, key, None, old, prior)
+    contents.revision = revision
+    contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
+    for _ in range(contents.tombstones.excess(contents.settings)):
+        _drop_tombstone(contents)
+
+
+def restamp_tombstone(contents: Contents, key: bytes, stamp: RawStamp) -> None:
+    """Give the tombstone of `key` another stamp."""
+    tombstone = contents.tombstones.get(key)
+    assert tombstone is not None
+    _, revision, replaced, expired_ms = tombstone
+    added = tombstone_hasher(stamp)(key, revision)
+    contents.tombstones.replace(key, (stamp, revision, added, expired_ms))
+    contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
+
+
+def expire(contents: Contents, revision: int, key: bytes, entry_stamp: RawStamp) -> None:
+    """Remove `key` at `revision`, because it is due, evicted or renamed, or its lease has ended.
+
+    This ends one value, and is no later write. So the tombstone takes the stamp of that value, and a hint that would
+    have replaced the value is still applied (SM7).
+    """
+    old = contents.records.get(key)
+    if contents.feature_level < EXPIRY_KEEPS_STAMP:
+        write_tombstone(contents, revision, key, old, entry_stamp)
+    else:
+        write_tombstone(contents, revision, key, old, stamp_of(contents, key, old), entry_stamp[0])
+
+
+def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
+    """End `lease` and delete its keys, at one revision. Returns the number of keys."""
+    keys = contents.leases.keys(lease)
+    revision = contents.revision + 1
+    for key in keys:
+        expire(contents, revision, key, stamp)
+    contents.leases.end(lease)
+    return len(keys)
+
+
+def stamp_of(contents: Contents, key: bytes, record: PackedRecord | None) -> RawStamp:
+    """When the value of `key` was last written or deleted, given its current `record`.
+
+    A hint with a lower stamp is superseded (SM8).
+    """
+    steps = contents.clock_steps
+    if record is not None:
+        written = contents.value_stamps.get(key) or record
+        stamp = record_stamp(written)
+        return steps.effective(stamp, metadata(written)[1]) if steps.back else stamp
+    if contents.collections.get(key) is not None:
+        return _HIGHEST_STAMP  # a collection has no stamp, and may hold later writes
+    if (tombstone := contents.tombstones.get(key)) is not None:
+        return steps.effective(*tombstone[:2])
+    return LOWEST_STAMP if contents.feature_level >= VALUE_STAMPS else contents.stamp_floor
+
+
+def changed_at(contents: Contents, key: bytes, record: PackedRecord | None) -> int:
+    """The revision of the last put or delete of `key`, given its current `record`; 0 if unknown."""
+    if record is not None:
+        return metadata(record)[1]
+    tombstone = contents.tombstones.get(key)
+    return 0 if tombstone is None else tombstone[1]
+
+
+def record_at(contents: Contents, key: bytes, revision: int) -> PackedRecord | None:
+    """The record that `key` had at `revision`, which must not be below the compacted revision."""
+    record = contents.records.get(key)
+    changed = changed_at(contents, key, record)
+    while changed > revision:
+        _, _, _, record, changed = contents.history.at(key, changed)
+    return record
+
+
+def deleted_at_compaction(contents: Contents, start: bytes, end: bytes | None) -> list[bytes] | None:
+    """The keys in [start, end) that were deleted exactly at the compacted revision, ascending.
+
+    None if the list might be incomplete.
+    """
+    history, tombstones = contents.history, contents.tombstones
+    revision = history.compacted
+    if contents.stamp_floor != LOWEST_STAMP:
+        # The oldest ones were dropped: perhaps some of this revision, unless an older one is still there.
+        oldest = tombstones.get(tombstones.oldest()) if len(tombstones) else None
+        if oldest is None or oldest[1] >= revision:
+            return None
+    deleted = [key for key in tombstones.keys(start, end) if changed_at(contents, key, None) == revision]
+    # A key that was put again has no tombstone any more, but its next change records the deletion.
+    deleted += [
+        key
+        for _, key, _, before, prior in history.after(revision, limit=len(history))
+        if prior == revision and before is None and start <= key and (end is None or key < end)
+    ]
+    return sorted(deleted)
+
+
+def _move_to_lease(contents: Contents, key: bytes, old_lease: int, lease: int) -> None:
+    if old_lease:
+        contents.leases.detach(old_lease, key)
+    if lease:
+        contents.leases.attach(lease, key)
+
+
+def _drop_tombstone(contents: Contents) -> None:
+    stamp, revision, dropped, _ = contents.tombstones.remove(contents.tombstones.oldest())
+    contents.stamp_floor = max(contents.stamp_floor, contents.clock_steps.effective(stamp, revision))
+    contents.history.compact(revision)
+    contents.digest = (contents.digest - dropped) & DIGEST_MASK

@@ -1,0 +1,119 @@
+"""The operations on deadlines (`expiry_deadlines`): expiry of keys, and checkpoints of leases."""
+
+from collections.abc import Iterable, Sequence
+from itertools import islice, takewhile
+from typing import Final
+
+from kvstore import limits
+from kvstore.model.primitives import DATABASE_PREFIXES, database_prefix
+from kvstore.state.base.databases import database_of
+from kvstore.state.base.digest import DIGEST_MASK, RawStamp
+from kvstore.state.base.records import metadata, record_of, record_packer, record_stamp
+from kvstore.state.contents import Contents
+from kvstore.state.effects import changes, pins, steps
+
+EXPIRED_CHANNELS: Final = [b"__keyevent@%d__:expired" % database for database in range(limits.REDIS_DATABASES)]
+
+# Part of the format. Freeing a collection takes time in proportion to its length.
+_ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000
+
+
+def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
+    """Delete up to `count_max` keys whose deadline has passed. Returns how many were deleted."""
+    deadlines = contents.deadlines
+    due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
+    expired = delete_keys(contents, [key[1:] for key in islice(due, count_max)], stamp)
+    deadlines.expired_total += len(expired)
+    _publish_expired(contents, expired)
+    return len(expired)
+
+
+def expire_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
+    """End a lease whose time has run out, and return the number of keys that this deletes."""
+    name = None if lease in contents.collections.handouts else contents.collections.name_of(lease)
+    _publish_expired(contents, contents.leases.keys(lease) + ([] if name is None else [name]))
+    return steps.end_lease(contents, lease, stamp)
+
+
+def _publish_expired(contents: Contents, names: Iterable[bytes]) -> None:
+    """Notify Redis subscribers. Messages are not part of the state, so this needs no feature level."""
+    for name in names:
+        database = database_of(name)
+        contents.collections.published.append(
+            (EXPIRED_CHANNELS[database], name.removeprefix(database_prefix(database)))
+        )
+
+
+def non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
+    """(number of elements, size in bytes) of the collection or stream `name`."""
+    collection, stream = contents.collections.get(name), contents.streams.get(name)
+    if collection is not None:
+        return len(collection), collection.counted_size
+    return (0, 0) if stream is None else (len(stream), stream.bytes)
+
+
+def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: RawStamp) -> list[bytes]:
+    """Delete `keys`, given as (name, whether it is a string), and return the names of those that were deleted.
+
+    All strings are deleted at one revision. Collections that would exceed the work limit are left for a later entry.
+    """
+    others, elements = [], 0
+    for name, is_string in keys:
+        if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
+            elements += non_string_size(contents, name)[0]
+            steps.delete_non_string(contents, name, stamp[0])
+            others.append(name)
+    strings, revision = sorted(name for name, is_string in keys if is_string), contents.revision + 1
+    for key in strings:
+        changes.expire(contents, revision, key, stamp)
+    return strings + others
+
+
+def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert: bool) -> None:
+    """Store the remaining time of long leases in the replicated state. `leases` has (lease id, milliseconds) pairs.
+
+    With `convert`, a lease that only implements the time to live of a Redis key is replaced by a deadline on that key.
+    """
+    deadlines = contents.deadlines
+    if not deadlines.running:
+        return
+    for lease, remaining_ms in leases:
+        name = _redis_key_of(contents, lease) if convert else None
+        if name is not None:
+            _convert_lease_to_deadline(contents, lease, name, deadlines.after(remaining_ms, name))
+            pins.pin(contents, (name,))
+        elif (contents.leases.ttl_ms(lease) or 0) > limits.LONG_LEASE_MS:
+            deadlines.leases.put(lease, deadlines.after(remaining_ms))
+
+
+def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
+    """The Redis key whose time to live `lease` implements; None if there is none.
+
+    Before feature level 8, every time to live was a lease. Strings in database 0 are excluded, because their leases
+    cannot be distinguished from leases that an HTTP or etcd client may renew. Leases with several keys or with a stored
+    deadline are excluded too.
+    """
+    leases, collections = contents.leases, contents.collections
+    if contents.deadlines.leases.get(lease) is not None or lease in collections.handouts:
+        return None
+    name = collections.name_of(lease)
+    if name is not None:
+        return None if leases.count(lease) else name
+    if leases.count(lease) != 1:
+        return None
+    (key,) = leases.keys(lease)
+    return key if key.startswith(DATABASE_PREFIXES) else None
+
+
+def _convert_lease_to_deadline(contents: Contents, lease: int, name: bytes, deadline: int) -> None:
+    if contents.collections.name_of(lease) is not None:
+        contents.collections.expire(name, deadline=deadline)
+        return
+    # In place: a new revision would wake watches, abort transactions and supersede pending writes at level ONE.
+    old = contents.records.get(name)
+    record, added = record_packer(record_stamp(old))(name, *record_of(old)[:4], 0)
+    contents.records.put(name, record)
+    contents.digest = (contents.digest + added - metadata(old)[4]) & DIGEST_MASK
+    contents.leases.detach(lease, name)
+    contents.leases.end(lease)
+    contents.deadlines.strings.put(contents.records.interned(name), deadline)

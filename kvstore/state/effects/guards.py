@@ -1,0 +1,26 @@
+"""The preconditions of atomic batches: a node takes them when it reads, and every member checks them (AB1)."""
+
+from kvstore.model import steps
+from kvstore.model.steps import Guard
+from kvstore.model.streams import FIRST_ID
+from kvstore.state.contents import Contents
+from kvstore.state.effects import changes
+
+
+def guard_of(contents: Contents, name: bytes) -> Guard:
+    """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
+    stream = contents.streams.get(name)
+    mark = b"" if stream is None else b"%b%d" % (stream.last_id, len(stream))
+    return Guard(
+        name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
+    )
+
+
+def holds(contents: Contents, guard: Guard) -> bool:
+    """Whether the key of `guard` is unchanged since the guard was made."""
+    if guard.revision == steps.PENDING_GUARD:
+        event, group = guard.mark[: len(FIRST_ID)], guard.mark[len(FIRST_ID) :]
+        return contents.streams.is_pending(guard.name, group, event) == guard.version
+    now = guard_of(contents, guard.name)
+    unchanged = guard.revision == now.revision and guard.mark == now.mark
+    return unchanged and contents.collections.changed_at(guard.name) <= guard.version

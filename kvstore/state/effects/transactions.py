@@ -1,0 +1,260 @@
+"""Applies transactions, as `kvstore.model.transactions` defines them.
+
+First the transaction is planned on the unchanged state: its branches, its reads, and whether it is within bounds. Then
+the changes are made, in the order of their keys, at one revision (rule H4 of `history`).
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, assert_never
+
+from kvstore import limits
+from kvstore.model import stream_actions
+from kvstore.model.results import APPLIED, LEASE_NOT_FOUND, TOO_LARGE, WRONG_TYPE, OpResult
+from kvstore.model.settings import CHANGES_MAX, LEASE_KEYS_MAX
+from kvstore.model.transactions import (
+    EQUAL,
+    GREATER,
+    LESS,
+    NOT_EQUAL,
+    TARGET_CHANGE,
+    TARGET_CREATE_REVISION,
+    TARGET_EXISTS,
+    TARGET_LEASE,
+    TARGET_MOD_REVISION,
+    TARGET_VALUE,
+    TARGET_VERSION,
+    Transaction,
+    pack_results,
+)
+from kvstore.model.txn_steps import ChangeStream, Comparison, Delete, DeleteRange, Get, Nested, Put, Range, Step
+from kvstore.state.base.digest import RawStamp
+from kvstore.state.base.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
+from kvstore.state.contents import Contents
+from kvstore.state.effects import changes, work
+from kvstore.state.ordering.delete_marks import Target
+
+_METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
+_TARGETS_THAT_FIX_THE_VALUE: Final = frozenset({TARGET_VALUE, TARGET_MOD_REVISION, TARGET_VERSION, TARGET_CHANGE})
+
+# The size charged for a result, excluding its keys and values.
+_RESULT_OVERHEAD_BYTES: Final = 80
+
+
+class _Refused(Exception):
+    """The transaction is refused."""
+
+    def __init__(self, status: int, version: int) -> None:
+        super().__init__(status)
+        self.result = OpResult(status, 0, version)
+
+
+class _Plan:
+    """The reads and changes of a transaction, collected before any of it is applied."""
+
+    def __init__(self, contents: Contents, read_bytes_max: int) -> None:
+        self._contents = contents
+        self._bytes_left = read_bytes_max
+        self._read_bytes_max = read_bytes_max
+        self._changes_left = contents.settings[CHANGES_MAX]
+        self._attached: dict[int, int] = {}
+        self.puts: dict[bytes, Put] = {}
+        self.deletes: set[bytes] = set()
+        self.delete_targets: list[Target] = []  # as requested, whether or not they hold keys
+        self.expected: set[bytes] = set()  # the keys whose present value is a condition of the chosen branch
+        self.streams: list[tuple[bytes, stream_actions.Change]] = []
+
+    def choose(self, transaction: Transaction) -> list[Any]:
+        """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, results of its steps]`.
+
+        The result of a put is the key's new version, which is not known yet. The key stands in for it as a placeholder.
+        """
+        succeeded = all(_holds(self._contents, each) for each in transaction.comparisons)
+        if succeeded:
+            for each in transaction.comparisons:
+                if each.relation == EQUAL and each.target in _TARGETS_THAT_FIX_THE_VALUE:
+                    self.expected.add(each.key)
+        return [succeeded, [self._step(step) for step in (transaction.then if succeeded else transaction.otherwise)]]
+
+    def _step(self, step: Step) -> Any:
+        self._reserve_bytes(_RESULT_OVERHEAD_BYTES)
+        records = self._contents.records
+        match step:
+            case Put():
+                self._put(step)
+                return step.key
+            case Delete():
+                self.delete_targets.append(step.key)
+                return self._delete([step.key] if records.get(step.key) is not None else [])
+            case DeleteRange():
+                self.delete_targets.append((step.start, step.end))
+                self._count_changes(records.count(step.start, step.end))
+                return self._delete(list(records.keys(step.start, step.end)), counted=True)
+            case Get():
+                return self._read(records.get(step.key), 0)
+            case Range():
+                return self._range(step.start, step.end, step.limit, bool(step.reverse))
+            case ChangeStream():
+                self._check_type(step.stream)
+                self.streams.append((step.stream, step.action))
+                return None
+            case Nested():
+                return self.choose(step)
+        assert_never(step)
+
+    def _put(self, step: Put) -> None:
+        key, lease = step.key, step.lease
+        self._check_type(key)
+        self._count_changes(1)
+        if lease > 0:
+            if lease not in self._contents.leases:
+                raise _Refused(LEASE_NOT_FOUND, 0)
+            self._attached[lease] = self._attached.get(lease, self._contents.leases.count(lease)) + 1
+            if self._attached[lease] > self._contents.settings[LEASE_KEYS_MAX]:
+                raise _Refused(TOO_LARGE, self._attached[lease])
+        self.puts[key] = step
+
+    def _check_type(self, name: bytes) -> None:
+        if self._contents.collections.get(name) is not None:
+            raise _Refused(WRONG_TYPE, 0)
+
+    def _delete(self, keys: list[bytes], *, counted: bool = False) -> int:
+        if not counted:
+            self._count_changes(len(keys))
+        self.deletes.update(keys)
+        return len(keys)
+
+    def _range(self, start: bytes, end: bytes | None, limit: int, reverse: bool) -> list[Any]:
+        records = self._contents.records
+        rows: list[Any] = []
+        for key in records.keys(start, end, reverse=bool(reverse)):
+            if limit and len(rows) == limit:
+                return [records.count(start, end), rows, True]
+            rows.append([key, *self._read(records.get(key), len(key))])
+        return [len(rows), rows, False]
+
+    def _read(self, record: PackedRecord | None, key_bytes: int) -> Any:
+        if record is None:
+            return None
+        self._reserve_bytes(_RESULT_OVERHEAD_BYTES + key_bytes + value_bytes(record))
+        return record_of(record)
+
+    def _reserve_bytes(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise _Refused(TOO_LARGE, self._read_bytes_max)
+
+    def _count_changes(self, changes: int) -> None:
+        self._changes_left -= changes
+        if self._changes_left < 0:
+            raise _Refused(TOO_LARGE, self._contents.settings[CHANGES_MAX])
+
+
+def estimate_changes(contents: Contents, transaction: Transaction) -> int:
+    """How many keys or events the larger branch of a transaction may change, plus 1."""
+    branches = transaction.then, transaction.otherwise
+    return 1 + max(sum(_step_changes(contents, step) for step in branch) for branch in branches)
+
+
+def _step_changes(contents: Contents, step: Step) -> int:
+    match step:
+        case Put() | Delete() | Get():
+            return 1
+        case Range():  # reading a key takes about as long as changing an element, and the size of a result is bounded
+            count = contents.records.count(step.start, step.end)
+            return 1 + min(count, step.limit or count, limits.ENTRY_OPS_MAX)
+        case DeleteRange():
+            return 1 + contents.records.count(step.start, step.end)
+        case ChangeStream():
+            return 1 + work.stream_changes(contents, step.stream, step.action)
+        case Nested():
+            return estimate_changes(contents, step)
+    assert_never(step)
+
+
+def transact(
+    contents: Contents, transaction: Transaction, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int
+) -> OpResult:
+    """Apply a transaction. Its results may take at most `read_bytes_max` bytes."""
+    plan = _Plan(contents, read_bytes_max)
+    try:
+        chosen = plan.choose(transaction)
+    except _Refused as error:
+        return error.result
+    if plan.streams:
+        refusal = contents.streams.refusal(contents.stream_context(stamp[0]), plan.streams)
+        if refusal is not None:
+            return refusal
+    revision = contents.revision + 1
+    for key, put in plan.puts.items():
+        if put.lease > 0:
+            # Attach first, so that a key's own lease does not end while it moves to another key.
+            contents.leases.attach(put.lease, key)
+    versions: dict[bytes, int] = {}
+    for key in sorted({*plan.puts, *plan.deletes}):
+        old = contents.records.get(key)
+        if key in plan.puts:
+            put = plan.puts[key]
+            versions[key] = changes.write(
+                contents, revision, key, put.value, old, pack, put.lease, sets_value=key not in plan.expected
+            )
+        else:
+            changes.write_tombstone(contents, revision, key, old, stamp)
+    for target in plan.delete_targets:
+        contents.mark_deleted(target, stamp)
+    moment = contents.stream_context(stamp[0])
+    results = [contents.streams.change(moment, *step) for step in plan.streams]
+    answers = iter([result.detail or result.version for result in results])
+    return OpResult(
+        APPLIED,
+        contents.revision,
+        int(chosen[0]),
+        pack_results(_complete_results(chosen, transaction, versions, answers)),
+    )
+
+
+def _complete_results(
+    chosen: list[Any], transaction: Transaction, versions: dict[bytes, int], streams: Iterator[Any]
+) -> list[Any]:
+    """Complete the planned results in `chosen`.
+
+    Their placeholders are replaced by the new versions of the keys that were put and by the results of the stream
+    steps.
+    """
+    succeeded, answers = chosen
+    steps = transaction.then if succeeded else transaction.otherwise
+    return [succeeded, list(_fill_in_results(answers, steps, versions, streams))]
+
+
+def _fill_in_results(
+    answers: list[Any], steps: Sequence[Step], versions: dict[bytes, int], streams: Iterator[Any]
+) -> Iterator[Any]:
+    for answer, step in zip(answers, steps, strict=True):
+        if isinstance(step, Put):
+            yield versions[answer]
+        elif isinstance(step, Nested):
+            yield _complete_results(answer, step, versions, streams)
+        elif isinstance(step, ChangeStream):
+            yield next(streams)
+        else:
+            yield answer
+
+
+def _holds(contents: Contents, comparison: Comparison) -> bool:
+    """Evaluate a comparison on the state before the transaction (T1)."""
+    target, key, relation, to = comparison.target, comparison.key, comparison.relation, comparison.to
+    record = contents.records.get(key)
+    if target == TARGET_EXISTS:
+        return ((record is not None) == bool(to)) == (relation == EQUAL)
+    if target == TARGET_VALUE:
+        if record is None:
+            return False
+        present: Any = record_of(record).value
+    elif target == TARGET_CHANGE:
+        present = changes.changed_at(contents, key, record)
+    else:
+        present = 0 if record is None else metadata(record)[_METADATA_POSITIONS[target]]
+    if relation == EQUAL:
+        return bool(present == to)
+    if relation == NOT_EQUAL:
+        return bool(present != to)
+    return bool(present < to) if relation == LESS else relation == GREATER and bool(present > to)

@@ -1,0 +1,286 @@
+"""Deadlines of keys and of long leases, on the replicated expiry clock.
+
+D1. The expiry clock counts milliseconds of the leaders' monotonic clocks (`kvstore.node.clocks.expiry_clock`). From
+    feature level 8 on, every entry of operations carries a reading. Before the first reading, a time to live is
+    implemented by a lease.
+D2. A deadline is the reading of the entry that sets it plus the time to live. It is due once the clock is beyond it.
+D3. A due key stays until OP_EXPIRE_KEYS deletes it (`kvstore.state.effects.expiry`).
+D4. A leader that has received no reading since its own start cannot know how long the cluster was down. It continues
+    from the last reading, and marks its entries as `resumed`. The first such entry ends the current epoch (a
+    period without downtime).
+D5. `DOWNTIME_CREDIT_DELAY_MS` later, the downtime is subtracted from the deadlines of earlier epochs. The downtime is
+    how much further log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then.
+    Deadlines that were set since the restart do not move.
+
+D6. The deadline of a key that may be a lock has a pin (`kvstore.state.effects.pins`).
+D7. A collection that is emptied or renamed while popped elements await delivery leaves its deadline in `emptied`, for
+    as long as they do. If one is put back and recreates the collection, that deadline is the collection's again.
+
+A stored deadline is an integer of (database, pinned, epoch, milliseconds). So D5 changes one number for each epoch, and
+the keys that a database may evict below feature level 9 are adjacent in the index.
+"""
+
+from collections.abc import Iterator
+from heapq import merge
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from kvstore import limits
+from kvstore.model.commands import ClockReading
+from kvstore.state.base.databases import database_of
+from kvstore.state.lifetimes.deadline_index import DATABASE_SHIFT, DEADLINE_BITS, DeadlineIndex, N
+
+# Part of the format: these decide what applying does.
+_MS_BITS: Final = 42
+_MS_MAX: Final = (1 << _MS_BITS) - 1
+_EPOCH_MAX: Final = (1 << 13) - 1
+_PINNED_BIT: Final = 1 << 55
+_DEADLINE_END: Final = 1 << DEADLINE_BITS
+
+DEADLINE_BYTES: Final = 96
+"""The memory that a key's deadline takes, in bytes."""
+NEVER: Final = 1 << 63
+_SAMPLED_KEYS: Final = 200
+
+ExpiringKey = tuple[int, bytes, bool]
+"""(reading after which a key is due, its name, whether it is a string)"""
+
+
+def is_pinned(deadline: int | None) -> bool:
+    """Whether a stored deadline marks its key as a possible lock (D6)."""
+    return deadline is not None and bool(deadline & _PINNED_BIT)
+
+
+def with_pin(deadline: int) -> int:
+    """A stored deadline with a pin (D6)."""
+    return deadline | _PINNED_BIT
+
+
+def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
+    """Convert a stored deadline, which encodes its key's database, for a key that is renamed to `name`."""
+    return None if deadline is None else database_of(name) << DATABASE_SHIFT | deadline % (1 << DATABASE_SHIFT)
+
+
+class _EndedEpoch(NamedTuple):
+    """A period of the expiry clock that ended when the whole cluster went down.
+
+    Deadlines that were set in this period are due `downtime_ms` earlier than their stored value. `base_ms` is set while
+    the latest downtime has yet to be added to `downtime_ms`. Log time minus the expiry clock minus `base_ms` is then
+    the total downtime.
+    """
+
+    downtime_ms: int
+    base_ms: int | None
+
+
+class Deadlines:
+    """The deadlines of keys and leases, and the replicated expiry clock.
+
+    `strings` and `others` (collections and streams) are separate indexes, because a string and a stream can share a
+    name. `first_lease` is the id of the first lease granted after the expiry clock was started.
+
+    Some attributes are local to the node and not in snapshots. `clock_term` is the term of the last clock reading. No
+    key is due before `earliest_ms`. `credits` counts the downtimes that were subtracted from deadlines. `expired_total`
+    and `evicted_total` count keys.
+    """
+
+    __slots__ = (
+        "_ended",
+        "_epoch",
+        "_offset_ms",
+        "_subtract_downtime_at_ms",
+        "clock_ms",
+        "clock_term",
+        "credits",
+        "earliest_ms",
+        "emptied",
+        "evicted_total",
+        "expired_total",
+        "first_lease",
+        "leases",
+        "others",
+        "resumed_term",
+        "running",
+        "strings",
+    )
+
+    def __init__(self) -> None:
+        self.running = False
+        self.clock_ms = self.clock_term = 0
+        self.resumed_term = self.first_lease = 0
+        self._offset_ms = 0  # log time minus the clock, at the last reading
+        self._subtract_downtime_at_ms = 0  # 0: no downtime is pending
+        self._epoch = 0
+        self._ended: dict[int, _EndedEpoch] = {}
+        self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
+        self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
+        self.emptied: DeadlineIndex[bytes] = DeadlineIndex(b"emptied")
+        self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
+        self.earliest_ms = 0
+        self.credits = self.expired_total = self.evicted_total = 0
+
+    def __len__(self) -> int:
+        return self.key_count + len(self.emptied) + len(self.leases)
+
+    @property
+    def key_count(self) -> int:
+        """The number of keys of all types that have a deadline."""
+        return len(self.strings) + len(self.others)
+
+    def key_count_in(self, database: int) -> int:
+        """The number of keys with a deadline in one Redis database."""
+        return self.strings.counts[database] + self.others.counts[database]
+
+    @property
+    def downtime_pending(self) -> bool:
+        """Whether a downtime of the cluster has yet to be subtracted from the deadlines (D5)."""
+        return bool(self._subtract_downtime_at_ms)
+
+    @property
+    def digest(self) -> int:
+        """A hash of all deadlines; equal on replicas with equal deadlines."""
+        credit = sum((epoch + 1) * ended.downtime_ms for epoch, ended in self._ended.items()) if self._ended else 0
+        return self.strings.digest + self.others.digest + self.emptied.digest + self.leases.digest + credit
+
+    # -- the clock
+
+    def advance(self, reading: ClockReading, term: int, log_ms: int, drift_ms_max: int) -> None:
+        """Advance the expiry clock to `reading`, which comes from a log entry of `term` with the log time `log_ms`."""
+        self.running, self.clock_term = True, term
+        self.clock_ms = max(self.clock_ms, min(reading.ms, _MS_MAX))
+        if reading.resumed and term != self.resumed_term:
+            self.resumed_term = term
+            self._end_epoch()
+        self._offset_ms = log_ms - self.clock_ms
+        if 0 < self._subtract_downtime_at_ms <= self.clock_ms:
+            # Each of the two wall clocks may be off by the allowed drift.
+            self._subtract_downtime(self._offset_ms - 2 * drift_ms_max)
+
+    def _end_epoch(self) -> None:
+        indexes = (self.strings, self.others, self.emptied, self.leases)
+        in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _DEADLINE_END, _MS_BITS)}
+        if len(in_use) > _EPOCH_MAX:
+            return
+        epochs = {**self._ended, self._epoch: _EndedEpoch(0, None)}
+        self._ended = {
+            epoch: _EndedEpoch(downtime_ms, self._offset_ms - downtime_ms if base_ms is None else base_ms)
+            for epoch, (downtime_ms, base_ms) in epochs.items()
+            if epoch in in_use
+        }
+        self._epoch = next(epoch for epoch in count() if epoch not in in_use)
+        self._subtract_downtime_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
+
+    def _subtract_downtime(self, offset_ms: int) -> None:
+        for epoch, (downtime_ms, base_ms) in self._ended.items():
+            self._ended[epoch] = _EndedEpoch(
+                downtime_ms if base_ms is None else max(downtime_ms, offset_ms - base_ms), None
+            )
+        self._subtract_downtime_at_ms = self.earliest_ms = 0
+        self.credits += 1
+
+    # -- deadlines
+
+    def after(self, ttl_ms: int, name: bytes = b"", *, pinned: bool = False) -> int:
+        """The stored form of a deadline `ttl_ms` from now, for the key `name`."""
+        ms = min(self.clock_ms + ttl_ms, _MS_MAX)
+        self.earliest_ms = min(self.earliest_ms, ms)
+        return database_of(name) << DATABASE_SHIFT | pinned * _PINNED_BIT | self._epoch << _MS_BITS | ms
+
+    def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
+        """The milliseconds left until `deadline`; 0 if it has passed, None if `deadline` is None.
+
+        They are counted from `now_ms` or from the expiry clock's last reading, whichever is later.
+        """
+        return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
+
+    def mean_remaining_ms(self, database: int, now_ms: int) -> int:
+        """The mean time to live of a database's keys with a deadline, estimated from a sample; 0 if there are none."""
+        stride = self.key_count_in(database) // _SAMPLED_KEYS + 1
+        remaining = [
+            self.remaining_ms(deadline, now_ms) or 0
+            for index in (self.strings, self.others)
+            for deadline in index.sample(database << DATABASE_SHIFT, (database + 1) << DATABASE_SHIFT, stride)
+        ]
+        return sum(remaining) // max(len(remaining), 1)
+
+    def has_passed(self, deadline: int) -> bool:
+        """Whether a key with this stored deadline is due (D2)."""
+        return self._due_ms(deadline) < self.clock_ms
+
+    def restore(self, name: bytes, deadline: int) -> None:
+        """Give the collection `name` a stored deadline that it had before (D7)."""
+        self.others.put(name, deadline)
+        self.earliest_ms = min(self.earliest_ms, self._due_ms(deadline))
+
+    def _due_ms(self, deadline: int) -> int:
+        ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
+        return (deadline & _MS_MAX) - (0 if ended is None else ended.downtime_ms)
+
+    def ascending(self) -> Iterator[ExpiringKey]:
+        """Yield all keys that have a deadline, earliest first. The iterator is invalid after any change."""
+        return self._ascending(0, _DEADLINE_END)
+
+    def evictable(self, database: int) -> Iterator[ExpiringKey]:
+        """Yield the keys of one database that may be evicted below feature level 9, earliest deadline first."""
+        return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED_BIT)
+
+    def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
+        indexes = (self.strings, self.others)
+        return merge(
+            *(self._keys_in_group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS))
+        )
+
+    def _keys_in_group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[ExpiringKey]:
+        for deadline, name in index.between(group << _MS_BITS, (group + 1) << _MS_BITS):
+            yield self._due_ms(deadline), name, index is self.strings
+
+    def find_earliest(self) -> int:
+        """Recompute and return `earliest_ms`, the earliest deadline of any key; NEVER if no key has a deadline."""
+        self.earliest_ms = next(self.ascending(), (NEVER,))[0]
+        return self.earliest_ms
+
+    # -- snapshots
+
+    def header(self) -> list[Any]:
+        """The fields for a snapshot's header: the expiry clock, its past downtimes, and the number of deadlines."""
+        ended = tuple((epoch, *each) for epoch, each in self._ended.items())
+        clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms]
+        return [*clock, self._epoch, ended, self.first_lease, len(self)]
+
+    def load_header(self, header: Any) -> None:
+        """Restore the fields that `header` returned. Raises ValueError or TypeError if they are malformed."""
+        self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms = header[:4]
+        self._epoch, ended, self.first_lease, _ = header[4:]
+        self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
+        counts = (
+            self.clock_ms,
+            self.resumed_term,
+            self._subtract_downtime_at_ms,
+            self._epoch,
+            *(n for e in ended for n in e[:2]),
+        )
+        offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
+        if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
+            raise ValueError("a malformed expiry clock")
+        if max([self._epoch, *self._ended]) > _EPOCH_MAX or self._epoch in self._ended:
+            raise ValueError("malformed epochs")
+        self.running = True
+
+    def rows(self) -> Iterator[tuple[int, int, bytes | int]]:
+        """Snapshot rows of the current deadlines: (kind, deadline, name or lease id).
+
+        The kind is 0 for a string, 1 for any other key, 2 for a lease, and 3 for an emptied collection.
+        """
+        indexes: list[Iterator[tuple[int, bytes | int]]]
+        indexes = [index.copy_entries() for index in (self.strings, self.others, self.leases, self.emptied)]
+        return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
+
+    def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
+        """Load a snapshot row that `rows` produced. Raises ValueError if it is malformed."""
+        is_valid = (
+            type(deadline) is int and for_renamed_key(deadline, name if isinstance(name, bytes) else b"") == deadline
+        )
+        epoch = deadline >> _MS_BITS & _EPOCH_MAX if is_valid else None
+        if not self.running or (epoch != self._epoch and epoch not in self._ended) or index.get(name) is not None:
+            raise ValueError("a malformed deadline")
+        index.put(name, deadline)

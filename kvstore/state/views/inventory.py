@@ -1,0 +1,129 @@
+"""Lists and counts the keys of every data type, and sums their memory by prefix."""
+
+import re
+from collections.abc import Iterator
+from heapq import merge
+from itertools import islice, repeat
+from typing import Final, NamedTuple
+
+from kvstore.model import steps
+from kvstore.model.dumps import KeyInfo, KeyType, database_of
+from kvstore.model.primitives import database_prefix
+from kvstore.state.base.records import KEY_OVERHEAD_BYTES
+from kvstore.state.lifetimes.expiry_deadlines import DEADLINE_BYTES
+from kvstore.state.machine import Machine
+
+# A string can share its name with a stream. The stream comes first, because restoring it replaces a string.
+STREAM: Final = 0
+STRING: Final = 1
+COLLECTION: Final = 2
+
+_COLLECTION_TYPE_NAMES: Final[dict[int, KeyType]] = {
+    steps.LIST: "list",
+    steps.HASH: "hash",
+    steps.SET: "set",
+    steps.SORTED_SET: "zset",
+}
+# A segment of a key ends with a separator. Leading separators belong to it, as in Django's `:1:`.
+_KEY_SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
+
+
+class Position(NamedTuple):
+    """A key's position in the sorted listing of all keys: its name, then `table` (STREAM, STRING or COLLECTION)."""
+
+    name: bytes
+    table: int = STREAM
+
+
+class Counts(NamedTuple):
+    """The numbers of strings, collections and streams."""
+
+    strings: int
+    collections: int
+    streams: int
+
+
+def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[Position]:
+    """Yield the positions of all keys from `first` up to the name `end` (exclusive; None: no upper bound).
+
+    The iterator is invalid after any change.
+    """
+    tables = {STREAM: machine.streams.names, STRING: machine.string_names, COLLECTION: machine.collections.names}
+    for pair in merge(*(zip(names(first.name, end), repeat(table)) for table, names in tables.items())):
+        if pair >= first:
+            yield Position._make(pair)
+
+
+def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo:
+    """The metadata of the key at `position`, which must exist. `now_ms` is a reading of the expiry clock.
+
+    If the key has a lease, `ttl_ms` is an upper bound, because only the leader knows when the lease was renewed.
+    """
+    name, table = position
+    kind: KeyType
+    if table == STRING:
+        record = machine.get(name)
+        assert record is not None
+        kind, length, lease = "string", len(record.value), record.lease
+        size = KEY_OVERHEAD_BYTES + len(name) + length + machine.value_stamp_bytes(name)
+    elif table == COLLECTION:
+        collection = machine.collections.get(name)
+        assert collection is not None
+        kind, length, size, lease = (
+            _COLLECTION_TYPE_NAMES[collection.kind],
+            len(collection),
+            collection.memory_bytes,
+            collection.lease,
+        )
+    else:
+        stream = machine.streams.get(name)
+        assert stream is not None
+        kind, length, size, lease = "stream", len(stream), stream.memory_bytes, machine.collections.lease_of(name)
+    if lease:
+        ttl_ms = machine.lease_remaining_ms(lease, now_ms)
+        size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)
+    elif (ttl_ms := machine.remaining_ms(name, now_ms, stream=table == STREAM)) is not None:
+        size += DEADLINE_BYTES
+    return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease)
+
+
+def page(
+    machine: Machine, first: Position, end: bytes | None, limit: int, now_ms: int | None = None
+) -> tuple[list[KeyInfo], Position | None]:
+    """List at most `limit` keys, starting at `first`. Returns their metadata and the next position, None at the end."""
+    found = list(islice(positions(machine, first, end), limit + 1))
+    return [key_info_at(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
+
+
+def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
+    """The numbers of strings, collections and streams from `start` up to `end`. Takes logarithmic time."""
+    strings = machine.range(start, end, limit=0, bytes_max=0)[1]
+    return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
+
+
+def usage_by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
+    """Group `keys` by prefix, and return {prefix: [number of keys, memory in bytes]}.
+
+    All `keys` start with `prefix`. Each group's prefix is longer by up to `depth` segments, which end with `/` or `:`.
+    """
+    start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
+    prefixes: dict[bytes, list[int]] = {}
+    for info in keys:
+        totals = prefixes.setdefault(max(prefix, _grouping_prefix(info.key, start, depth)), [0, 0])
+        totals[0] += 1
+        totals[1] += info.memory_bytes
+    return prefixes
+
+
+def _grouping_prefix(key: bytes, start: int, depth: int) -> bytes:
+    """The prefix of `key` that ends `depth` segments after the offset `start`.
+
+    The prefix that selects a Redis database does not count as a segment.
+    """
+    start = max(start, len(database_prefix(database_of(key))))
+    for _ in range(depth):
+        segment = _KEY_SEGMENT.match(key, start)
+        if segment is None:
+            break
+        start = segment.end()
+    return key[:start]
