@@ -7,7 +7,7 @@
 
 from functools import partial
 from itertools import count
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Schedule
@@ -19,6 +19,9 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.node.base.directory import DataDirectory
 from kvstore.testing.cluster import SimCluster, SimNode, SimProcess
+
+# An idle session expires, or is closed to make room for others (S2, S7).
+_KNOBS_THAT_END_SESSIONS: Final = {"session_window_ms", "sessions_max", "answers_max", "kept_answers_bytes_max"}
 
 
 class _Write(NamedTuple):
@@ -38,8 +41,7 @@ class RepetitionWitness(Witness):
     def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
         super().__init__(cluster, schedule)
         self._writes: list[_Write] = []
-        # With these knobs, a session rightly ends within the run.
-        self._uses_sessions = not schedule.knobs.keys() & {"sessions_max", "session_window_ms"}
+        self._uses_sessions = not schedule.knobs.keys() & _KNOBS_THAT_END_SESSIONS
 
     async def run(self) -> None:
         for number in count():
