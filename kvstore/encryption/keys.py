@@ -77,6 +77,26 @@ class KeySource(NamedTuple):
         """Parse the result of `read`. Raises BadKeys."""
         return _parse(content, self.file or "the output of the key command")
 
+    def load_concatenated(self) -> tuple[int, list[tuple[int, bytes]]]:
+        """Like `load`, but numbers, keys and `plain` may repeat. Returns the active number, and all numbered keys."""
+        where = self.file or "the output of the key command"
+        try:
+            text = text_of(self.read()).encode()
+        except NotText as error:
+            raise BadKeys(f"{where} {error}") from None
+
+        lines = [line.split(b"#", 1)[0].split() for line in text.splitlines()]
+        keys = [
+            _key(words, f"{where}, line {number}")
+            for number, words in enumerate(lines, 1)
+            if words and words != [_PLAIN_WORD]
+        ]
+        if not keys:
+            raise BadKeys(f"{where} has no key in it; each line must be a number and 32 bytes in base64")
+
+        is_plain = next(filter(None, lines)) == [_PLAIN_WORD]
+        return PLAIN if is_plain else keys[0][0], keys
+
 
 def _read_file(path: str) -> bytes:
     try:

@@ -8,7 +8,6 @@ says. Otherwise it reaches to the next group, which is found by the segment's sa
 """
 
 import math
-from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,8 +16,9 @@ from kvstore.encryption.cipher import Cipher
 from kvstore.encryption.envelope import Vault
 from kvstore.errors import CorruptData, NewerFormat
 from kvstore.storage import journal_format as form
-from kvstore.storage.disk import Disk, read_file
+from kvstore.storage.disk import Disk
 from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.read_errors import BLOCK_BYTES, read_around_errors, suppress_read_error
 from kvstore.storage.segments import SegmentFiles, check_not_truncated, has_segments
 
 FIRST_ENTRY = EntryId(index=1, term=0)
@@ -54,35 +54,17 @@ class SalvagedLog:
         return None if entry is None else entry.term
 
 
-def salvage_log(disk: Disk, directory: str, vault: Vault) -> SalvagedLog:
+def salvage_log(disk: Disk, directory: str, vault: Vault, *, must_exist: bool) -> SalvagedLog:
     """Read the journal in `directory`. Raises WrongKey, OSError, and CorruptData for an unknown format."""
     builder = _LogBuilder()
-    if not has_segments(disk, directory):
-        builder.on_gap(f"{directory}: all segments are missing", math.inf)
+    with suppress_read_error(directory, builder.log.damage):
+        if has_segments(disk, directory):
+            _read_journal(disk, SegmentFiles(disk, directory, limits.SEGMENT_BYTES, vault), builder)
+        elif must_exist:
+            builder.on_gap(f"{directory}: all segments are missing", math.inf)
         return builder.log
 
-    files = SegmentFiles(disk, directory, limits.SEGMENT_BYTES, vault)
-    headers = _read_headers(disk, files)
-    if (oldest := headers[min(headers)]) is not None:
-        builder.log.compacted_index = oldest.base_index
-    marker = files.end_marker()
-    last_sequence = max(*headers, 0 if marker is None else marker.sequence)
-
-    for sequence, header in sorted(headers.items()):
-        path = files.path(sequence)
-        data = read_file(disk, path, limits.SEGMENT_BYTES_MAX)
-        segment = _Segment(path, data, None if header is None else files.cipher_of(header))
-        end = _read_segment(segment, header, builder, is_last=sequence == last_sequence)
-
-        if sequence == last_sequence:
-            _check_last_write(segment, end, files.allocated_bytes(sequence), builder)
-        elif sequence + 1 not in headers:
-            builder.on_gap(f"{files.path(sequence + 1)}: the segment is missing", math.inf)
-        else:
-            successor = headers[sequence + 1]
-            written = len(data.rstrip(b"\0")) if successor is None else successor.previous_end
-            if end < written:
-                builder.on_gap(segment.damage_at(end), segment.changes_max(end, written))
+    builder.log.unreadable_tail_max = math.inf  # the directory cannot be listed
     return builder.log
 
 
@@ -137,7 +119,20 @@ class _LogBuilder:
 class _Segment(NamedTuple):
     path: str
     data: bytes
-    cipher: Cipher | None
+    bad_blocks: list[int]
+    header: form.SegmentHeader | None = None  # None if it is damaged
+    cipher: Cipher | None = None
+
+    @property
+    def written_end(self) -> int:
+        """The offset after the last byte that may have been written."""
+        return len(self.data.rstrip(b"\0"))
+
+    def may_hide_records(self, position: int) -> bool:
+        """Whether read errors may hide records from the offset `position` on."""
+        # No record begins with this many zeros, so they show where writing stopped.
+        is_end = not any(self.data[position : position + form.GROUP_RECORD_BYTES])
+        return not is_end and any(position < offset + BLOCK_BYTES for offset in self.bad_blocks)
 
     def damage_at(self, position: int) -> str:
         return f"{self.path}: an unreadable record at offset {position}"
@@ -154,30 +149,52 @@ class _Segment(NamedTuple):
         return min(count, 1) if is_one_record else count
 
 
-def _read_headers(disk: Disk, files: SegmentFiles) -> dict[int, form.SegmentHeader | None]:
-    """The header of each segment since the log last restarted, by sequence number. A damaged one is None."""
-    headers: dict[int, form.SegmentHeader | None] = {}
+def _read_journal(disk: Disk, files: SegmentFiles, builder: _LogBuilder) -> None:
+    """Pass the records and the gaps of all segments to `builder`."""
+    segments = _load_segments(disk, files, builder.log.damage)
+    if (oldest := segments[min(segments)].header) is not None:
+        builder.log.compacted_index = oldest.base_index
+    marker = files.end_marker()
+    last_sequence = max(*segments, 0 if marker is None else marker.sequence)
+
+    for sequence in sorted(segments):
+        segment = segments.pop(sequence)  # frees its bytes as the log grows
+        end = _read_segment(segment, builder, is_last=sequence == last_sequence)
+
+        if sequence == last_sequence:
+            _check_last_write(segment, end, files.allocated_bytes(sequence), builder)
+        elif sequence + 1 not in segments:
+            builder.on_gap(f"{files.path(sequence + 1)}: the segment is missing", math.inf)
+        else:
+            successor = segments[sequence + 1].header
+            written = segment.written_end if successor is None else successor.previous_end
+            if end < written:
+                builder.on_gap(segment.damage_at(end), segment.changes_max(end, written))
+
+
+def _load_segments(disk: Disk, files: SegmentFiles, damage: list[str]) -> dict[int, _Segment]:
+    """Each segment since the log last restarted, by sequence number. Each is read once, as a second read may fail."""
+    segments = {}
     for sequence in reversed(files.sequences()):
         path = files.path(sequence)
-        with closing(disk.open(path)) as file:
-            data = file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0)
+        data, bad_blocks = read_around_errors(disk, path, limits.SEGMENT_BYTES_MAX, damage)
         try:
             header, _ = form.decode_header(data, path, checks_padding=False)
         except NewerFormat:
             raise
         except CorruptData:
-            headers[sequence] = None
+            segments[sequence] = _Segment(path, data, bad_blocks)
             continue
 
-        headers[sequence] = header
+        segments[sequence] = _Segment(path, data, bad_blocks, header, files.cipher_of(header))
         if header.flags & form.FLAG_STARTS_LOG:
             break
-    return headers
+    return segments
 
 
-def _read_segment(segment: _Segment, header: form.SegmentHeader | None, builder: _LogBuilder, *, is_last: bool) -> int:
+def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> int:
     """Pass the records and the gaps of a segment to `builder`. Returns the offset after the last intact record."""
-    path, data, _ = segment
+    path, data, _, header, cipher = segment
     if header is None:
         position = limits.SEGMENT_HEADER_BYTES
         first_group = form.record_at(data, position)
@@ -192,14 +209,15 @@ def _read_segment(segment: _Segment, header: form.SegmentHeader | None, builder:
 
     while True:
         record = form.record_at(data, position)
-        changes = form.decode_changes(data, record, segment.cipher, path)
+        changes = form.decode_changes(data, record, cipher, path)
         if changes is not None:
             for change in changes:
                 builder.on_change(change)
             position = record.end
             continue
 
-        if is_last and not record.is_intact and form.find_proof_of_durability(data, position, salt) is None:
+        may_be_torn = is_last and not record.is_intact and not segment.may_hide_records(position)
+        if may_be_torn and form.find_proof_of_durability(data, position, salt) is None:
             return position  # the end, or a torn write that was never acknowledged
 
         is_one_record = record.is_intact or form.record_at(data, record.end).is_intact
@@ -218,5 +236,7 @@ def _check_last_write(segment: _Segment, end: int, allocated_bytes: int, builder
     except CorruptData as error:
         builder.on_gap(f"{error.path}: {error.problem}", math.inf)
     else:
-        if segment.data.count(0, end) < len(segment.data) - end:
+        if segment.may_hide_records(end):
+            builder.on_gap(segment.damage_at(end), segment.changes_max(end, segment.written_end))
+        elif end < segment.written_end and all(offset < end for offset in segment.bad_blocks):
             builder.on_gap(f"{segment.path}: an incomplete last write at offset {end}, as after a power cut", 0)

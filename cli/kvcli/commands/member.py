@@ -217,6 +217,10 @@ def _describe_result(state: "RecoveredState") -> None:
         output.continued(f"pending writes at level one of {node} that will be added: {count:,}")
     for loss in state.losses:
         output.continued(f"left out: {loss}")
+    for conflict in state.log.conflicts:
+        output.continued(f"dropped for a conflict with this log: {conflict}")
+    if state.log.conflicts:
+        output.continued("such entries are rarely acknowledged; to see their writes, recover their directory alone")
     machine = state.machine
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     output.continued(f"the new cluster will have {plural(keys, 'key')}")

@@ -14,8 +14,9 @@ KEY_SETTINGS: Final = ("encryption_key_file", "encryption_key_command")
 
 def vault_of(flags: Mapping[str, Any], config_path: str | None) -> "Vault":
     """The keys that flags, variables and file name; none, if they name none. Raises BadKeys and ConfigError."""
-    from kvstore.encryption.envelope import NO_KEYS, Vault
+    from kvstore.encryption.combined import CombinedVault
+    from kvstore.encryption.envelope import NO_KEYS
     from kvstore.encryption.keys import KeySource
 
     source = KeySource(*load_some(KEY_SETTINGS, flags, os.environ, config_path).values())
-    return Vault(source.load()) if source else NO_KEYS
+    return CombinedVault(source) if source else NO_KEYS

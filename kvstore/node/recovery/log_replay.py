@@ -1,7 +1,8 @@
 """Rebuilds the state of a cluster that has lost its majority, from the directories of its surviving members.
 
 It applies their most complete log (`survivors`), including entries that are not known to be committed, and then all
-their pending writes at level ONE (`pending_writes`). So an acknowledged write is lost only with all its disks.
+their pending writes at level ONE (`pending_writes`). So an acknowledged write is lost only with all its disks,
+or in a conflict between logs (rule 4 of `survivors`).
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -190,6 +191,10 @@ def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> M
         return loader.finish()
     except CorruptSnapshot as error:
         raise Unrecoverable(f"{snapshot.path} cannot be loaded by this version: {error}") from error
+    except OSError as error:
+        raise Unrecoverable(
+            f"{snapshot.path} has just become unreadable: {error.strerror}. Repeat the command to pass over it"
+        ) from error
 
 
 def _check_same_cluster(survivors: Sequence[Survivor], load: _LoadSnapshot, *, accepts_unknown: bool) -> None:

@@ -39,6 +39,7 @@ from kvstore.state.snapshots.snapshot import CorruptSnapshot, is_from_newer_vers
 from kvstore.state.snapshots.snapshot_verifier import verify_frames
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, make_durable_directory, write_file_atomically
+from kvstore.storage.read_errors import suppress_read_error
 from kvstore.storage.snapshots import (
     SnapshotInfo,
     SnapshotStore,
@@ -179,7 +180,8 @@ def lock_for_reading(directories: Iterable[str]) -> Iterator[None]:
     """Keep nodes from starting in `directories`, without writing there. Raises DirectoryInUse."""
     with ExitStack() as stack:
         for directory in directories:
-            with suppress(FileNotFoundError):  # without a lock file, no node runs there
+            # No node runs without a lock file, and none starts with an unreadable one.
+            with suppress(FileNotFoundError), suppress_read_error(directory):
                 stack.enter_context(lock_directory(directory, writes=False))
         yield
 

@@ -5,11 +5,13 @@
 2. A snapshot holds only committed entries, so the newest intact one of any survivor is a prefix of that log. That
    of a diverged member is used only if entries would be lost without it.
 3. An unreadable entry after the snapshot is taken from any survivor that is certain to have the same one.
+4. Entries that conflict with the chosen log are dropped and reported. Only lost members may have known that they were
+   committed (figure 8 of the Raft paper).
 """
 
 import os
 from collections.abc import Iterator, Sequence
-from itertools import permutations
+from itertools import groupby, permutations
 from typing import Final, NamedTuple
 
 from kvstore.encryption.envelope import Vault
@@ -19,6 +21,7 @@ from kvstore.node.base.directory import DIVERGED_MARKER_PREFIX, IDENTITY_FILE, I
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.read_errors import suppress_read_error
 from kvstore.storage.salvage import FIRST_ENTRY, SalvagedLog, salvage_log
 from kvstore.storage.segments import has_segments
 from kvstore.storage.snapshots import SnapshotInfo, check_snapshot, snapshot_paths
@@ -78,6 +81,7 @@ class MergedLog(NamedTuple):
     """The log of `chosen`: a snapshot, and the entries after it.
 
     `entries` lacks those that no survivor can supply. `losses` describes the damage that may have lost entries.
+    `conflicts` describes the entries that rule 4 drops.
     """
 
     chosen: Survivor
@@ -85,39 +89,53 @@ class MergedLog(NamedTuple):
     snapshot: SnapshotInfo | None
     entries: dict[int, LogEntry]
     losses: list[str]
+    conflicts: list[str]
 
 
 def read_survivor(disk: Disk, path: str, vault: Vault) -> Survivor:
     """Read a data directory. Raises Unrecoverable, WrongKey, and CorruptData for an unknown format."""
     journal = os.path.join(path, "journal")
-    if not has_identity(disk, path) and not has_segments(disk, journal):
-        raise Unrecoverable(f"{path} is not the data directory of a node")
+    with suppress_read_error(path):  # reported below, for each part
+        if not has_identity(disk, path) and not has_segments(disk, journal):
+            raise Unrecoverable(f"{path} is not the data directory of a node")
 
-    damage = []
-    identity_path = os.path.join(path, IDENTITY_FILE)
+    damage: list[str] = []
+    identity, initial, has_run = _salvage_identity(disk, os.path.join(path, IDENTITY_FILE), damage)
+    snapshot = _newest_intact_snapshot(disk, os.path.join(path, "snapshots"), vault, damage)
+
+    # Until its first start, a restored directory need not have journals.
+    log = salvage_log(disk, journal, vault, must_exist=has_run)
+    hints = salvage_log(disk, os.path.join(path, HINTS_DIRECTORY), vault, must_exist=has_run)
+
+    has_diverged = False
+    with suppress_read_error(path, damage):
+        has_diverged = any(name.startswith(DIVERGED_MARKER_PREFIX) for name in disk.list(path))
+    return Survivor(path, identity, initial, snapshot, log, hints, (*damage, *log.damage, *hints.damage), has_diverged)
+
+
+def _salvage_identity(disk: Disk, path: str, damage: list[str]) -> tuple[Identity, Configuration, bool]:
     try:
-        identity, initial, has_run = read_identity(disk, identity_path)
+        with suppress_read_error(path, damage):
+            return read_identity(disk, path)
     except (CorruptData, FileNotFoundError):
-        damage.append(f"{identity_path}: unreadable or missing")
-        identity, initial, has_run = UNKNOWN_IDENTITY, Configuration(0, ()), True
+        damage.append(f"{path}: unreadable or missing")
+    return UNKNOWN_IDENTITY, Configuration(0, ()), True
 
-    snapshot = None
-    for snapshot_path in reversed(snapshot_paths(disk, os.path.join(path, "snapshots"))):
+
+def _newest_intact_snapshot(disk: Disk, directory: str, vault: Vault, damage: list[str]) -> SnapshotInfo | None:
+    paths = []
+    with suppress_read_error(directory, damage):
+        paths = snapshot_paths(disk, directory)
+
+    for path in reversed(paths):
         try:
-            snapshot = check_snapshot(disk, snapshot_path, vault)
-            break
+            with suppress_read_error(path, damage):
+                return check_snapshot(disk, path, vault)
         except NewerFormat:
             raise
         except CorruptData as error:
             damage.append(f"{error.path}: {error.problem} at offset {error.offset}")
-
-    # Until its first start, a restored directory need not have journals.
-    log, hints = (
-        salvage_log(disk, folder, vault) if has_run or has_segments(disk, folder) else SalvagedLog()
-        for folder in (journal, os.path.join(path, HINTS_DIRECTORY))
-    )
-    has_diverged = any(name.startswith(DIVERGED_MARKER_PREFIX) for name in disk.list(path))
-    return Survivor(path, identity, initial, snapshot, log, hints, (*damage, *log.damage, *hints.damage), has_diverged)
+    return None
 
 
 def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
@@ -144,7 +162,9 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
     elif missing:
         losses.append(f"{len(missing):,} log entries from {missing[-1]} to {missing[0]}")
     entries |= {index: chosen.log.doubtful[index] for index in missing if index in chosen.log.doubtful}
-    return MergedLog(chosen, reason, base.snapshot, entries, losses)
+
+    conflicts = list(_describe_conflicts(survivors, chosen, entries))
+    return MergedLog(chosen, reason, base.snapshot, entries, losses, conflicts)
 
 
 def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
@@ -176,6 +196,26 @@ def _choose_snapshot(survivors: Sequence[Survivor], chosen: Survivor) -> Survivo
         if entry is None and index <= newest.snapshot_end.index:
             return newest
     return preferred
+
+
+def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries: dict[int, LogEntry]) -> Iterator[str]:
+    """The entries that the merged log drops, by survivor and term (rule 4).
+
+    Where it is compacted, there is nothing to compare. That part is committed, so no other entry was acknowledged.
+    """
+    kept = chosen.log.entries | entries if _reaches(chosen.log, chosen.snapshot_end) else entries
+    last_index = chosen.last.index
+
+    for survivor in survivors:
+        dropped = [
+            entry
+            for index, entry in sorted((survivor.log.doubtful | survivor.log.entries).items())
+            if index > last_index or (index in kept and kept[index].term != entry.term)
+        ]
+        for term, run in groupby(dropped, key=lambda entry: entry.term):
+            first, *others = (entry.index for entry in run)
+            span = f"entries {first} to {others[-1]}" if others else f"entry {first}"
+            yield f"log {span} of term {term} in {survivor.path}"
 
 
 def _reaches(log: SalvagedLog, entry: EntryId) -> bool:

@@ -25,6 +25,7 @@ from kvstore.storage.journal import Journal
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, silence_logs
 from kvstore.testing.disk import KEPT, SimDisk
+from tests.support.store.failing_disk import FailingDisk
 from tests.support.store.journal_model import record_starts
 from tests.support.store.sim_levels import ALL, NODES, isolate, write, write_one
 from tests.support.store.vaults import vault
@@ -162,6 +163,24 @@ def test_damaged_directory_is_recovered_whole_or_the_loss_is_named(writes, keys,
             assert len(state.machine) == 2 * writes or state.losses, f"{path}: {kind}"
             outcomes["named" if state.losses else "whole"] += 1
     assert outcomes.keys() == {"whole", "named"}
+
+
+@pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
+def test_read_error_in_any_block_loses_nothing_or_the_loss_is_named(writes, keys):
+    disk = directory_after(writes, keys, crashes=True)
+    places = [(f"{DATA_DIR}/{folder}", None) for folder in FOLDERS]
+    places += [(path, offset) for path in files_of(disk) for offset in (None, *range(0, len(disk.read(path)), 4096))]
+    outcomes = set()
+    for path, offset in places:
+        try:
+            state = recover_state(FailingDisk(disk, path, offset), [DATA_DIR], 2**42, keys, skip_bad_entries=True)
+        except Unrecoverable:
+            assert "snapshots" in path, (path, offset)
+            continue
+        assert len(state.machine) == 2 * writes or state.losses, (path, offset)
+        outcomes.add("named" if state.losses else "whole")
+    assert outcomes == {"whole", "named"}
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

@@ -1,5 +1,6 @@
 """A recovery from several data directories: which log it chooses, which writes it adds, and what it refuses."""
 
+import errno
 import random
 from contextlib import closing
 
@@ -18,6 +19,7 @@ from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing.disk import SimDisk
+from tests.support.store.failing_disk import FailingDisk
 from tests.support.store.journal_model import record_starts
 from tests.support.store.machines import hint_put
 from tests.support.store.vaults import vault
@@ -133,6 +135,18 @@ def test_committed_entry_wins_over_a_higher_term(disk, proof):
     Member(disk, "n2").put("bc", term=3).close()
     state = recover(disk, "n1", "n2")
     assert (keys_of(state), state.log.reason) == ("a", "n2 lacks the committed entry 3")
+    assert state.log.conflicts == ["log entries 3 to 4 of term 3 in n2"]
+
+
+def test_entries_that_conflict_with_the_chosen_log_are_named(disk):
+    """Figure 8 again, but no survivor knows whether a leader of term 4 has committed the entries of term 2."""
+    Member(disk, "n1").put("ab").put("cde", term=2).close()
+    Member(disk, "n2").put("a").put("xy", term=3).close()
+    Member(disk, "n3").put("a").close()
+    state = recover(disk, "n1", "n2", "n3")
+    assert keys_of(state) == "axy"
+    assert state.log.conflicts == ["log entry 4 of term 1 in n1", "log entries 5 to 7 of term 2 in n1"]
+    assert recover(disk, "n1", "n3").log.conflicts == []
 
 
 def test_log_that_a_received_snapshot_was_about_to_replace_is_ignored(disk):
@@ -245,6 +259,42 @@ def test_damaged_snapshot_is_replaced_by_the_data_of_another_survivor(disk):
 
     Member(disk, "n2").put("a").snapshot().put("b").close()
     assert keys_of(recover(disk, "n1", "n2")) == "abc"
+
+
+@pytest.mark.parametrize("keys", [NO_KEYS, KEYS], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("part", ["identity", "snapshots", "snapshot", "old segment", "old records", "header padding"])
+def test_read_error_that_loses_nothing_is_passed_over(disk, keys, part):
+    member = Member(disk, "n1", keys).put("a" * 100).snapshot().put("b").accept(hint("x"))
+    member.close()
+    Member(disk, "n2").put("a").close()
+    path, offset = {
+        "identity": ("n1/identity.json", 0),
+        "snapshots": ("n1/snapshots", None),
+        "snapshot": (member.opened.snapshots.latest().path, 0),
+        "old segment": (segment("n1/journal"), None),
+        "old records": (segment("n1/journal"), 9_000),
+        "header padding": (segment("n1/intents"), 5_000),
+    }[part]
+    state = recover(FailingDisk(disk, path, offset), "n1", "n2")
+    assert keys_of(state) == "abx"
+    assert state.survivors[0].damage[0].startswith(f"{path}: ")
+
+
+@pytest.mark.parametrize(("path", "offset"), [("n1", None), ("n1/journal", None), (segment("n1/journal"), 9_000)])
+def test_read_error_that_hides_the_end_of_a_log_is_named(disk, path, offset):
+    Member(disk, "n1").put("ab").close()
+    Member(disk, "n2").put("a").close()
+    failing = FailingDisk(disk, path, offset)
+    with pytest.raises(Unrecoverable, match=path):
+        recover(failing, "n1", "n2")
+    state = recover(failing, "n1", "n2", skip_bad_entries=True)
+    assert (keys_of(state), state.losses[0]) == ("a", "any entries at the end of the log of n1")
+
+
+def test_missing_permission_is_not_damage(disk):
+    Member(disk, "n1").put("a").close()
+    with pytest.raises(PermissionError):
+        recover(FailingDisk(disk, segment("n1/journal"), code=errno.EACCES), "n1", skip_bad_entries=True)
 
 
 def test_snapshot_of_a_diverged_member_is_avoided(disk):

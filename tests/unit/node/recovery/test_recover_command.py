@@ -1,0 +1,114 @@
+"""`kv member recover` on real directories: keys of several nodes, read errors, and conflicting logs."""
+
+import errno
+import os
+import random
+from contextlib import closing
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from kvcli import main
+from kvstore.encryption.combined import CombinedVault
+from kvstore.encryption.envelope import NO_KEYS, Vault
+from kvstore.encryption.key_file import add_key
+from kvstore.encryption.keys import PLAIN, BadKeys, KeySource
+from kvstore.model.commands import encode, put
+from kvstore.model.primitives import Stamp
+from kvstore.node.base.directory import Bootstrap, open_directory
+from kvstore.node.recovery import log_replay, new_cluster
+from kvstore.storage.disk import OsDisk
+from kvstore.storage.entry import REGULAR_ENTRY
+from tests.support.store.vaults import line
+
+MEMBERS = {f"n{number}": f"127.0.0.1:{number}" for number in range(1, 6)}
+READ_ERROR = OSError(errno.EIO, "Input/output error")
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_member(name, keys, vault=NO_KEYS, term=1):
+    bootstrap = Bootstrap(name, MEMBERS, "token")
+    opened = open_directory(OsDisk(), name, bootstrap, random.Random(name), segment_bytes=64 << 10, vault=vault)
+    with closing(opened.journal) as journal, closing(opened.hints):
+        journal.set_term(term, None)
+        for index, key in enumerate(keys, 2):
+            journal.append(REGULAR_ENTRY + encode([put(key.encode(), b"v")], Stamp(1_000, 0, "n1", 0)), index, term)
+        journal.sync()
+
+
+def key_file(text):
+    Path("all.keys").touch(0o600)
+    Path("all.keys").write_text(text)
+    return "all.keys"
+
+
+def recover(*arguments):
+    return main.run(["member", "recover", *arguments, "--data-dir=new", "--yes"])
+
+
+def recovered_keys(vault=NO_KEYS):
+    _, machine = new_cluster.verify(OsDisk(), new_cluster.backup_path(OsDisk(), "new"), vault)
+    return b"".join(machine.names(b"", None)).decode()
+
+
+def test_survivors_with_different_keys_of_one_number_are_combined(capfd):
+    first = Vault(add_key("n1.keys", 7))
+    write_member("n1", "a", first)
+    write_member("n2", "ab", Vault(add_key("n2.keys", 7)))
+    assert recover("n1", "n2", "--encryption-key-file=n1.keys", "--skip-bad-entries") == 7
+    assert "another key 7" in capfd.readouterr().err
+
+    flag = "--encryption-key-file=" + key_file(Path("n1.keys").read_text() + Path("n2.keys").read_text())
+    assert recover("n1", "n2", flag) == 0
+    assert recovered_keys(first) == "ab"
+    assert main.run(["cluster", "init", "kv1", "kv2", "kv3"]) == 0
+    assert main.run(["cluster", "restore", "new", flag]) == 0
+
+
+@pytest.mark.parametrize(("head", "active"), [("# n1\n\n", 2), ("# n1\nplain\n", PLAIN)])
+def test_first_of_the_concatenated_key_files_decides_the_active_key(head, active):
+    vault = CombinedVault(KeySource(key_file(head + line(2) + "plain\n" + line(1) + line(2))))
+    assert (vault.active, vault.numbers) == (active, (1, 2))
+
+
+@pytest.mark.parametrize(("text", "problem"), [("", "no key"), ("plain\n", "no key"), ("\n1 short\n", "line 2")])
+def test_invalid_key_file_is_refused(text, problem):
+    with pytest.raises(BadKeys, match=problem):
+        CombinedVault(KeySource(key_file(text)))
+
+
+def test_read_error_in_unused_space_is_reported_and_passed_over(monkeypatch, capfd):
+    def failing_pread(fd, size, offset, pread=os.pread):
+        if offset <= 30_000 < min(offset + size, os.fstat(fd).st_size):
+            raise READ_ERROR
+        return pread(fd, size, offset)
+
+    write_member("n1", "ab")
+    monkeypatch.setattr(os, "pread", failing_pread)
+    assert recover("n1") == 0
+    report = capfd.readouterr().err
+    assert f"passed over n1/journal/{1:016d}.seg: Input/output error" in report
+    assert "power cut" not in report
+    assert recovered_keys() == "ab"
+
+
+def test_snapshot_that_fails_after_its_check_is_named(capfd):
+    write_member("n1", "a")
+    assert recover("n1") == 0
+    os.rename("new", "old")
+    with mock.patch.object(log_replay, "read_snapshot", side_effect=READ_ERROR):
+        assert recover("old") == 7
+    assert ".snap has just become unreadable" in capfd.readouterr().err
+
+
+def test_report_names_the_entries_that_a_conflict_drops(capfd):
+    write_member("n1", "ab", term=2)
+    write_member("n2", "x", term=3)
+    assert recover("n1", "n2") == 0
+    assert "dropped for a conflict with this log: log entries 2 to 3 of term 2 in n1" in capfd.readouterr().err
+    assert recovered_keys() == "x"
