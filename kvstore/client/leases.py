@@ -203,9 +203,9 @@ class AsyncLease:
         """Requests the lease and starts to keep it alive."""
         if self._keeping is not None:
             raise RuntimeError("this lease is held already; end it before it begins again, or create another one")
-        started, closings = self._pacing.now(), self._group.closings
-        self._id = lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
-        self._expires_at = started + self.ttl_seconds
+        closings = self._group.closings
+        lease_id, self._expires_at = await self._grant(closings)
+        self._id = lease_id
         self._lost.clear()
         self._reason, self._pid = "", os.getpid()
         self._revoked = self._revoked_by_client = False
@@ -214,6 +214,23 @@ class AsyncLease:
         self._keeping.add_done_callback(lambda _: self._group.kept_alive.pop(lease_id, None))
         if self._group.closings != closings:  # the client was closed during the grant
             self._abandon()
+
+    async def _grant(self, closings: int) -> tuple[int, float]:
+        """The id of a new lease, and when it expires (rule 2). `closings`: of the client so far (rule 6)."""
+        started = self._pacing.now()
+        lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
+        granted = self._pacing.now()
+        expires_at = started + self.ttl_seconds
+
+        # A login, a new session or a failover may have used up the time before the leader even began to count.
+        # Nothing relies on the lease yet, so it can still be renewed.
+        third_s = self.ttl_seconds / 3
+        timeout_s = min(third_s, started + self._timeout_s - granted)
+        if expires_at - granted < third_s and timeout_s > 0 and self._group.closings == closings:
+            with suppress(KvError, LocalError):
+                if lease_id not in (await self._client.keep_alive([lease_id], timeout_s=timeout_s)).gone:
+                    expires_at = granted + self.ttl_seconds
+        return lease_id, expires_at
 
     async def end(self) -> None:
         """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""

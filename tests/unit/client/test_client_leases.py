@@ -2,12 +2,14 @@
 
 import asyncio
 import math
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvstore.client.leases import CLIENT_KEEPALIVE_GATHER_S, AsyncLease, KeepAliveBatch
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
+from kvstore.errors import NoQuorum
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 TTL_S = 30.0
@@ -17,11 +19,12 @@ REPLY_S = 4.0
 class SlowCluster:
     """Replies after REPLY_S, and falls silent after `renewals` keepalives. `sent_at` has the time of each request."""
 
-    def __init__(self, renewals=math.inf):
+    def __init__(self, renewals=math.inf, grant_s=REPLY_S):
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="client")
         self.sent_at = []
         self._renewals = renewals
+        self._grant_s = grant_s
 
     def lease(self):
         return AsyncLease(self, TTL_S, 60.0, Pacing(now=self.loop.time))
@@ -33,7 +36,7 @@ class SlowCluster:
 
     async def grant(self, ttl_seconds, *, timeout_s):
         self.sent_at.append(self.loop.time())
-        await asyncio.sleep(REPLY_S)
+        await asyncio.sleep(self._grant_s)
         return 1
 
     async def keep_alive(self, lease_ids, *, timeout_s):
@@ -54,6 +57,27 @@ def test_lease_counts_from_the_sending_of_the_last_successful_request(renewals):
     cluster.run(lease.begin())
     assert cluster.run(lease.wait_lost())
     assert cluster.loop.time() == pytest.approx(cluster.sent_at[renewals] + TTL_S, abs=0.01)
+    cluster.run(lease.end())
+
+
+@pytest.mark.parametrize("grant_s", [TTL_S - 1, TTL_S + 1])
+def test_lease_whose_grant_was_slow_is_renewed_before_it_is_used(grant_s):
+    cluster = SlowCluster(grant_s=grant_s)
+    lease = cluster.lease()
+    cluster.run(lease.begin())
+    assert lease.remaining_s == pytest.approx(TTL_S - REPLY_S, abs=0.01)
+    assert not cluster.run(lease.wait_lost(2 * TTL_S))
+    cluster.run(lease.end())
+
+
+@pytest.mark.parametrize("result", [KeptAlive({}, [1]), NoQuorum("no majority")], ids=["gone", "failed"])
+def test_lease_whose_grant_was_slow_is_lost_unless_it_is_renewed(result):
+    cluster = SlowCluster(grant_s=55)
+    cluster.keep_alive = AsyncMock(side_effect=[result])
+    lease = cluster.lease()
+    cluster.run(lease.begin())
+    assert lease.lost
+    cluster.keep_alive.assert_awaited_once_with([1], timeout_s=pytest.approx(5, abs=0.01))
     cluster.run(lease.end())
 
 
