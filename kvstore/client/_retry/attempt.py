@@ -175,7 +175,10 @@ class Attempt:
             if hedge is not None:
                 node_s = total_s  # the budget may allow neither a copy nor a retry
         elif isinstance(request, DeliveryRequest):
-            probe_s = self._probe_s()  # it has no hedge that could leave a frozen node
+            probe_s = self._probe_s()  # it gets no copy that could leave a frozen node
+            # A node that cannot catch up passes the probe. It is left only if the next one would have as much time.
+            if total_s >= 2 * self._limit_s(request):
+                hedge = LongPollHedge(self._limit_s(request))
         if self.avoid is not None:
             probe_s = self._probe_s()
             request = request._replace(avoid=self.avoid)

@@ -91,8 +91,8 @@ class HedgedRequest:
 
 
 class LongPollHedge:
-    """The Hedge of a long poll at a single endpoint. A copy would wait anew, so the attempt ends instead, and is
-    retried. Unlike a timeout, that happens only if the endpoint has another node.
+    """The Hedge of a long poll or a delivery at a single endpoint. A copy would wait anew, or take events too, so the
+    attempt ends instead, and is retried. Unlike a timeout, that happens only if the endpoint has another node.
     """
 
     def __init__(self, delay_s: float) -> None:

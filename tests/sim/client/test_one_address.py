@@ -59,6 +59,28 @@ async def test_overdue_long_poll_moves_to_another_node_behind_the_same_endpoint(
     assert 61 < now() < 62
 
 
+@on_virtual_time
+async def test_consume_without_a_wait_leaves_a_node_that_responds_only_to_probes():
+    network = Network()
+    stuck, healthy, _ = network.nodes.values()
+    stuck.work_s = 100
+    network.turns = itertools.chain([stuck, stuck, healthy], itertools.repeat(stuck))
+    async with client("balancer") as kv:
+        assert await kv.consume("s", "group", "consumer") == []
+    assert len(stuck.requests) == len(healthy.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "work_s", "requests"), [("a", 4.5, 1), ("balancer", 1.9, 1), ("balancer", 2.6, 2)]
+)
+@on_virtual_time
+async def test_consume_without_a_wait_succeeds_if_all_nodes_are_slow(endpoint, work_s, requests):
+    network = Network(work_s=work_s)
+    async with client(endpoint) as kv:
+        assert await kv.consume("s", "group", "consumer") == []
+    assert network.request_count() == requests
+
+
 @pytest.mark.parametrize("nodes", [{}, {"sends_name": False}, {"proxy_id": "of-the-proxy"}], ids=str)
 @pytest.mark.parametrize("request_id", ["", "order-7"])
 @on_virtual_time
