@@ -359,10 +359,10 @@ def make_schedule(
     if gray and not spares and not has_copies and size >= 3:
         others_end_s = max(fault.until_s for fault in faults + holds)
         lasting = _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
-        if any(fault.kind == SLOW_LINK for fault in faults) and any(map(_is_lagging_leader, lasting)):
+        if any(fault.kind == SLOW_LINK for fault in faults) and (safe := _without_lagging_leader(lasting)) != lasting:
             exclusions.append(Excuse.LOADED_LEADER)
             # In such a run all traffic counts as bulk data, and a leader under load does not step down for delays.
-            lasting = [each._replace(nodes=(FOLLOWER,)) if _is_lagging_leader(each) else each for each in lasting]
+            lasting = safe
         faults += lasting
     drawn_holds = holds
     if any(fault.is_gray for fault in faults):
@@ -517,8 +517,12 @@ def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> l
     return [Fault(0.0, round(rng.uniform(1.0, seconds), 4), HOLD, (name,), level) for name in holders]
 
 
-def _is_lagging_leader(fault: Fault) -> bool:
-    return fault.kind == FALLS_BEHIND and fault.nodes == (LEADER,)
+def _without_lagging_leader(gray: list[Fault]) -> list[Fault]:
+    """`gray`, changed so that neither the leader nor its successor falls behind."""
+    others = [fault for fault in gray if fault.kind != FALLS_BEHIND]
+    if any(fault.nodes[0] == LEADER for fault in others):
+        return others  # an election may follow, which a lagging follower can win
+    return [fault._replace(nodes=(FOLLOWER,)) if fault.nodes == (LEADER,) else fault for fault in gray]
 
 
 def _draw_gray_faults(rng: random.Random, nodes: tuple[str, ...], others_end_s: float) -> list[Fault]:
