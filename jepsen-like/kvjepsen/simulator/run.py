@@ -56,6 +56,7 @@ from kvjepsen.simulator.witnesses import Witnesses
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
+from kvstore.model.lineage import began_ms
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.raft import rules
@@ -63,7 +64,7 @@ from kvstore.runtime.monitoring import Monitor
 from kvstore.state.machine import Machine
 from kvstore.storage.entry import LogEntry
 from kvstore.testing import InvariantBroken, NothingLeft, OutOfTime, SimCluster
-from kvstore.testing.cluster import SimProcess, silence_logs
+from kvstore.testing.cluster import SimNode, SimProcess, silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
 
@@ -421,7 +422,7 @@ class Run:
         cluster = self.cluster
         for name in sorted(self.faults.started):
             node = cluster.node(name)
-            if node is None or (DIVERGENCE, name) not in {alarm[:2] for alarm in node.alarms}:
+            if node is None or not self._has_diverged(name, node):
                 continue
             if not Excuse.DIVERGED_MEMBER.covers(self.faults.rollbacks):
                 raise Violation(f"{name} reports a divergence, but no data directory was copied")
@@ -430,6 +431,18 @@ class Run:
             self.faults.started.discard(name)
             if not rules.is_majority(self.faults.started, voters):
                 self._end_early(f"{', '.join(sorted(cluster.wiped))} have diverged, and no quorum is left")
+
+    def _has_diverged(self, name: str, node: SimNode) -> bool:
+        if (DIVERGENCE, name) in {alarm[:2] for alarm in node.alarms}:
+            return True
+
+        # If even the first entry was lost, the others have founded the cluster again. They refuse this node's
+        # connections, so it never compares its log with theirs.
+        leader = self.cluster.node(self.cluster.leader() or "")
+        if leader is None or name not in self.cluster.invariants.astray:
+            return False
+        foundings = {began_ms(each.machine.settings) for each in (node, leader)}
+        return len(foundings - {0}) == 2
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
         """Whether every voter is running and knows a leader."""

@@ -480,3 +480,7 @@ def test_rare_run_passes(seed):
     assert (
         problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES | {"hardware": False, "aimed": False})]) == {}
     )
+
+
+def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk():
+    assert problems([simulate(115199043299, members=True)]) == {}
