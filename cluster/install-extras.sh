@@ -183,7 +183,7 @@ command -v spin >/dev/null 2>&1 || missing+=(spin)
 command -v gcc >/dev/null 2>&1 || missing+=(gcc libc6-dev)
 
 if [ "${1:-}" = --peers ]; then
-    for package in zookeeper nats-server \
+    for package in zookeeper nats-server strace \
         gcc libc6-dev libzookeeper-mt-dev golang-go golang-google-grpc-dev golang-github-nats-io-go-nats-dev \
         golang-github-gomodule-redigo-dev; do
         dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q "ok installed" || missing+=("$package")
