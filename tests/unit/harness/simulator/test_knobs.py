@@ -55,7 +55,7 @@ REASONS = {
         BUFFER_SMALL_BYTES DATA_BYTES_MAX JOURNAL_KEPT_BYTES KEEPALIVE_EVERY_BYTES SEGMENT_BYTES
     """,
     "Only a real disk uses it": """
-        CLOSE_IN_PLACE_BYTES_MAX
+        BLOCK_BYTES CLOSE_IN_PLACE_BYTES_MAX
     """,
     "It defines what a lock or a light load is, and the checks rely on that": """
         LOCK_VALUE_BYTES_MAX REDIS_LOCK_VALUE_BYTES_MAX _LOCK_PARTS_EXAMINED_MAX _LOCK_VALUE_BYTES_MAX
@@ -74,6 +74,7 @@ def sizes():
     paths = [path for package in PACKAGES for path in (root / package.removeprefix("kvstore.")).rglob("[a-z]*.py")]
     for path in paths:
         importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
+    importlib.import_module("kvstore.redis.server")  # `namespaces` has only the modules that are loaded
     source = "\n".join(path.read_text(encoding="utf-8") for path in paths)
     integers = {name for namespace in namespaces() for name, value in namespace.items() if type(value) is int}
     used = integers & set(re.findall(r"\b[A-Z_0-9]+\b", source))
