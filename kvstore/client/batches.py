@@ -211,7 +211,8 @@ class _Item(Operation):
     """One operation of a batch in progress."""
 
     def __init__(self, op: BatchOp, naming: Naming) -> None:
-        super().__init__(naming)
+        is_write_at_one = op.level == "one" and not isinstance(op, Get)
+        super().__init__(naming, as_bytes("key", op.key) if is_write_at_one else b"")
         self.op = op
 
     def shape(self) -> dict[str, Any]:

@@ -7,7 +7,6 @@ import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, TypeVar, cast, overload
-from urllib.parse import quote
 
 from kvstore import limits
 from kvstore.balancing import Balancer
@@ -19,6 +18,7 @@ from kvstore.client._calls.counters import Counters
 from kvstore.client._calls.lock_queue import LocalContenders
 from kvstore.client._calls.messages import name_key
 from kvstore.client._calls.paging import flattened
+from kvstore.client._retry.receipts import poll_receipt, receipt_request
 from kvstore.client.arguments import (
     Duration,
     HasId,
@@ -38,7 +38,7 @@ from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Request, Transport
-from kvstore.errors import CannotConnect, DeadlineExceeded, KvError, LocalError, NotFound, TooLarge, Unavailable
+from kvstore.errors import KvError, LocalError, NotFound, TooLarge
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
 from kvstore.util.tasks import Tasks
@@ -199,7 +199,7 @@ class AsyncClient(
             else:
                 parameters = query([("level", level), ("lease", lease), ("ttl_seconds", ttl)])
             request = Request("PUT", key_path(key), parameters, headers, value, write=True)
-            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s)).body)
+            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s, key)).body)
         except KvError as error:
             name_key(error, key, if_revision=if_revision, if_absent=if_absent)
             raise
@@ -272,7 +272,7 @@ class AsyncClient(
                 return cast(WriteResult, await self._in_batch(op, timeout_s))
             headers = _condition(if_revision)
             request = Request("DELETE", key_path(key), query([("level", level)]), headers, None, write=True)
-            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s)).body)
+            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s, key)).body)
         except KvError as error:
             name_key(error, key, if_revision=if_revision)
             raise
@@ -283,32 +283,12 @@ class AsyncClient(
             raise TypeError(
                 f"'receipt_id' must be text, not {type(receipt_id).__name__}. Pass .receipt of a write at level one."
             )
-        request = Request("GET", "/v1/receipts/" + quote(receipt_id, safe=""), "", JSON, None, write=False)
-        return parse_receipt((await self._send(request, timeout_s)).body)
+        return parse_receipt((await self._send(receipt_request(receipt_id), timeout_s)).body)
 
     async def wait_receipt(self, receipt_id: str, timeout_s: Duration | None = None) -> Receipt:
         """Polls `receipt` until the write is no longer pending. After `timeout_s` it returns the pending receipt."""
         deadline = self._pacing.now() + self._timeout(timeout_s)
-        pause_s = limits.RECEIPT_POLL_S_MIN
-        latest: Receipt | Unavailable | None = None
-        while True:
-            try:
-                latest = await self.receipt(receipt_id, timeout_s=deadline - self._pacing.now())
-                if latest.state != "pending":
-                    return latest
-            except Unavailable as error:
-                latest = error  # the node that knows it may come back
-            except (DeadlineExceeded, CannotConnect):
-                # A later poll may have had too little time to get past a failed node.
-                if latest is None:
-                    raise
-            if deadline - self._pacing.now() <= pause_s:
-                break
-            await self._pacing.sleep(self._pacing.uniform(pause_s / 2, pause_s))
-            pause_s = min(2 * pause_s, limits.RECEIPT_POLL_S_MAX)
-        if isinstance(latest, Unavailable):
-            raise latest
-        return latest
+        return await poll_receipt(lambda left_s: self.receipt(receipt_id, timeout_s=left_s), self._pacing, deadline)
 
     async def get(
         self,

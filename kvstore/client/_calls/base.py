@@ -173,13 +173,14 @@ class Calls:
             await self._transport.close()
 
     async def _write(
-        self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None
+        self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None, key: bytes = b""
     ) -> Reply:
         self._reopen_if_forked()
         if idempotency_key is not None:
             request = request.with_name("Idempotency-Key", _checked(idempotency_key))
-        naming = automatic_naming(level_name(level), sessions=self._use_sessions)
-        return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
+        level = level_name(level)
+        naming = automatic_naming(level, sessions=self._use_sessions)
+        return await self._failover.send(request, self._timeout(timeout_s), naming, key if level == "one" else b"")
 
     async def _administer(self, request: Request, timeout_s: Duration | None) -> Reply:
         """Like `_write`, for a route whose names older clusters ignore (rule 10 of the retry loop)."""

@@ -59,8 +59,6 @@ class Attempt:
     """
 
     overtaken = in_doubt = False
-    responder_offset = 0
-    """How many places after `endpoint` the one is that has responded to the write."""
     last_reply: Reply | None = None
     avoid: frozenset[str] | None = None
     """Unless None, only a node that responds to a probe gets a request, and none with one of these names."""
@@ -116,7 +114,6 @@ class Attempt:
         self.overtaken |= best is not original
         if hedge.request.write and hedge.request.path not in (LOGIN_PATH, SESSIONS_PATH):  # these only precede a write
             self.in_doubt |= not hedge.others_had_no_effect(best)
-            self.responder_offset = 0 if best is original else hedge.copies  # see `_copy`: only the last one can win
         if isinstance(best, BaseException):
             raise best
         return best

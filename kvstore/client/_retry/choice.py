@@ -8,20 +8,13 @@ algorithm of `kvstore.balancing`, each request is placed among the healthy endpo
    ENDPOINT_ASIDE_S_MAX. An error about the request itself (not found, a failed condition) counts as a response.
 2. After that time one request tries it; the others avoid it for as long again, or until that one succeeds.
 3. A response makes it healthy.
-
-A write at level ONE that was sent twice pins the client to the endpoint that acknowledged it. That node hands off its
-writes in order, so the repeated write gets its earliest stamp before the next one reaches the log. A next write through
-another node could arrive first, and lose to the abandoned copy.
 """
 
 import socket
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 from kvstore import limits
 from kvstore.balancing import ALGORITHMS, Balancer, Node
-
-_PINNED_S: Final = 10.0  # longer than a failover can delay the handoff
 
 
 class Choice:
@@ -41,16 +34,12 @@ class Choice:
         self._balancer = _balancer(balance, address)
         self._weights = _weights(self.endpoints, weights or {}, chosen=balance is not None)
         self._preferred = 0
-        self._pinned: int | None = None
-        self._pinned_until = 0.0
         self._open = [0] * len(self.endpoints)
         self._failures = [0] * len(self.endpoints)
         self._aside_until = [0.0] * len(self.endpoints)
 
     def first(self, now: float) -> int:
         """The index of the endpoint for the first attempt of a request."""
-        if self._pinned is not None and now < self._pinned_until:
-            return self._pinned
         if self._balancer is None:
             return self._preferred
         nodes = [
@@ -63,11 +52,6 @@ class Choice:
         if self._failures[index]:
             self._set_aside(index, now)
         return index
-
-    def pin(self, index: int, now: float) -> None:
-        """Start all calls at this endpoint for a while, unless it fails."""
-        self._pinned = index
-        self._pinned_until = now + _PINNED_S
 
     def begun(self, index: int) -> None:
         """An attempt at this endpoint has started; `ended` follows."""
@@ -85,8 +69,6 @@ class Choice:
 
     def failed(self, index: int, now: float) -> None:
         """An attempt failed because of this endpoint."""
-        if self._pinned == index:
-            self._pinned = None
         if self._preferred == index:
             self._preferred = (index + 1) % len(self.endpoints)
         self._failures[index] += 1

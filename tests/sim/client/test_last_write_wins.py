@@ -13,10 +13,12 @@ from typing import NamedTuple
 import pytest
 
 from kvstore.client import batches, txn
+from kvstore.client._retry.receipts import RepeatedWrites
 from kvstore.errors import ConnectionLost, KvError, LocalError, NotFound
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster, SimLoop
 from kvstore.testing.cluster import silence_logs
+from tests.support.client.request_balancer import RequestBalancer
 from tests.support.client.trial import APPLICATION, enable_auth
 from tests.support.servers.simulated_http import HttpHosts
 
@@ -32,7 +34,12 @@ SEQUENCES = [
     *((None, ("put one", between, "put one")) for between in ("put one", "delete one", "delete quorum")),
     *((None, ("put one", "get quorum", then)) for then in ("put quorum", "delete quorum")),
 ]
-CLIENTS = {"default": {}, "round robin": {"balance": "round_robin"}, "batching": {"batching": True}}
+CLIENTS = {
+    "default": {},
+    "round robin": {"balance": "round_robin"},
+    "batching": {"batching": True},
+    "behind a balancer": {},
+}
 MOMENTS_S = [(-0.008, -0.002), (0.0, 0.02)]  # when a sequence begins, relative to the fault
 HEALED_AFTER_S = 9
 
@@ -155,6 +162,13 @@ async def log_in(hosts, endpoints):
     return {"token": token}
 
 
+def add_balancer(hosts, endpoints):
+    """Return the name of a new balancer."""
+    name = f"balancer{len(hosts.balancers)}"
+    hosts.balancers[name] = RequestBalancer(hosts, endpoints)
+    return name
+
+
 def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
     """Run all sequences side by side. Returns those that end with a wrong value, and that value."""
     silence_logs()
@@ -177,7 +191,8 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None):
         tasks = {}
         opened = [observer]
         for key, (kind, moment_s, sequence) in cases.items():
-            client = hosts.client(endpoints, discover=False, **login, **CLIENTS[kind])
+            addresses = [add_balancer(hosts, endpoints)] if kind == "behind a balancer" else endpoints
+            client = hosts.client(addresses, discover=False, **login, **CLIENTS[kind])
             opened.append(client)
             begin_at = fault_at + rng.uniform(*moment_s)
             tasks[key] = cluster.loop.create_task(allowed_values(client, key, sequence, scenario.size, begin_at))
@@ -201,10 +216,12 @@ SCENARIOS = [
     Scenario(3, "short stall", "own leader", slow_elections=True, auth=True),
     *(Scenario(3, fault, "own follower", clock_ms=900, auth=True) for fault in ("cut off", "killed")),
 ]
+FAST_CLOCK = Scenario(3, "cut off", "own follower", clock_ms=900)
+STALLED_LEADER = Scenario(3, "short stall", "own leader", slow_elections=True)
 WORST_CASES = [
-    (Scenario(3, "cut off", "own follower", clock_ms=900), "round robin"),
-    (Scenario(3, "short stall", "own leader", slow_elections=True), "default"),
-    (Scenario(5, "short stall", "own leader", slow_elections=True), "round robin"),
+    (FAST_CLOCK, "round robin"),
+    (STALLED_LEADER, "behind a balancer"),
+    (STALLED_LEADER._replace(size=5), "round robin"),
 ]
 
 
@@ -220,6 +237,13 @@ def test_last_write_wins(scenario):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("scenario", "client"), WORST_CASES, ids=str)
-def test_worst_cases_end_wrongly_below_level_12(scenario, client):
-    assert wrong_endings(scenario, [client], feature_level=11)
+def test_fast_clock_reverses_the_order_below_level_12():
+    assert wrong_endings(FAST_CLOCK, ["round robin"], feature_level=11)
+
+
+@pytest.mark.long
+def test_client_that_awaits_no_receipt_needs_level_12_and_one_node(monkeypatch):
+    monkeypatch.setattr(RepeatedWrites, "add", lambda *_: None)
+    assert wrong_endings(STALLED_LEADER, ["default"]) == []
+    assert wrong_endings(STALLED_LEADER, ["default"], feature_level=11)
+    assert wrong_endings(STALLED_LEADER, ["behind a balancer"])

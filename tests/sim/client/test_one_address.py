@@ -235,15 +235,3 @@ async def test_write_without_a_quorum_is_retried_only_at_members_that_respond():
     async with client("a,b,c") as kv:
         await kv.put("k", "v")
     assert not nodes["b"].requests
-
-
-@on_virtual_time
-async def test_client_stays_with_the_node_that_has_acknowledged_a_second_copy():
-    slow, refusing, healthy = Network().nodes.values()
-    slow.work_s = 100
-    refusing.error = NoQuorum("cut off")
-    async with client("a,b,c") as kv:
-        await kv.put("k", "first", level="one")
-        refusing.error = None
-        await kv.put("k", "second", level="one")
-    assert len(healthy.requests) == 2

@@ -15,6 +15,7 @@ from kvstore.telemetry.metrics import Metrics
 from kvstore.testing import SimCluster, SimLoop
 from kvstore.testing.cluster import SimProcess
 from kvstore.testing.sockets import SimSocket
+from tests.support.client.request_balancer import RequestBalancer
 
 PORT: Final = 80
 _DIAL_S: Final = (0.0002, 0.004)
@@ -34,6 +35,7 @@ class HttpHosts:
         self._rng = random.Random(f"{cluster.seed} http")
         self._wire = SimLoop(cluster.time, name="wire")
         self.wires_to: dict[str, SimLoop] = {}  # by node; pausing one delays all that clients send there
+        self.balancers: dict[str, RequestBalancer] = {}  # by host name
         self._servers: dict[str, HttpServer] = {}
         self._sockets: defaultdict[str, list[SimSocket]] = defaultdict(list)
         self._powered_off: set[str] = set()
@@ -73,6 +75,8 @@ class HttpHosts:
         self, loop: SimLoop, new_protocol: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[SimSocket, asyncio.Protocol]:
         """What `loop.create_connection` calls."""
+        if host in self.balancers:
+            return self.balancers[host].accept(new_protocol())
         await self.handshake(host)
         return self.connect(loop, new_protocol, host)
 

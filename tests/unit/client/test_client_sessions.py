@@ -521,9 +521,9 @@ class TestReceipts:
 
     async def test_wait_receipt_returns_pending_at_the_deadline(self) -> None:
         net = ScriptedTransport(in_order(self.receipt("pending")))
-        found = await client(net).wait_receipt("n1.e1.1", timeout_s=3)
+        found = await client(net).wait_receipt("n1.e1.1", timeout_s=4)
         assert found.state == "pending"
-        assert net.clock_s <= 3
+        assert net.clock_s <= 4
         assert max(net.pauses) == limits.RECEIPT_POLL_S_MAX
 
     async def test_wait_receipt_retries_an_unreachable_origin(self) -> None:
