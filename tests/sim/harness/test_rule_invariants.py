@@ -1,5 +1,6 @@
 """A correct cluster passes through every kind of transition, and a bug in any rule is reported under that rule."""
 
+import math
 import re
 from contextlib import closing, contextmanager
 from functools import partial
@@ -11,12 +12,15 @@ import pytest
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.simulator import invariants
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.invariants import derived_state, durability, elections, raft, replication
+from kvjepsen.simulator.invariants import derived_state, durability, elections, raft, replication, staleness
 from kvjepsen.simulator.plan import Fault
 from kvjepsen.simulator.requests import try_request, try_write
+from kvstore import limits
 from kvstore.model import auth, commands
 from kvstore.model.primitives import Level
 from kvstore.node.base import directory
+from kvstore.node.leases import leases
+from kvstore.node.membership.members import Membership
 from kvstore.raft import assertions, membership, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import Core
@@ -28,8 +32,9 @@ from kvstore.raft.timer import StepTimer
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.testing import InvariantBroken, SimCluster
+from kvstore.testing.busy_reporter import LongTurn
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
-from kvstore.transport.messages import KEEPALIVE, Append, AppendReply, ReadRound
+from kvstore.transport.messages import KEEPALIVE, Append, AppendReply, Busy, ReadRound
 
 FOUNDERS = ("n1", "n2", "n3")
 
@@ -49,8 +54,11 @@ class Tour:
         with closing(self.cluster):
             self.found()
             self.delete_a_role()
+            self.query_the_leader()
+            self.repeat_appends()
             self.lose_an_uncommitted_change()
             self.disturb_a_follower()
+            self.stall_the_leader()
             self.install_a_snapshot()
             self.inject("add", "n4", seconds=2.0)
             assert "n4" in self.leader.engine.configuration.voters
@@ -89,12 +97,34 @@ class Tour:
         self.write(commands.auth(auth.USER_GRANT, "user", "role"))
         self.write(commands.auth(auth.ROLE_DELETE, "role"))
 
+    def query_the_leader(self):
+        name = self.leader.name
+        self.cluster.run(self.cluster.call(name, lambda node: node.keep_alive([1], timeout_s=1.0)))
+        self.cluster.run(self.cluster.call(name, lambda node: node.transfer_leader(name, timeout_s=1.0)))
+
+    def repeat_appends(self):
+        """The followers get two entries twice, one at a time, because their replies are lost."""
+        leader = self.leader.engine
+        network = self.cluster.network
+        with mock.patch.object(limits, "APPEND_ENTRIES_MAX", 1):
+            for name in leader.leadership.peers:
+                network.block(name, leader.name)
+            leader.probe()
+            leader.probe()
+            self.cluster.run_for(0.02)
+
+            for name in leader.leadership.peers:
+                network.reset(name, leader.name)
+            network.heal_all()
+            self.cluster.run_for(0.6)
+
     def lose_an_uncommitted_change(self):
         async def change_and_take_snapshot(node):
             members = membership.without_member(node.engine.configuration, self.follower)
             assert node.engine.change(members, lambda *_: None) is None
             (await node.backup(level=Level.ONE, timeout_s=1.0)).close()
 
+        self.write(commands.put(b"k", b""))  # the followers do not learn of its commit before the election
         self.cluster.tasks.start(try_request(self.cluster, self.leader.name, change_and_take_snapshot))
         self.inject("isolate", self.leader.name, seconds=1.5)
         assert self.faults.events["snapshot_taken"]
@@ -110,6 +140,15 @@ class Tour:
         stale = Append(engine.term - 1, 1, 1, 0, commit_index=1, sync_commit=False, reserve=False, entries=[])
         engine.peer_message(self.leader.name, stale, more=True)
         self.cluster.run_for(0.2)
+
+    def stall_the_leader(self):
+        leader = self.leader.engine
+        for name in leader.leadership.peers:
+            self.cluster.node(name).engine.peer_message(leader.name, leader.keepalive(name), more=True)
+        self.cluster.run_for(0.02)
+
+        LongTurn(self.cluster, leader.name, 0.5)
+        self.cluster.run_for(0.6)
 
     def install_a_snapshot(self):
         follower = self.follower
@@ -210,21 +249,53 @@ def ignore_own_term(original, *args, commit_index, own_term_committed):
     return original(*args, commit_index=commit_index, own_term_committed=True)
 
 
+def count_own_stall(original, leadership):
+    with mock.patch.object(leadership, "heartbeat_at", math.inf):
+        return original(leadership)
+
+
+def take_as_fresh(follower, *_):
+    follower.staleness.record(0, follower._context.now_s)
+
+
+def take_as_confirmation(leadership, peer, _message):
+    leadership.progress[peer].confirmed_s = leadership._context.now_s
+
+
+def take_report_as_fresh(node, _peer, message, *_):
+    if isinstance(message, Busy):
+        take_as_fresh(node._follower)
+
+
+def acknowledge_whole_log(original, follower, peer, message, *, success, index, **rest):
+    index = follower._context.journal.last_index if success else index
+    original(follower, peer, message, success=success, index=index, **rest)
+
+
 BUGS = {
     "R1: .* without a conflict": after(Core, "resign", drop_uncommitted_entries),
     "R2: ": after(Core, "extend", lambda core, *_: core._store.set_commit(core._store.last_index)),
     "R3: ": in_append(rules.RejectedAppend, lambda _fit, prev_index: {"hint_index": prev_index + 1}),
     "R4: .* before both are durable": wrapped(Context, "send_after_sync", reply_before_sync),
+    "R4: .* for a request that ends": wrapped(Follower, "_reply", acknowledge_whole_log),
     "R4: .* has not acknowledged": after(Leadership, "commit", count_all_as_up_to_date),
     "R5: .* durable term and vote": partial(mock.patch.object, Context, "send_after_sync", Context.send),
     "R7: ": constant(rules, "considers_vote_request", True),
     "R8: ": constant(Elections, "run_pre_vote_if_due", None),
     "R9: ": wrapped(Follower, "append", ignore_stale_append),
     "R10: ": constant(Leadership, "has_majority", True),
+    "R11: .* leases": partial(mock.patch.object, leases, "confirm_leadership", mock.AsyncMock(return_value=0)),
+    "R11: .* ChangeRequest": partial(mock.patch.object, Membership, "_confirm_leadership", mock.AsyncMock()),
     "R13: ": after(Leadership, "__init__", commit_earlier_terms),
     "R14: .* within an election timeout": after(Core, "extend", lambda core, *_: core.hasten_election(0.04)),
     "R14: .* before it has read": partial(mock.patch.object, StepTimer, "may_campaign", True),
-    "R15: ": wrapped(RaftNode, "keepalive", lambda _original, node, _peer: ReadRound(node.term, KEEPALIVE)),
+    "R14: .* too few heartbeats": wrapped(Leadership, "has_majority", count_own_stall),
+    "R15: .* staleness .* last append": after(Follower, "_on_keepalive", take_as_fresh),
+    "R15: .* staleness .* replies": after(Leadership, "on_read_reply", take_as_confirmation),
+    "R15: .* does not lead": wrapped(
+        RaftNode, "keepalive", lambda _original, node, _peer: ReadRound(node.term, KEEPALIVE)
+    ),
+    "R17: ": after(RaftNode, "peer_message", take_report_as_fresh),
     "M1: .* uses": constant(membership.ActiveConfiguration, "recompute", None),
     "M1: .* has a snapshot": wrapped(RaftNode, "configuration_at", lambda _original, node, _index: node.configuration),
     "M1: .* replicates to": constant(Leadership, "members_changed", None),
@@ -251,4 +322,5 @@ def test_every_numbered_rule_has_an_invariant_or_a_reason():
     def numbers(*modules):
         return {number for module in modules for number in re.findall(r"(?m)^(?:- )?([RM]\d+)", module.__doc__)}
 
-    assert numbers(rules, membership) == numbers(raft, replication, elections, invariants.reads, invariants.membership)
+    checks = (raft, replication, elections, staleness, invariants.reads, invariants.membership)
+    assert numbers(rules, membership) == numbers(*checks)

@@ -9,16 +9,21 @@ from kvjepsen.simulator import witnesses
 from kvjepsen.simulator.plan import BULK_WRITES, Fault, Schedule, Shape, make_schedule
 from kvjepsen.simulator.run import run
 from kvjepsen.simulator.witnesses import permissions
+from kvjepsen.simulator.witnesses.forbidden_requests import REQUESTS_BY_VERB, Target
 from kvstore.auth import Authenticator
-from kvstore.model.auth import Rights
+from kvstore.model import commands
+from kvstore.model.auth import ADMIN, DELETE, NAMES, Rights
 from kvstore.node.leases.leases import LeaseKeeper
-from kvstore.node.local.watches import Watches
+from kvstore.node.local.watches import Watch, Watches
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.reads.read_index import QuorumReads
 from kvstore.node.reads.reads import Reads
 from kvstore.node.writes import writes
+from kvstore.raft.node import RaftNode
+from kvstore.service.authorization import Authorizer
 from kvstore.service.guards import GuardedWatch
 from kvstore.state.auth import Auth
+from kvstore.state.retries.sessions import Sessions
 from tests.support.store.sim_levels import NODES, leader_and_followers, three_nodes, write
 
 PLAN = Schedule(
@@ -66,6 +71,13 @@ def test_read_that_joins_a_request_in_flight_is_noticed():
     check_detection("reads", faults, patch.object(QuorumReads, "_call_leader", join), "a stale read")
 
 
+def test_read_that_the_leader_serves_alone_is_noticed():
+    def confirm_at_once(engine, done, _count=1):
+        done(engine.status().commit_index, None)
+
+    check_detection("reads", CALM, patch.object(RaftNode, "read_index", confirm_at_once), "an unconfirmed read")
+
+
 @pytest.mark.parametrize("delay_s", [0.1, 0.6, 0.95, 1.5])
 def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
     """Few seeds delay a response for this long without an election."""
@@ -99,6 +111,11 @@ def test_watch_that_skips_an_installed_snapshot_is_noticed():
     check_detection("watches reads", faults, bug, "a watch differs", history_revisions_max=4)
 
 
+def test_progress_that_overtakes_events_is_noticed():
+    bug = patch.object(Watch, "offered_revision", property(lambda watch: watch._watches.state.machine.revision))
+    check_detection("watches reads leases revocations", CALM, bug, "a watch goes back", WATCH_QUEUE_CHANGES_MAX=1)
+
+
 def test_lease_that_is_renewed_only_once_is_noticed():
     renewed = set()
 
@@ -117,7 +134,8 @@ def keep_cached_rights(auth, clear=Auth._clear_caches):
 
 
 @pytest.mark.parametrize("way", permissions.revocations(""))
-def test_revocation_without_effect_is_noticed(way):
+def test_revocation_without_effect_is_noticed(way, monkeypatch):
+    monkeypatch.setattr(permissions, "_FORBIDDEN_REQUESTS_CHANCE", 0.0)
     if way.startswith(("role", "permission")):
         bug = patch.object(Auth, "_clear_caches", keep_cached_rights)
     else:
@@ -131,6 +149,35 @@ def test_revocation_without_effect_is_noticed(way):
 def test_watch_that_outlasts_its_permission_is_noticed():
     bug = patch.object(GuardedWatch, "allowed", return_value=True)
     check_detection("revocations", [Fault(4.0, 4.1, "slow", ())], bug, "revoked access was used: a watch")
+
+
+@pytest.mark.parametrize(("verb", "fact", "value"), [(DELETE, "lease_keys", ()), (ADMIN, "session_owner", "")])
+def test_access_through_a_lease_or_session_is_noticed(verb, fact, value):
+    bug = patch.object(Authorizer, fact, return_value=value)
+    with patch.dict(REQUESTS_BY_VERB, {verb: REQUESTS_BY_VERB[verb]}, clear=True):
+        check_detection("revocations", CALM, bug, f"a request was served without {NAMES[verb]}")
+
+
+@pytest.mark.parametrize("verb", REQUESTS_BY_VERB, ids=NAMES.get)
+def test_forbidden_requests_lack_nothing_but_the_permission(verb):
+    async def send_requests(node):
+        granted = await node.write(commands.grant(10_000), timeout_s=1.0)
+        target = Target(b"keys/", granted.result.revision, await node.open_session(timeout_s=1.0))
+        await node.write(commands.put(target.key, b"", lease=target.lease), timeout_s=1.0)
+        return [name for name, request in REQUESTS_BY_VERB[verb](target).items() if not await request(node)]
+
+    cluster = three_nodes()
+    assert cluster.run(cluster.call(cluster.leader(), send_requests)) == []
+    cluster.close()
+
+
+def test_write_that_runs_again_below_its_floor_is_noticed():
+    def keep_floor(sessions, session, floor, forget=Sessions._forget_below):
+        forget(sessions, session, floor)
+        session.floor = 1
+
+    bug = patch.object(Sessions, "_forget_below", keep_floor)
+    check_detection("repetitions", CALM, bug, "a repetition has another result")
 
 
 def test_refused_repetition_of_an_applied_write_is_noticed():

@@ -4,13 +4,14 @@
 - R7: A node in contact with its leader grants no vote or pre-vote, except in a transfer.
 - R8: A node campaigns only after a majority's pre-votes, or at its leader's request. A pre-vote needs a durable term.
 - R10: A leader steps down if a majority is silent.
-- R14: A follower does not campaign while it is in contact, or while a timely message of its leader is unread.
+- R14: A follower does not campaign while it is in contact, or while a timely message of its leader is unread. A leader
+  blames a connected follower for its silence only after it has sent it several heartbeats.
 - R15: A keepalive counts as contact, and only a leader sends a leader's keepalives.
 """
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Set
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.invariants.observer import Observer
@@ -32,6 +33,8 @@ from kvstore.transport.messages import (
 # Silence is counted in ticks of a timer, so that a stall of the leader itself counts as a single tick (R14).
 _TICKS_PER_TIMEOUT: Final = 3
 _SILENT_TICKS_MAX: Final = 3 * _TICKS_PER_TIMEOUT
+# An election timeout has six heartbeat intervals, and a heartbeat may be one interval late without counting as a stall.
+_UNANSWERED_APPENDS_MIN: Final = 2
 _ROUNDING_S: Final = 1e-6
 
 
@@ -56,6 +59,10 @@ class ElectionRules(Observer):
         self._arrivals_s: dict[tuple[int, int], float] = {}  # by term and sequence number; NO_MESSAGE for keepalives
         self._contact = _Contact("", 0, -math.inf)  # the last that this node has answered
         self._silent_ticks: Counter[str] = Counter()
+        # The sequence numbers and times of the last appends, by follower and term.
+        self._last_appends: defaultdict[tuple[str, int], deque[tuple[int, float]]] = defaultdict(
+            lambda: deque(maxlen=_UNANSWERED_APPENDS_MIN)
+        )
 
     def on_receive(self, peer: str, message: Message) -> None:
         self._silent_ticks[peer] = 0
@@ -73,7 +80,10 @@ class ElectionRules(Observer):
             self._transfer_terms.add(message.term + 1)
 
     def on_send(self, peer: str, message: Message) -> None:
-        if type(message) is AppendReply:
+        if type(message) is Append:
+            if message.seq != NO_MESSAGE:
+                self._last_appends[peer, message.term].append((message.seq, self.process.loop.time()))
+        elif type(message) is AppendReply:
             if message.seq != NO_MESSAGE:
                 self._record_contact(peer, message.term, message.seq)
         elif type(message) is ReadRoundReply and is_keepalive(message):
@@ -93,6 +103,8 @@ class ElectionRules(Observer):
                 self._check_granted_vote(about["to"], about["term"])
             case "leads":
                 self._check_election(about["term"])
+            case "leadership_ended" if about["reason"] == "no_majority":
+                self._check_followers_are_silent()
             case "role" if about["role"] != "leader":
                 self._check_keepalives()
             case "members":
@@ -100,12 +112,8 @@ class ElectionRules(Observer):
 
     # -- votes
 
-    def _is_majority_with(self, others: Set[str]) -> bool:
-        voters = self.journal.configuration.voters
-        return 2 * sum(name in others or name == self.node.name for name in voters) > len(voters)
-
     def _check_campaign(self, term: int) -> None:
-        if term not in self._transfer_terms and not self._is_majority_with(self._pre_votes[term]):
+        if term not in self._transfer_terms and not self.is_majority_with(self._pre_votes[term]):
             self.fail("R8", f"campaigns in term {term} with the pre-votes of only {sorted(self._pre_votes[term])}")
 
     def _check_sent_vote(self, candidate: str, message: VoteRequest | VoteReply) -> None:
@@ -127,7 +135,7 @@ class ElectionRules(Observer):
             self.fail("R7", f"grants {request} although it has a leader")
 
     def _check_election(self, term: int) -> None:
-        if not self._is_majority_with(self._votes[term]):
+        if not self.is_majority_with(self._votes[term]):
             self.fail("R5", f"leads term {term} with the votes of only {sorted(self._votes[term])}")
         self._silent_ticks.clear()
         self._check_quorum(term)
@@ -159,13 +167,27 @@ class ElectionRules(Observer):
             if is_from_leader and loop.local(stream.unread_since_s) < self._contact_ends_s():
                 self.fail("R14", f"campaigns before it has read what {leader} sent in time")
 
+    def _check_followers_are_silent(self) -> None:
+        leadership = self.engine.leadership
+        assert leadership is not None
+
+        responsive = []
+        for peer, progress in leadership.progress.items():
+            if appends := self._last_appends[peer, leadership.term]:
+                seq, sent_s = appends[0]
+                has_stayed_connected = seq >= progress.first_connection_seq and self.engine.peer(peer) is not None
+                if has_stayed_connected and sent_s < progress.last_message_s:
+                    responsive.append(peer)
+        if self.is_majority_with(responsive):
+            self.fail("R14", f"steps down for the silence of {responsive}, to which it has sent too few heartbeats")
+
     def _check_quorum(self, term: int) -> None:
         """Runs at each tick while this node leads `term`."""
         if not self.engine.leads or self.engine.term != term:
             return
         self._silent_ticks.update(self.journal.configuration.voters)
         responsive = {name for name, ticks in self._silent_ticks.items() if ticks <= _SILENT_TICKS_MAX}
-        if not self._is_majority_with(responsive):
+        if not self.is_majority_with(responsive):
             self.fail("R10", f"still leads term {term}, with recent messages of only {sorted(responsive)}")
         self.process.loop.call_later(self._timeout_s / _TICKS_PER_TIMEOUT, self._check_quorum, term)
 

@@ -1,6 +1,6 @@
 """Lets an invariant follow one process: its Raft messages, the events of its trace, and the changes of its log."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 from kvstore.node.base.directory import DataDirectory
@@ -33,6 +33,11 @@ class Observer:
 
     def on_change(self) -> None:
         """A callback has changed the node's role, term, vote, log, commit index or applied index."""
+
+    def is_majority_with(self, others: Container[str]) -> bool:
+        """Whether this node and `others` include a majority of its voters."""
+        voters = self.journal.configuration.voters
+        return 2 * sum(name in others or name == self.node.name for name in voters) > len(voters)
 
     def fail(self, rule: str, problem: str) -> None:
         """End the run because this node has broken `rule`. An exception would not do: the node could catch it."""

@@ -3,8 +3,9 @@
 - R1: A log loses entries only from a conflict on.
 - R2: A follower commits only what a leader has both sent as committed, and compared with its log.
 - R3: A rejection points to an earlier place than its request, or to the follower's commit index.
-- R4: A reply answers a request of its own term. It acknowledges only durable entries that are the leader's. A leader
-  counts for a member only what its registered data directory (M5) has acknowledged in this term.
+- R4: A reply answers a request of its own term. It acknowledges only durable entries that are the leader's, and no
+  uncommitted one beyond its request. A leader counts for a member only what its registered data directory (M5) has
+  acknowledged in this term.
 - R9: An append of an older term is answered, and not as if it were of the present term.
 - R13: A leader's commit index advances only to entries of its term.
 """
@@ -72,6 +73,9 @@ class ReplicationRules(Observer):
         if request is None:
             self.fail("R4", f"answers no request of term {reply.term} with {reply}")
         elif reply.success:
+            compared = request.prev_index + len(request.entries)
+            if reply.index > max(compared, self.journal.commit_index):
+                self.fail("R4", f"acknowledges entry {reply.index} for a request that ends at {compared}")
             self._check_acknowledgement(peer, reply.term, reply.index)
         elif reply.index > self.journal.commit_index and not _points_back(reply, request):
             self.fail("R3", f"rejects entry {request.prev_index} of term {request.prev_term} with {reply}")

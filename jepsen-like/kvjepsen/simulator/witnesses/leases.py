@@ -2,7 +2,7 @@
 
 1. Until that time has passed since the keepalive was sent, no node lacks the lease or its key, and no keepalive reports
    it as gone.
-2. A keepalive fails if any node had ended the lease before it was sent.
+2. Once any node has ended the lease, a keepalive fails, and no node reports time left.
 3. No node has the key without the lease.
 
 `kvjepsen.simulator.invariants.expiry` checks that leases do not end late.
@@ -84,6 +84,14 @@ class LeaseWitness(Witness):
             ]
             for host in self.nodes() if lease.has_ended else deposed or [self.any_host()]:
                 self.tasks.start(self._keep_alive(lease, host))
+            if self.rng.random() < 0.1:
+                self.tasks.start(self._query_remaining_time(lease, self.rng.choice(deposed or [self.any_host()])))
+
+    async def _query_remaining_time(self, lease: _Lease, host: str) -> None:
+        had_ended = lease.has_ended
+        left_ms = await self.try_call(host, lambda node: node.remaining_ms([lease.id], timeout_s=SHORT_TIMEOUT_S))
+        if had_ended and left_ms not in (None, [0]):
+            raise Violation(f"an ended lease has time left at {host}: {lease}")
 
     async def _keep_alive(self, lease: _Lease, host: str) -> None:
         sent_s = self.cluster.time.now

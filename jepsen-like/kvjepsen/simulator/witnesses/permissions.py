@@ -1,8 +1,9 @@
-"""A user loses access as the manual says, in whichever way it is taken away.
+"""A user has only the access that it was granted, and loses it in whichever way it is taken away.
 
 1. After a revocation is acknowledged, no node serves the user a read or write at QUORUM.
 2. A node that has applied it, or has restarted with it on its disk, serves nothing at all.
 3. A watch that was open delivers no later change.
+4. No node serves a request for which the user lacks one verb (`forbidden_requests`).
 
 The other clients of a run have no credentials, so auth stays disabled in the cluster, and the witness has an
 authenticator of its own in each process. `kvjepsen.simulator.odd_requests.auth` tests enabling it, and the protocols.
@@ -11,7 +12,7 @@ authenticator of its own in each process. `kvjepsen.simulator.odd_requests.auth`
 import asyncio
 import math
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, cycle
@@ -21,8 +22,10 @@ from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Schedule
 from kvjepsen.simulator.witnesses.base import TIMEOUT_S, Witness, unless_failed
+from kvjepsen.simulator.witnesses.forbidden_requests import OTHER_USER, REQUESTS_BY_VERB, Target
 from kvstore import limits
 from kvstore.auth import Authenticator, tokens
+from kvstore.errors import KvError
 from kvstore.model import auth, commands
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level, successor
@@ -34,7 +37,9 @@ from kvstore.service import Service, Store
 from kvstore.testing.cluster import SimCluster, SimNode, SimProcess, write_key
 
 _KEY: Final = b"witness/secret"
-_PERMISSION: Final = (auth.ALL_VERBS & ~auth.ADMIN, _KEY, successor(_KEY))
+_VERBS: Final = auth.ALL_VERBS & ~auth.ADMIN
+_PERMISSION: Final = (_VERBS, _KEY, successor(_KEY))
+_FORBIDDEN_REQUESTS_CHANCE: Final = 0.5  # for each user
 _TOKEN_EXPIRES_S: Final = 4e9
 _SIGNING_KEY: Final = bytes(limits.SIGNING_KEY_BYTES)
 
@@ -102,6 +107,8 @@ class PermissionWitness(Witness):
             await self.pause(0.6)
             # A name is never used again, so that a delayed grant cannot undo a revocation.
             if user := await self._create_user(f"witness-{number}", way):
+                if self.rng.random() < _FORBIDDEN_REQUESTS_CHANCE:
+                    self.tasks.start(self._exceed_rights(user, self.rng.choice([*REQUESTS_BY_VERB])))
                 await self._use_and_revoke(user)
 
     def on_boot(self, process: SimProcess, opened: DataDirectory) -> None:
@@ -121,6 +128,39 @@ class PermissionWitness(Witness):
         key_number, password_version, *_ = revisions
         token = tokens.sign(tokens.ShortToken(name, password_version, _TOKEN_EXPIRES_S), [(key_number, _SIGNING_KEY)])
         return _User(name, token, revocation)
+
+    async def _exceed_rights(self, user: _User, verb: int) -> None:
+        """Send the requests that need `verb` at once, while followers have yet to apply what forbids them."""
+
+        async def send_requests(target: Target, node: SimNode) -> None:
+            store = self._store(user, node)
+            for name, request in REQUESTS_BY_VERB[verb](target).items():
+                with suppress(KvError):
+                    if await request(store) and self.is_active:
+                        raise Violation(f"a request was served without {auth.NAMES[verb]}: {name} at {node.name}")
+
+        if target := await self._create_target(user, verb):
+            for host in self.nodes():
+                self.tasks.start(unless_failed(self.cluster.call(host, partial(send_requests, target))))
+
+    async def _create_target(self, user: _User, verb: int) -> Target | None:
+        target = Target(f"witness/access/{user.name}/".encode())
+        start, end = target.span
+        grants = [
+            commands.auth(auth.ROLE_GRANT, user.name, _VERBS, start, target.key),
+            commands.auth(auth.ROLE_GRANT, user.name, _VERBS & ~verb, target.key, end),
+        ]
+        if verb == auth.ADMIN:
+            revisions = await self._change([*grants, commands.open_session(OTHER_USER)])
+            return None if revisions is None else target._replace(session=revisions[-1])
+
+        grant_lease = self.rng.choice((commands.grant(1_000), commands.GrantTo(1_000, OTHER_USER)))
+        revisions = await self._change([*grants, grant_lease])
+        if revisions is None:
+            return None
+        target = target._replace(lease=revisions[-1])
+        puts = [commands.put(key, b"", lease=target.lease) for key in (target.open_key, target.key)]
+        return target if await self._change(puts) else None
 
     async def _use_and_revoke(self, user: _User) -> None:
         await asyncio.sleep(0.15)  # followers learn of the user

@@ -4,6 +4,7 @@
    overlap, so that one arrives while its node waits for the read index of another.
 2. A read at ONE with `min_revision` has that revision.
 3. The pages of a range at a past revision show exactly that revision, even if each comes from another node.
+4. With several voters, a read at QUORUM or ALL takes a round trip, even at the leader.
 """
 
 import asyncio
@@ -75,11 +76,15 @@ class ReadWitness(Witness):
         level = self.rng.choices((Level.QUORUM, Level.ALL, Level.ONE), (17, 1, 2))[0]
         min_revision = floor if level is Level.ONE else None
         sent_s = self.cluster.time.now
+        had_other_voters = self._has_other_voters(host)
         get = partial(SimNode.get, key=_KEY, level=level, min_revision=min_revision, timeout_s=TIMEOUT_S)
         response = await unless_failed(self.cluster.request(host, get))
         if response is None:
             return
 
+        is_immediate = level is not Level.ONE and self.cluster.time.now == sent_s
+        if is_immediate and had_other_voters and self._has_other_voters(host):
+            raise Violation(f"an unconfirmed read at {level.value}: {host} responded without a round trip")
         if response.revision < floor:
             raise Violation(
                 f"a stale read at {level.value}: {host} returned revision {response.revision}, "
@@ -87,6 +92,10 @@ class ReadWitness(Witness):
             )
         self._floor = max(self._floor, response.revision)
         self.checked += 1
+
+    def _has_other_voters(self, host: str) -> bool:
+        node = self.cluster.node(host)
+        return node is not None and len(node.engine.configuration.voters) > 1
 
     async def _list_past_revision(self) -> None:
         revision = max(self.newest_revision() - self.rng.randrange(10), 1)

@@ -3,6 +3,7 @@
 1. A repetition that succeeds has the result of the first attempt, at any node and after any restart or snapshot.
 2. A node that has applied the write never calls a repetition `not_applied`, even if it has no leader or no room. Only a
    fenced node may, because it refuses every request.
+3. Once its client has raised the session's floor or closed the session, a late copy may fail, but never runs again.
 """
 
 from functools import partial
@@ -25,11 +26,12 @@ _KNOBS_THAT_END_SESSIONS: Final = {"session_window_ms", "sessions_max", "answers
 
 
 class _Write(NamedTuple):
-    """An acknowledged write, which was committed by `log_index`."""
+    """An acknowledged write, which was committed by `log_index`. If `is_released`, its result may be dropped."""
 
     op: Op
     result: OpResult
     log_index: int
+    is_released: bool
 
 
 class RepetitionWitness(Witness):
@@ -60,7 +62,7 @@ class RepetitionWitness(Witness):
         token: IdempotencyToken = key
         if (
             self._uses_sessions
-            and self.rng.random() < 0.4
+            and self.rng.random() < 0.5
             and (opened := await self.try_write(commands.open_session()))
         ):
             token = (opened.revision, 1, 1)
@@ -75,8 +77,21 @@ class RepetitionWitness(Witness):
             ),
         )
         op = self.rng.choice(ops)
-        if result := await self.try_write(op):
-            self._writes.append(_Write(op, result, self.cluster.invariants.commit_index))
+        result = await self.try_write(op)
+        if result is None:
+            return
+
+        log_index = self.cluster.invariants.commit_index
+        is_released = False
+        if isinstance(token, tuple) and self.rng.random() < 0.5:
+            is_released = True
+            await self._release_result(token[0])
+        self._writes.append(_Write(op, result, log_index, is_released))
+
+    async def _release_result(self, session: int) -> None:
+        floor = self.rng.choice((2, 5))
+        raise_floor = commands.put(b"witness/floor", b"", idempotency_token=(session, floor, floor))
+        await self.try_write(raise_floor if self.rng.random() < 0.7 else commands.close_session(session))
 
     def _start_repetition(self, host: str) -> None:
         if self._writes:
@@ -85,7 +100,8 @@ class RepetitionWitness(Witness):
             )
 
     async def _repeat(self, write: _Write, node: SimNode) -> None:
-        knows_result = node.machine.applied_index >= write.log_index and node.fence.reason is None
+        has_applied = node.machine.applied_index >= write.log_index
+        knows_result = has_applied and not write.is_released and node.fence.reason is None
         level = self.rng.choice((Level.QUORUM, Level.QUORUM, Level.QUORUM, Level.ALL))
         try:
             repeated = await node.write(write.op, level=level, timeout_s=self.rng.choice((0.1, SHORT_TIMEOUT_S)))

@@ -1,7 +1,7 @@
 """A watch delivers every change once and in order, or says that it cannot.
 
 1. Its events are exactly those of the log, from its start up to the revision that it reports or names for resuming.
-2. It keeps up with its node, and never reports progress beyond it.
+2. It keeps up with its node, and never reports progress beyond it or ahead of its events, even on request.
 3. It ends as `compacted` or `lagged` only if the history no longer reaches it, as after an installed snapshot.
 4. A watch "from now on" begins after every committed write.
 """
@@ -79,6 +79,8 @@ class WatchWitness(Witness):
         waits_without_progress = 0
         while self.rng.random() > 0.02:  # now and then, another kind of watch takes its place
             was_behind = delivery.until < node.machine.revision
+            if was_behind and self.rng.random() < 0.2:
+                watch.wake()
             events = await watch.changes(loop.time() + _PROGRESS_S)
             if not self.is_active:
                 return
@@ -88,6 +90,8 @@ class WatchWitness(Witness):
 
             if watch.revision > max(node.machine.revision, delivery.after):
                 raise Violation(f"a watch is ahead of its node: {delivery.host} reports revision {watch.revision}")
+            if events and events[0].revision <= delivery.until:
+                raise Violation(f"a watch goes back: {delivery.host} sent {events[0].revision} after {delivery.until}")
             is_stuck = was_behind and watch.revision == delivery.until
             waits_without_progress = waits_without_progress + 1 if is_stuck else 0
             if waits_without_progress > _WAITS_WITHOUT_PROGRESS_MAX:
