@@ -565,7 +565,8 @@ class SimCluster:
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:
-        delays_s = sum(delay_s for delay_s, until_s in self._sync_delays.get(name, ()) if now_s < until_s)
+        delays = self._sync_delays.get(name)
+        delays_s = sum(delay_s for delay_s, until_s in delays if now_s < until_s) if delays else 0.0
         hang_s = max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
         healthy_s = self.sync_s.get(name, 0.0) * (1.0 + self._sync_rng.uniform(-self.sync_jitter, self.sync_jitter))
         return healthy_s + delays_s + hang_s

@@ -26,8 +26,11 @@ from pathlib import PurePosixPath
 from typing import Final
 
 SECTOR_BYTES: Final = 512
+_STORED_BYTES_MAX: Final = 1 << 39  # more than a process can keep in memory
 
 Fate = Callable[[int], int]
+
+_split_off_name: Final[Callable[[str], tuple[str, str]]] = lru_cache(maxsize=1_024)(os.path.split)
 
 
 def LOST(states: int) -> int:  # noqa: N802 - one of two named fates
@@ -90,7 +93,7 @@ class _Inode:
 
     def after_crash(self, fate: Fate) -> "_Inode":
         size = self._sizes[fate(len(self._sizes))]
-        result = bytearray(self._durable[:size])
+        result = self._durable[:size]
         result += bytes(size - len(result))
         for sector, unsynced in sorted(self._states.items()):
             start = sector * SECTOR_BYTES
@@ -351,7 +354,9 @@ class SimDisk:
 
     def take_room(self, more: int) -> None:
         """Fail with ENOSPC if the files cannot grow by `more` bytes."""
-        if more > 0 and more > self.free_bytes(""):
+        if more <= 0 or self.capacity_bytes - more > _STORED_BYTES_MAX:
+            return  # without adding up all files
+        if more > self.free_bytes(""):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     # -- paths
@@ -382,4 +387,5 @@ class SimDisk:
         return result
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
-        return self._directory(os.path.dirname(path)), os.path.basename(path)
+        directory, name = _split_off_name(path)
+        return self._directory(directory), name

@@ -423,10 +423,11 @@ class NodeMonitor:
         first = entries.first_index
         _, index, _ = self._checked
         position = index - first
-        if not (0 <= position < len(entries) and entries[position] is self._checked):
+        length = len(entries)
+        if not (0 <= position < length and entries[position] is self._checked):
             # The log was truncated: treat every entry after the commit index as new.
             position = max(min(self._committed, entries[-1].index) - first, 0)
-        if position + 1 < len(entries):
+        if position + 1 < length:
             self._invariants.check_log_matching(self.name, entries, position + 1)
             self._invariants.check_single_change(self.name, entries[max(self._core.commit_index - first, 0) + 1 :])
         self._checked = entries[-1]

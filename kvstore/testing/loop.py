@@ -21,6 +21,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar, cast
 
+import msgspec
+
 _T = TypeVar("_T")
 
 RUNNING: Final = 0
@@ -43,24 +45,14 @@ class OutOfTime(RuntimeError):
     """The virtual time limit was reached before the awaited condition became true."""
 
 
-class SimHandle:
+class SimHandle(msgspec.Struct, eq=False):
     """A scheduled callback, with the part of asyncio.TimerHandle that futures, tasks and timeouts need."""
 
-    __slots__ = ("args", "at", "callback", "context", "loop")
-
-    def __init__(
-        self,
-        loop: "SimLoop",
-        callback: Callable[..., object],
-        args: tuple[Any, ...],
-        context: contextvars.Context | None,
-        at: float,
-    ) -> None:
-        self.loop = loop
-        self.callback: Callable[..., object] | None = callback
-        self.args = args
-        self.context = context
-        self.at = at
+    loop: "SimLoop"
+    callback: Callable[..., object] | None
+    args: tuple[Any, ...]
+    context: contextvars.Context | None
+    at: float
 
     def cancel(self) -> None:
         """Cancel the callback."""
@@ -273,7 +265,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Schedule `callback` in `delay` seconds of this loop's clock."""
-        at = self.now + delay / self._rate if delay > 0.0 else self.now
+        now = self._time.now
+        at = now if now > self.blocked_until else self.blocked_until
+        if delay > 0.0:
+            at += delay / self._rate
         handle = SimHandle(self, callback, args, context, at)
         self._time.at(at, handle)
         return handle

@@ -73,4 +73,5 @@ def attach(process: SimProcess, observers: Sequence[Observer]) -> None:
     process.transport.send = observed_send  # type: ignore[method-assign]
     for observer in observers:
         process.node.trace.listeners.append(observer.on_event)
-        process.monitor.on_change.append(observer.on_change)
+        if type(observer).on_change is not Observer.on_change:
+            process.monitor.on_change.append(observer.on_change)

@@ -7,6 +7,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import lru_cache
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
@@ -22,6 +23,8 @@ from kvstore.util.tasks import Tasks
 
 _TIMEOUT_S: Final = 0.8
 _RETRY_S: Final = 0.1
+
+_decode_configuration: Final = lru_cache(maxsize=1)(decode_configuration)  # the procedures poll the latest one
 
 
 class MemberChanges:
@@ -172,7 +175,7 @@ class MemberChanges:
         cluster = self._cluster
         for data, index, _ in reversed(cluster.invariants.committed):
             if data[:1] == CONFIGURATION and index > cluster.invariants.restored_index:
-                return decode_configuration(data)
+                return _decode_configuration(data)
         return Configuration(1, tuple(Member(name, f"{name}:{PORT}", "", True, "") for name in cluster.first_names))
 
     def _has_stored(self, member: Member, index: int) -> bool:
