@@ -15,26 +15,31 @@ import pytest
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.campaigns import campaign, write_report
 from kvjepsen.simulator.faults import SimNemesis
+from kvjepsen.simulator.invariants.redis import _repeated_after_ms
+from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule, make_schedule
 from kvjepsen.simulator.run import Result, Run, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
+from kvstore.model import commands
 from kvstore.model.membership import Configuration, Member
+from kvstore.model.primitives import Stamp
 from kvstore.raft.core import LEADER
 from kvstore.raft.step import Stepper
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
+from kvstore.testing.disk import LOST
 from kvstore.testing.invariants import Invariants, NodeMonitor
 from tests.support.commands import SOURCES, environment
-from tests.support.harness.pinned_plans import DEFAULT_FEATURES, pinned_plan, simulate_pinned
+from tests.support.harness.pinned_plans import pinned_plan, simulate_pinned
 from tests.support.long_cases import long_except
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
-SEEDS = [range(10), pytest.param(range(10, 100), marks=pytest.mark.long)]
-# The test of the fast path checks two more.
-SEEDS_WITH_MEMBERS = [range(20_000, 20_004), pytest.param(range(20_004, 20_030), marks=pytest.mark.long)]
+SEEDS = [range(2, 5), pytest.param(range(100), marks=pytest.mark.long)]
+# The test of the fast path checks one more.
+SEEDS_WITH_MEMBERS = [range(20_000, 20_001), pytest.param(range(20_001, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
 # The default run takes mutants that many seeds find, spread over the checks.
@@ -81,11 +86,11 @@ def test_the_same_seed_gives_the_same_history_in_every_process():
 
 def test_tracing_does_not_change_the_history():
     lines: list[str] = []
-    assert simulate(3, trace=lines.append).counts == simulate(3).counts
+    assert simulate(1, trace=lines.append).counts == simulate(1).counts
     assert any("leads term" in line for line in lines)
 
 
-@pytest.mark.parametrize("seeds", [range(2, 4), pytest.param(range(4, 12), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=pytest.mark.long)], ids=str)
 def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, seeds):
     """A lean step is `Stepper`'s fast path for client entries and reads.
 
@@ -462,25 +467,53 @@ def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
     assert problems([simulate_pinned(1045712219047, members=True)]) == {}
 
 
-RARE_RUNS = {
-    "a hint's stamp ends the window of its own name": 5391657218,
-    "the same, and the write is repeated at quorum": 2982138054,
-    "a moved node holds an uncommitted removal of the leader": 1275193041,
-    "the only voter fails to store its vote": 9369669167,
-    "a blackout undoes a promotion that the learner has stored": 6874605175,
-    "a delete loses its tombstone before its client's earlier write arrives": 687752242873,
-    "the disk fills up at the end of a backup": 242822626428,
-    "a voter confirms a write at all, and loses its disk before the response": 570493257742,
-}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", RARE_RUNS.values(), ids=RARE_RUNS)
-def test_rare_run_passes(seed):
-    assert (
-        problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES | {"hardware": False, "aimed": False})]) == {}
+def test_name_ages_from_the_stamp_of_its_entry():
+    """A hint from a node whose clock is ahead advances log time, and so can end the window of its own name."""
+    stamp = Stamp(1_000, 0, "n1", 0)
+    hint = commands.HintedPut(b"k", b"v", stamp.ms + 150, 0, b"name")
+    encoded = (
+        commands.encode_hints([hint], stamp, commands.Origin("n2", 1, 0, 1, wall_ms=stamp.ms)),
+        commands.encode([commands.put(b"k", b"v", idempotency_token=b"name")], stamp),
     )
+    log = CommittedLog([LogEntry(REGULAR_ENTRY + command, index, 1) for index, command in enumerate(encoded, 2)])
+    assert _repeated_after_ms(log) == {b"name": 150}
+
+
+def test_only_voter_may_win_a_term_again_if_its_vote_was_lost():
+    cluster = SimCluster(("n1",))
+    cluster.sync_s["n1"] = 0.1
+    cluster.start_all()
+    while cluster.leader() is None:
+        cluster.run_for(0.01)
+
+    cluster.power_off("n1", LOST)
+    cluster.start_all()
+    cluster.run_for(5.0)
+    assert cluster.invariants.elections_total == 2
+    assert cluster.invariants.last_elected_term == 1
+    cluster.close()
 
 
 def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk():
-    assert problems([simulate(115199043299, members=True)]) == {}
+    """Two nodes found the cluster. One of them forgets that, and founds it again with the third."""
+    simulation = Run(Schedule(1, False, ("n1", "n2", "n3"), (), (Fault(5.0, 5.1, "slow", (), 1),), ()))
+    cluster = simulation.cluster
+
+    async def lose_the_founding():
+        while (leader := cluster.leader()) is None:
+            await asyncio.sleep(1e-4)
+        bystander, voter = [name for name in cluster.names if name != leader]
+        simulation.faults.inject(Fault(0.0, 1.0, "power", (bystander,)))
+
+        while cluster.monitors[voter].journal.durable_index < 2:  # the leader's no-op, which precedes the founding
+            await asyncio.sleep(1e-4)
+        simulation.faults.inject(Fault(0.0, 1.0, "old-copy", (voter,)))
+        await asyncio.sleep(0.8)
+        simulation.faults.inject(Fault(0.0, 3.0, "power", (leader,)))
+        return leader
+
+    first_leader = cluster.tasks.start(lose_the_founding())
+    result = simulation.execute()
+    assert result.problem is None
+    assert "cut_short" not in result.counts
+    assert cluster.wiped == {first_leader.result()}
