@@ -61,7 +61,7 @@ CHOSEN = [
 SAMPLES = [*plan_combinations(3, 2, seed=1, sample=5), *plan_combinations(3, 3, seed=1, sample=5)]
 
 
-@pytest.mark.parametrize("faults", [*CHOSEN, *long_except(SAMPLES, SAMPLES[::5])], ids=lambda each: each.id)
+@pytest.mark.parametrize("faults", long_except([*CHOSEN, *SAMPLES], CHOSEN[:4]), ids=lambda each: each.id)
 def test_combination_passes(faults):
     assert run_combination(faults, seed=1).problems == []
 

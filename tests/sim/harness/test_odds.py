@@ -20,6 +20,7 @@ from kvjepsen.odds.results import Observation
 from kvjepsen.odds.simulated import SimulatedCluster, simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.verdict import evaluate
 from kvstore.errors import NoQuorum
+from tests.support.long_cases import long_except
 
 
 def run_trials(trials: list[Trial], fault: Fault) -> list[Observation]:
@@ -28,7 +29,7 @@ def run_trials(trials: list[Trial], fault: Fault) -> list[Observation]:
     return [each for each in found if not isinstance(each, str)]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_except(FAULTS, ["kill"]))
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
 def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
     found = evaluate(run_trials(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
@@ -146,7 +147,7 @@ def test_broken_level_is_detected_by_random_failures_over_time(mutant: str) -> N
     assert evaluate_over_time(record)["verdict"] == "refuted"
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_except(FAULTS, ["pause", "isolate"]))
 @pytest.mark.parametrize("n", [2, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 def test_broken_level_is_detected_by_failing_subsets_of_nodes(mutant: str, level: str, n: int, fault: Fault) -> None:

@@ -98,9 +98,12 @@ class Tour:
         self.write(commands.auth(auth.ROLE_DELETE, "role"))
 
     def query_the_leader(self):
-        name = self.leader.name
-        self.cluster.run(self.cluster.call(name, lambda node: node.keep_alive([1], timeout_s=1.0)))
-        self.cluster.run(self.cluster.call(name, lambda node: node.transfer_leader(name, timeout_s=1.0)))
+        async def query(node):
+            granted = await node.write(commands.grant(30_000), timeout_s=1.0)
+            await node.keep_alive([granted.result.revision], timeout_s=1.0)
+            await node.transfer_leader(node.name, timeout_s=1.0)
+
+        self.cluster.run(self.cluster.call(self.leader.name, query))
 
     def repeat_appends(self):
         """The followers get two entries twice, one at a time, because their replies are lost."""

@@ -38,8 +38,6 @@ from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
 SEEDS = [range(2, 5), pytest.param(range(100), marks=pytest.mark.long)]
-# The test of the fast path checks one more.
-SEEDS_WITH_MEMBERS = [range(20_000, 20_001), pytest.param(range(20_001, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
 # The default run takes mutants that many seeds find, spread over the checks.
@@ -124,9 +122,9 @@ def test_all_checks_pass_under_all_faults(seeds: range) -> None:
     assert sum(result.counts["evicted"] for result in results) > 0
 
 
-@pytest.mark.parametrize("seeds", SEEDS_WITH_MEMBERS, ids=str)
-def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
-    assert problems(list(campaign(seeds, members=True))) == {}
+@pytest.mark.long  # by default, the test of the fast path checks one such seed
+def test_all_checks_pass_under_membership_changes() -> None:
+    assert problems(list(campaign(range(20_000, 20_030), members=True))) == {}
 
 
 # Seeds whose plans found a fault, and still draw the same plan without the features that came later.
