@@ -4,7 +4,7 @@ Each key belongs to one client, which sends one request at a time. So the key mu
 long as the promise applies. Reads at ONE promise nothing, and are ignored.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
@@ -17,7 +17,6 @@ GIVES_UP_S_MIN: Final = 0.1
 """With the timeouts of the workloads, no faster request can have given up on another node's write."""
 
 _RECOVERY_NS: Final = 3_000_000_000  # for how long after its end a fault may keep a node from handing off its writes
-_PARTITIONS: Final = ("halves", "isolate", "isolate-leader", "bridge", "one-way")  # they also cut other nodes' links
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,10 +81,15 @@ def _excuse_for(op: Operation, earlier: list[Operation], history: History) -> Ex
     if op.error == "superseded" and any(fault.i < op.answered for fault in clock_faults):
         return Excuse.WRONG_CLOCKS
 
+    # The last request at another level has waited for the writes before it.
+    holders = {write.node for write in takewhile(lambda each: each.level == "one", reversed(earlier))}
+    if not holders:
+        return None
+
     took_s = ((op.answered_ns or NEVER) - (op.t_ns or 0)) / 1e9
     if op.node == ANY_NODE and took_s >= GIVES_UP_S_MIN:
-        holders = {write.node for write in earlier if write.level == "one"}
-        if any(_impairs(fault, holder) for fault in _recent_faults(op, history) for holder in holders):
+        faults = _recent_faults(op, history)
+        if any(_impairs(fault, holder, op, history) for fault in faults for holder in holders):
             return Excuse.UNREACHABLE_HOLDER
 
     return Excuse.FULL_DISKS if _had_full_disks(op, history) else None
@@ -102,15 +106,51 @@ def _recent_faults(op: Operation, history: History) -> list[Fault]:
     return begun
 
 
-def _impairs(fault: Fault, holder: str | None) -> bool:
-    """Whether `fault` hits the node `holder`, or one of its links to the other nodes."""
+def _impairs(fault: Fault, holder: str | None, op: Operation, history: History) -> bool:
+    """Whether `fault` may have kept `holder` from handing off its writes before `op` ended."""
     if fault.f.startswith(("clock", "cut-clients")):
         return False
-    if holder == ANY_NODE:
+    if holder in (None, ANY_NODE):
         return True  # histories before 0.16 do not name the holder
-    return fault.f in _PARTITIONS or holder in (fault.node or "").split(",")
+
+    cut_links = fault.value.get("cut_links") if isinstance(fault.value, dict) else None
+    if not cut_links:
+        return holder in _targets(fault)
+
+    lost = lost_peers(str(holder), cut_links)
+    leaders = _leaders_during(fault, op, history)
+    if leaders is None:
+        return bool(lost)
+    return bool(lost & leaders) or (holder in leaders and _leaves_no_majority(lost, history))
+
+
+def lost_peers(name: str, cut_links: Iterable[Collection[str]]) -> set[str]:
+    """The nodes whose link with `name` is cut, in either direction."""
+    return {peer for link in cut_links if name in link for peer in link} - {name}
+
+
+def _leaders_during(fault: Fault, op: Operation, history: History) -> set[str] | None:
+    """The nodes that may have led between the start of `fault` and the end of `op`; None if one was not observed."""
+    until_ns = (op.answered_ns or NEVER) + _RECOVERY_NS  # nodes are polled, so an election shows late
+    seen = [each for each in history.observations if "term" in each.view and (each.t_ns or 0) <= until_ns]
+    leaders = {each.view["term"]: each.node for each in seen if each.view.get("role") == "leader"}
+
+    first_term = max((each.view["term"] for each in seen if each.i < fault.i), default=0)
+    last_term = max((each.view["term"] for each in seen), default=0)
+    terms = range(first_term, last_term + 1)
+    return {leaders[term] for term in terms} if all(term in leaders for term in terms) else None
 
 
 def _had_full_disks(op: Operation, history: History) -> bool:
-    begun = sum(fault.f == "disk-full" and fault.i < op.answered for fault in history.faults)
-    return begun > sum(fault.f == "disk-full ends" and fault.i < op.i for fault in history.faults)
+    faults = [each for each in history.faults if each.f.startswith("disk-full")]
+    blocking = [each for each in faults if _leaves_no_majority(_targets(each), history)]
+    begun = sum(fault.f == "disk-full" and fault.i < op.answered for fault in blocking)
+    return begun > sum(fault.f == "disk-full ends" and fault.i < op.i for fault in blocking)
+
+
+def _targets(fault: Fault) -> list[str]:
+    return (fault.node or "").split(",")
+
+
+def _leaves_no_majority(failed: Collection[str], history: History) -> bool:
+    return 2 * len(failed) >= len({each.node for each in history.observations})

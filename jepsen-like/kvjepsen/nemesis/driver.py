@@ -39,6 +39,7 @@ class InjectedFault:
     from_ns: int
     to_ns: int = 0
     effects: list[str] = field(default_factory=list)
+    cut_links: list[faults.Pair] = field(default_factory=list)
 
 
 class _ClusterState(NamedTuple):
@@ -142,6 +143,7 @@ class Nemesis:
         labels = [f"{node} (leader)" if node == leader else node for node in injection.nodes]
         detail = ", ".join([*labels, injection.detail] if injection.detail else labels)
         record = InjectedFault(fault.name, fault.title, injection.nodes, detail, time.monotonic_ns())
+        record.cut_links = injection.cut_links
         self.injected.append(record)
         self._context.progress(f"{fault.name} {detail}")
         self._on_fault(record)

@@ -146,13 +146,14 @@ class FaultContext:
 class Injection:
     """One injection of a fault: the target nodes, a short description, and the effects that were observed.
 
-    `duration_s`, if set, replaces the default duration of this kind of fault.
+    `duration_s`, if set, replaces the default duration of this kind of fault. A partition sets `cut_links`.
     """
 
     nodes: list[str]
     detail: str = ""
     effects: list[str] = field(default_factory=list)
     duration_s: float | None = None
+    cut_links: list[Pair] = field(default_factory=list)
 
 
 class Fault(ABC):

@@ -214,6 +214,7 @@ class _Partition(_LinkFault):
         pairs, shape = self.links_to_cut(context, injection.nodes)
         method = context.rng.choice(("stall", "reset", "drop")[: 3 if context.can_drop_packets else 2])
         injection.detail = f"{shape}, {method}"
+        injection.cut_links = pairs
         if method == "drop":
             await _start_dropping(
                 context, [link.port for link in topology.links if (link.source, link.target) in pairs], 100

@@ -476,7 +476,7 @@ class _PhaseRunner:
 
     def _record_fault(self, fault: InjectedFault) -> None:
         ended = bool(fault.to_ns)
-        what = {"detail": fault.detail, "nodes": fault.nodes, "effects": fault.effects}
+        what = {"detail": fault.detail, "nodes": fault.nodes, "effects": fault.effects, "cut_links": fault.cut_links}
         self._recorder.fault(f"{fault.fault} ends" if ended else fault.fault, what, ",".join(fault.nodes))
         self._status.fault = "" if ended else f"{fault.fault} {fault.detail}"
         self._status.faults = len(self._record.faults)

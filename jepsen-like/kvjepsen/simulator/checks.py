@@ -113,9 +113,13 @@ class InjectedFaults(NamedTuple):
 
     def excuse_loss(self, write: RecordedOperation) -> bool:
         """Whether an excuse covers that a node no longer has `write`, which it acknowledged at level ONE."""
-        undone = any(each.node == write.node and each.since_s <= write.at_s <= each.until_s for each in self.rollbacks)
         was_on_lost_disk = write.at_s <= self.lost_disks.get(write.node, -math.inf)
-        return Excuse.LOST_DISK.covers(was_on_lost_disk, write) or Excuse.ROLLBACK.covers(undone, write)
+        return Excuse.LOST_DISK.covers(was_on_lost_disk, write) or self.excuse_rollback(write)
+
+    def excuse_rollback(self, write: RecordedOperation) -> bool:
+        """Whether the node of `write` has got back a copy of its data directory from before the write."""
+        undone = any(each.node == write.node and each.since_s <= write.at_s <= each.until_s for each in self.rollbacks)
+        return Excuse.ROLLBACK.covers(undone, write)
 
 
 class History:

@@ -24,6 +24,7 @@ from kvjepsen.simulator.plan import (
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
+from kvstore.model.settings import RECEIPT_RUNS_MAX
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 
@@ -254,9 +255,25 @@ class Clients:
                     break
                 except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
                     await asyncio.sleep(0.05)
-            keeps_few = self._schedule.knobs.keys() & {"receipt_runs_max", "_HINT_EPOCHS_KEPT"}
-            if not Excuse.EXPIRED_RECEIPT.covers(keeps_few and receipt.reason == "expired"):
+            has_expired = receipt.reason == "expired" and self._is_result_displaced(write, voters)
+            if not Excuse.EXPIRED_RECEIPT.covers(has_expired):
                 self.history.receipts[write] = receipt
+
+    def _is_result_displaced(self, write: RecordedOperation, voters: tuple[str, ...]) -> bool:
+        """Whether the state lacks the result of `write`, and later writes or starts of its node can explain that."""
+        machines = (node.machine for node in map(self._cluster.node, voters) if node is not None)
+        machine = max(machines, key=lambda each: each.applied_index)
+        holder, epoch_hex, number = (write.receipt or "").split(".")
+        epoch = int(epoch_hex, 16)
+        sequence = int(number)
+        if machine.hint_result(holder, epoch, sequence) is not None:
+            return False
+
+        knobs = self._schedule.knobs
+        last_epoch, last_sequence = machine.hint_progress(holder)
+        if epoch != last_epoch:
+            return RECEIPT_RUNS_MAX in knobs or "_HINT_EPOCHS_KEPT" in knobs
+        return RECEIPT_RUNS_MAX in knobs and last_sequence - sequence >= knobs[RECEIPT_RUNS_MAX]
 
     async def read_final_values(self, name: str) -> None:
         """Read every written key at node `name`, so that the loss of its last write shows."""

@@ -203,7 +203,7 @@ class SimNemesis:
         self._bring_up(fault)
 
     def _change_partition(self, fault: Fault, sign: int) -> None:
-        for pair in _cut_pairs(fault):
+        for pair in cut_pairs(fault):
             count = self._blocks[pair] = self._blocks.get(pair, 0) + sign
             if count == 1 and sign > 0:
                 self.cluster.network.block(*pair)
@@ -433,7 +433,7 @@ def _is_later_vote(vote: tuple[int, str | None] | None, than: tuple[int, str | N
     return vote is not None and (than is None or (vote[0], vote[1] or "") > (than[0], than[1] or ""))
 
 
-def _cut_pairs(fault: Fault) -> list[tuple[str, str]]:
+def cut_pairs(fault: Fault) -> list[tuple[str, str]]:
     """The (source, target) links that `fault` blocks."""
     nodes = fault.nodes
     if fault.kind == "one-way":

@@ -74,6 +74,10 @@ class Evidence:
         requests = (each.request for each in self.writes_between(key, after, before - 1))
         return any(each is not None and each.level == "one" and len(each.sent) > 1 for each in requests)
 
+    def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
+        """Whether, at `revision`, `write` may have counted with the stamp of a copy other than the acknowledged one."""
+        return len(write.sent) > 1
+
     def may_have_stepped(self, since: int, until: int) -> bool:
         """Whether log time may have stepped between these revisions."""
         return self.faults.clock_jumps_s > 0
@@ -145,13 +149,15 @@ def _gap_s(first: RecordedOperation, second: RecordedOperation) -> float:
     return second.began_s - (first.last_attempt_ended_s if first.level == "one" else first.at_s)
 
 
-def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: RecordedOperation) -> bool:
-    """Whether an excuse lets `first` count as later than `second`."""
+def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: RecordedOperation, revision: float) -> bool:
+    """Whether an excuse lets `first` count as later than `second` at `revision`."""
     if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s, first):
         return True
     # An abandoned copy may come first only if a fault holds up the node with the acknowledged copy.
     was_held_up = evidence.faults.impaired_until_s.get(first.node, -math.inf) > first.at_s
-    return Excuse.LATE_COPY.covers(first.level == "one" and first.unanswered and was_held_up, first)
+    was_abandoned = first.level == "one" and first.unanswered
+    was_late = was_abandoned and was_held_up and evidence.may_have_had_late_stamp(first, revision)
+    return Excuse.LATE_COPY.covers(was_late, first)
 
 
 def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> None:
@@ -160,7 +166,7 @@ def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Out
     rivals = [each.request for each in evidence.writes_between(*window)]
     if not all(_must_precede(rival, write) for rival in rivals):
         return
-    if any(_excuse_reversal(evidence, rival, write) for rival in rivals if rival is not None):
+    if any(_excuse_reversal(evidence, rival, write, outcome.decided_by) for rival in rivals if rival is not None):
         return
     if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         return
@@ -179,7 +185,7 @@ def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) 
         # Then that copy has undone it, and this write has only replaced the copy.
         if Excuse.LATE_COPY.covers(evidence.may_have_applied_late_copy(write.key, undone_at, revision), write):
             continue
-        if not _excuse_reversal(evidence, write, undone):
+        if not _excuse_reversal(evidence, write, undone, revision):
             raise Violation(f"it has undone the later write of revision {undone_at}: {write}")
 
 
@@ -215,7 +221,8 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
         dropped = evidence.may_have_dropped_tombstone(key, outcome.node_revision, outcome.revision)
         if Excuse.NO_TOMBSTONE.covers(dropped, write):
             return
-    if not evidence.faults.excuse_loss(write):
+    # A lost disk is no excuse: the write was handed off, and a successor catches up before it serves this level.
+    if not evidence.faults.excuse_rollback(write):
         raise Violation(f"a read at level one without a write of its own node: {read} / {write}")
 
 

@@ -156,7 +156,8 @@ class LivenessChecks:
 
     def _may_be_blocked(self, name: str) -> bool:
         since_s = self._cluster.time.now - ADMIT_S  # a sync or a turn can outlast its fault
-        recent = (fault for fault in self._schedule.faults if name in fault.nodes and fault.until_s > since_s)
+        begun = (fault for fault in self._schedule.faults if fault.at_s <= self._cluster.time.now)
+        recent = (fault for fault in begun if name in fault.nodes and fault.until_s > since_s)
         return self._cluster.disk_hangs(name) or any(fault.kind in (SLOW_SYNC, LONG_TURN) for fault in recent)
 
     def _applied_index(self, name: str) -> int:

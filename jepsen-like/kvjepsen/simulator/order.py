@@ -13,10 +13,11 @@ from itertools import count
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
+from kvjepsen.checking.order import GIVES_UP_S_MIN, compare, lost_peers
 from kvjepsen.checking.verdict import Findings
-from kvjepsen.records import UNMET, Operation
+from kvjepsen.records import ABSENT, UNMET, Operation
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.faults import cut_pairs
 from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
 from kvjepsen.simulator.plan import BULK_WRITES, HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
@@ -34,6 +35,7 @@ _RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node f
 _CLOCK_SPREAD_MS: Final = 400  # simulated wall clocks differ by up to this without a fault
 _CLOCK_FAULTS: Final = (SET_CLOCK, "clock-jump")
 _HARMLESS_TO_HANDOFF: Final = (*_CLOCK_FAULTS, BULK_WRITES, "transfer")
+_PARTITIONS_OF_ALL: Final = ("halves", "bridge", "ring")  # their targets are all nodes, also those that lose no link
 _REQUESTS_PER_KEY: Final = 6
 _PARTS: Final = 3
 _SHARE_OF_MARKERS: Final = 0.3
@@ -53,27 +55,32 @@ _WEIGHTS: Final = {
 class RequestSequence:
     """Consecutive requests of one client. They end after the first that has `failed`.
 
-    `excuses` has the number of each request that was allowed to overtake the earlier ones.
+    `excuses` has, by the number of a write at ONE, the first request that was allowed to miss it, and why.
+    `first_term` is the lowest term of any node at `began_s`.
     """
 
     began_s: float
+    first_term: int
     answered: list[Operation] = field(default_factory=list)
     failed: Operation | None = None
-    excuses: list[tuple[int, Excuse]] = field(default_factory=list)
+    excuses: dict[int, tuple[int, Excuse]] = field(default_factory=dict)
 
     @property
-    def holders(self) -> set[str]:
-        """The nodes that have acknowledged a write at ONE."""
-        return {str(op.node) for op in self.answered if op.level == "one"}
+    def writes_at_one(self) -> list[Operation]:
+        """The acknowledged writes at ONE."""
+        return [op for op in self.answered if op.level == "one"]
 
     def last_write(self, before: float = math.inf) -> Operation | None:
         """The last acknowledged write with a number below `before`. A delete counts even if it found nothing."""
         writes = [op for op in self.answered if op.i < before and op.f != "read" and op.error != UNMET]
         return writes[-1] if writes else None
 
-    def excuse_up_to(self, number: int) -> bool:
-        """Whether one of the requests up to `number` has an excuse."""
-        return any(excuse.covers(excused <= number) for excused, excuse in self.excuses)
+    def excuse_missing(self, write: Operation | None, number: int) -> bool:
+        """Whether the request `number` has an excuse for missing `write`."""
+        if write is None or write.i not in self.excuses:
+            return False
+        first, excuse = self.excuses[write.i]
+        return excuse.covers(first <= number)
 
 
 class OrderClient:
@@ -89,6 +96,7 @@ class OrderClient:
         self._numbers = count()
         self._highest = ZERO_STAMP
         self.sequences: dict[str, RequestSequence] = {}  # by key
+        self.receipts: dict[int, str] = {}  # by the number of the write
         # Problems that only the final log can excuse, each with the write that has lost its effect.
         self.undecided: list[tuple[str, RequestSequence, Operation | None]] = []
         self.checked = 0
@@ -107,13 +115,23 @@ class OrderClient:
             sequence = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
             self.sequences[key] = sequence
 
-            findings = Findings()
-            self.checked += compare(sequence.answered, findings)
-            if findings and not sequence.excuse_up_to(number := max(findings[0].ops)):
-                self._report(findings[0].problem, sequence, sequence.last_write(before=number))
+            self._check_responses(sequence)
+
+    def _check_responses(self, sequence: RequestSequence) -> None:
+        findings = Findings()
+        self.checked += compare(sequence.answered, findings)
+        if not findings:
+            return
+
+        # Only the last write counts: it wins even if earlier ones are handed off after it.
+        number = max(findings[0].ops)
+        write = sequence.last_write(before=number)
+        if not sequence.excuse_missing(write, number) and not self.excuse_by_clocks(sequence, write):
+            self._report(findings[0].problem, sequence, write)
 
     def _report(self, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
-        if TOMBSTONES_MAX not in self._schedule.knobs:
+        found_nothing = write is not None and write.error == ABSENT  # that leaves no mark at a low feature level
+        if TOMBSTONES_MAX not in self._schedule.knobs and not found_nothing:
             raise Violation(f"out of order: {problem}")
         self.undecided.append((problem, sequence, write))
 
@@ -135,15 +153,16 @@ class OrderClient:
             return
         revisions = {key.decode(): record.mod_revision for key, record in page.records}
         self.checked += 1
-        is_ordered = len(revisions) == len(requests) and revisions[marker] == max(revisions.values())
-        if not is_ordered and not sequence.excuse_up_to(operations[-1].i):
-            missing = next((op for op in operations if op.key not in revisions), None)
-            self._report(f"{marker} has overtaken its client's writes of other keys: {revisions}", sequence, missing)
+        problem = f"{marker} has overtaken its client's writes of other keys: {revisions}"
+        for write in operations:
+            is_ordered = revisions.get(str(write.key), math.inf) <= revisions.get(marker, 0)
+            if not is_ordered and not sequence.excuse_missing(write, operations[-1].i):
+                self._report(problem, sequence, None if write.key in revisions else write)
 
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> RequestSequence:
         """Send each (key, function, level), until one fails."""
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
-        sequence = RequestSequence(cluster.time.now)
+        sequence = RequestSequence(cluster.time.now, min(self._terms(), default=0))
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
         for key, f, level in requests:
@@ -158,8 +177,9 @@ class OrderClient:
                 break
             cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
             self._highest = max(self._highest, stamp)
-            if excuse := self._excuse_for(op, sequence, began_s):
-                sequence.excuses.append((number, excuse))
+            for write in sequence.writes_at_one if level != "one" else ():
+                if excuse := self._excuse_for(op, write, sequence, began_s):
+                    sequence.excuses.setdefault(write.i, (number, excuse))
             if stamp.sequence and names_pending:
                 pending[name] = stamp
             sequence.answered.append(op)
@@ -174,7 +194,11 @@ class OrderClient:
             receipt = await self._execute(op, node)
         except (NotFound, PreconditionFailed) as error:
             op.error, receipt = error.code, None
-        return node.stamp() if receipt is None else acknowledgement_stamp(node.stamp(), receipt)
+        if receipt is None:
+            return node.stamp()
+
+        self.receipts[op.i] = receipt
+        return acknowledgement_stamp(node.stamp(), receipt)
 
     async def _execute(self, op: Operation, node: SimNode) -> str | None:
         """Returns the receipt of a write at ONE."""
@@ -192,27 +216,32 @@ class OrderClient:
         op.shown = None if record is None else int(record.value)
         return None
 
-    def _excuse_for(self, op: Operation, earlier: RequestSequence, began_s: float) -> Excuse | None:
-        """The excuse if `op` should turn out to have overtaken one of the `earlier` requests."""
-        if self.has_lost_disk(earlier):
+    def _excuse_for(self, op: Operation, write: Operation, sequence: RequestSequence, began_s: float) -> Excuse | None:
+        """The excuse if `op`, which was sent at `began_s`, should turn out to have missed `write`."""
+        if self.has_lost_disk(sequence, write):
             return Excuse.LOST_DISK
-        if op.level == "one":  # only its stamp orders it
-            return Excuse.WRONG_CLOCKS if earlier.answered and self.have_clocks_been_wrong() else None
 
-        holders = earlier.holders
-        has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
-        if has_waited and any(self._was_impaired(holder, began_s) for holder in holders if holder != op.node):
+        holder = str(write.node)
+        has_waited = holder != op.node and self._cluster.time.now - began_s >= GIVES_UP_S_MIN
+        if has_waited and (self._was_impaired(holder, began_s) or self._was_cut_off(holder, op, sequence, began_s)):
             return Excuse.UNREACHABLE_HOLDER
 
         full = {name for fault in self._recent_faults(began_s, ("disk-full", STAYS_FULL)) for name in fault.nodes}
         voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
-        return Excuse.FULL_DISKS if holders and full and 2 * len(full) >= voters else None
+        return Excuse.FULL_DISKS if full and 2 * len(full) >= voters else None
 
-    def has_lost_disk(self, sequence: RequestSequence) -> bool:
-        """Whether a node that held a write of `sequence` has been wiped since it began."""
-        return any(self._cluster.wiped_at_s.get(name, -math.inf) >= sequence.began_s for name in sequence.holders)
+    def has_lost_disk(self, sequence: RequestSequence, write: Operation) -> bool:
+        """Whether the node that acknowledged `write` has been wiped since `sequence` began."""
+        return self._cluster.wiped_at_s.get(str(write.node), -math.inf) >= sequence.began_s
 
-    def have_clocks_been_wrong(self) -> bool:
+    def excuse_by_clocks(self, sequence: RequestSequence, write: Operation | None) -> bool:
+        """Whether only stamps have ordered `write` after an earlier write of its key, and clocks were wrong."""
+        if write is None or sequence.last_write(before=write.i) is None:
+            return False
+        has_overtaken = any(number <= write.i for number, _ in sequence.excuses.values())
+        return Excuse.WRONG_CLOCKS.covers((write.level == "one" or has_overtaken) and self._have_clocks_been_wrong())
+
+    def _have_clocks_been_wrong(self) -> bool:
         """Whether the jumps so far may have set clocks further apart than the allowed drift."""
         jumps_ms = sum(abs(fault.amount) for fault in self._recent_faults(-math.inf, _CLOCK_FAULTS))
         return jumps_ms + _CLOCK_SPREAD_MS > 1_000 * CLOCK_DRIFT_S_MAX
@@ -220,13 +249,25 @@ class OrderClient:
     def _was_impaired(self, name: str, since_s: float) -> bool:
         """Whether a fault has hit the node `name` or its links since `since_s`. One without targets hits all links."""
         for fault in self._recent_faults(since_s, None):
-            if fault.kind in _HARMLESS_TO_HANDOFF:
+            if fault.kind in (*_HARMLESS_TO_HANDOFF, *_PARTITIONS_OF_ALL):
                 continue
             if fault.kind == HOLD and self._cluster.time.now < fault.until_s:
                 continue  # only its end restarts the node
             if name in fault.nodes or not fault.nodes:
                 return True
         return False
+
+    def _was_cut_off(self, holder: str, op: Operation, sequence: RequestSequence, since_s: float) -> bool:
+        """Whether a partition has separated `holder` from the node of `op`, from a leader, or from its followers."""
+        partitions = self._recent_faults(since_s, _PARTITIONS_OF_ALL)
+        lost = lost_peers(holder, (link for fault in partitions for link in cut_pairs(fault)))
+        terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
+        leaders = set(map(self._cluster.invariants.leader_of, terms))
+        return bool(lost if holder in leaders else lost & {op.node, *leaders})
+
+    def _terms(self) -> list[int]:
+        nodes = map(self._cluster.node, self._cluster.processes)
+        return [node.engine.status().term for node in nodes if node is not None]
 
     def _recent_faults(self, since_s: float, kinds: Container[str] | None) -> list[Fault]:
         """The faults of one of `kinds` (None: of any kind) that have had effects since `since_s`."""

@@ -15,8 +15,19 @@ from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import Fault, make_schedule
 from kvstore.model import settings
 from kvstore.state.contents import Contents
+from kvstore.state.ordering.delete_marks import DeleteMarks
 from kvstore.testing import InvariantBroken
-from tests.support.store.sim_levels import ALL, NODES, QUORUM, heal, isolate, leader_and_followers, three_nodes, write
+from tests.support.store.sim_levels import (
+    ALL,
+    NODES,
+    QUORUM,
+    heal,
+    isolate,
+    leader_and_followers,
+    three_nodes,
+    write,
+    write_one,
+)
 
 TOMBSTONES = 2
 
@@ -34,7 +45,8 @@ class Scene:
     def put_and(self, *functions):
         isolate(self.cluster, self.holder)
         requests = [("k", "write", "one"), *(("k", function, "quorum") for function in functions)]
-        with mock.patch.object(self.client._rng, "choice", side_effect=[self.holder, self.holder, self.leader]):
+        nodes = [self.holder, self.holder, *[self.leader] * len(functions)]
+        with mock.patch.object(self.client._rng, "choice", side_effect=nodes):
             sequence = self.cluster.run(self.client._send(requests, names_pending=True))
         self.client.sequences["k"] = sequence
         return sequence
@@ -45,10 +57,14 @@ class Scene:
             for value in (b"v", None):
                 write(self.cluster, self.leader, b"%d" % number, value)
 
-    def final_excuses(self):
+    def final_log(self):
         heal(self.cluster)
         log = LogInvariants(History(), InjectedFaults(tombstones_max=TOMBSTONES))
         log.check_responses(CommittedLog(self.cluster.invariants.committed))
+        return log
+
+    def final_excuses(self):
+        log = self.final_log()
         with counting_excuses(counts := {}):
             check_last_writes(self.client, log)
         return counts
@@ -124,3 +140,68 @@ def test_wiped_voter_must_have_had_a_write_at_all(new_scene, has_confirmed):
 
     with nullcontext() if has_confirmed else pytest.raises(InvariantBroken, match="was wiped before"):
         check_level_all(cluster, (scene.holder,), recorded)
+
+
+@pytest.mark.parametrize(("alone", "is_excused"), [("holder", True), ("leader", True), ("bystander", False)])
+def test_partition_must_cut_a_link_that_the_holder_needs(new_scene, alone, is_excused):
+    scene = new_scene()
+    nodes = sorted(NODES, key=lambda name: name != getattr(scene, alone))
+    scene.faults.append(Fault(0, 99, "halves", tuple(nodes), 1))
+    assert bool(scene.put_and("read").excuses) == is_excused
+
+
+def test_unreachable_holder_does_not_excuse_the_loss_of_a_later_write(new_scene):
+    scene = new_scene()
+    scene.faults.append(Fault(0, 99, "isolate", (scene.holder,)))
+    sequence = scene.put_and("write", "read")
+    pending, _, read = sequence.answered
+    read.shown = pending.value
+    scene.client._check_responses(sequence)
+    with pytest.raises(Violation, match="after its client had left"):
+        scene.final_excuses()
+
+
+def test_many_deletes_are_no_excuse_while_the_mark_is_kept(new_scene, monkeypatch):
+    monkeypatch.setattr(DeleteMarks, "is_deleted_after", lambda *_: False)
+    scene = new_scene()
+    scene.put_and("delete")
+    for _ in range(TOMBSTONES + 1):
+        scene.delete_other_keys(1)  # the same key each time, so there is only one more mark
+    with pytest.raises(Violation, match="last write was None"):
+        scene.final_excuses()
+
+
+@pytest.mark.parametrize("was_handed_off", [False, True])
+def test_lost_disk_excuses_only_what_was_not_handed_off(new_scene, monkeypatch, was_handed_off):
+    monkeypatch.setattr("kvstore.state.effects.hint_order.is_superseded", lambda *_: True)
+    scene = new_scene()
+    scene.faults.append(Fault(0, 0, "clock-jump", (scene.holder,), 5_000))  # no excuse either: the key has one write
+    isolate(scene.cluster, scene.holder)
+    scene.cluster.run_for(2.0)  # without a leader, the holder sends nothing that could arrive after the wipe
+    scene.put_and()
+    if was_handed_off:
+        heal(scene.cluster)
+    scene.cluster.wipe(scene.holder)
+
+    with pytest.raises(Violation, match="has ended with None") if was_handed_off else nullcontext():
+        assert scene.final_excuses() == {"lost_disk": 1}
+
+
+@pytest.mark.parametrize(
+    ("level", "is_held_up", "expected"),
+    [(None, False, [False, False]), (None, True, [True, False]), (11, True, [True, True])],
+)
+def test_late_copy_counts_only_until_the_acknowledged_one_is_in_the_log(new_scene, level, is_held_up, expected):
+    scene = new_scene(level)
+    cluster = scene.cluster
+    recorded = History().invoke("put", b"k", b"v", scene.holder, "one", cluster.time.now)
+    if is_held_up:
+        isolate(cluster, scene.holder)
+    recorded.receipt = write_one(cluster, scene.holder, b"k", b"v", b"name")
+    cluster.run_for(1.0)
+    write_one(cluster, scene.leader, b"k", b"v", b"name")
+    cluster.run_for(0.1)
+    before_healing = write(cluster, scene.leader, b"other", b"v").revision
+
+    log = scene.final_log()
+    assert [log.may_have_had_late_stamp(recorded, each) for each in (before_healing, before_healing + 1)] == expected

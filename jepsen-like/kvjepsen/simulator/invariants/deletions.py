@@ -1,10 +1,14 @@
-"""Counts the deletions in the log, to decide which of them the store was allowed to forget.
+"""Decides which deletions in the log the store has forgotten, and was allowed to forget.
 
 The manual promises to remember the last `tombstones_max` removals of any cause. From feature level 12 on, it also
 promises to remember as many deletes of clients, whether or not they found their key.
+
+A deletion counts as forgotten only if enough others have followed it in the log, and the replayed state has dropped it.
+The count alone is too generous, because a delete may not have been executed. The drop alone may be the store's fault.
 """
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from kvjepsen.simulator.invariants.replay import AppliedEntry
@@ -12,6 +16,10 @@ from kvstore.model import commands, steps, txn_steps
 from kvstore.model.primitives import successor
 from kvstore.model.results import APPLIED, NOT_FOUND
 from kvstore.model.transactions import Transaction
+from kvstore.state.base.records import RawTombstone
+from kvstore.state.contents import Contents
+from kvstore.state.ordering.delete_marks import DeleteMarks, Target
+from kvstore.state.ordering.tombstones import Tombstones
 
 DELETES_LEAVE_MARKS: Final = 12  # a feature level
 
@@ -26,13 +34,62 @@ class _Deletion(NamedTuple):
     is_marked: bool
 
 
-class Deletions:
-    """The deletions of a log so far."""
+class _ObservedTombstones(Tombstones):
+    """Reports each tombstone that is dropped for lack of room, but none that a write of its key replaces."""
 
-    def __init__(self, tombstones_max: float) -> None:
+    def __init__(self, count_max: float, on_drop: Callable[[Target], None]) -> None:
+        super().__init__()
+        self._count_max = count_max
+        self._on_drop = on_drop
+
+    def remove(self, key: bytes) -> RawTombstone:
+        if len(self) > self._count_max:
+            self._on_drop(key)
+        return super().remove(key)
+
+
+class _ObservedMarks(DeleteMarks):
+    """Reports each mark of a key that is dropped."""
+
+    def __init__(self, on_drop: Callable[[Target], None]) -> None:
+        super().__init__()
+        self._on_drop = on_drop
+
+    def trim(self, keys_max: int) -> None:
+        before = dict(self.rows())
+        super().trim(keys_max)
+        for target in before.keys() - dict(self.rows()).keys():
+            self._on_drop(target)
+
+
+class _Drops:
+    """The revisions of `contents` at which one of its tables has dropped each key."""
+
+    def __init__(self, contents: Contents) -> None:
+        self._contents = contents
+        self._revisions: dict[Target, list[int]] = {}
+
+    def record(self, key: Target) -> None:
+        self._revisions.setdefault(key, []).append(self._contents.revision)
+
+    def include(self, key: bytes, since: float, until: float) -> bool:
+        return any(math.floor(since) <= revision <= until for revision in self._revisions.get(key, ()))
+
+
+class Deletions:
+    """The deletions of a log so far. `contents` is the empty state on which the log will be replayed."""
+
+    def __init__(self, contents: Contents, tombstones_max: float) -> None:
         self._tombstones_max = tombstones_max
         self._deletions: list[_Deletion] = []
         self._requests: list[tuple[int, int, int]] = []  # log index, revision before it, deletes of keys at most
+
+        self.dropped_tombstones = _Drops(contents)
+        self._dropped_marks = _Drops(contents)
+        if tombstones_max < math.inf:
+            # One entry can drop a key and then write it, so the state between two entries does not show every drop.
+            contents.tombstones = _ObservedTombstones(tombstones_max, self.dropped_tombstones.record)
+            contents.delete_marks = _ObservedMarks(self._dropped_marks.record)
 
     def record(self, entry: AppliedEntry) -> None:
         """Add the next entry."""
@@ -47,8 +104,8 @@ class Deletions:
         if count := _count_deletes(entry):
             self._requests.append((entry.log_index, entry.revision_before, count))
 
-    def may_be_forgotten(self, key: bytes, since: float, until: float) -> bool:
-        """Whether `key` was deleted at the revision `since` or later, and enough deletions had followed by `until`."""
+    def is_forgotten(self, key: bytes, since: float, until: float) -> bool:
+        """Whether `key` was deleted at the revision `since` or later, and that was rightly forgotten by `until`."""
         return any(
             not self._has_tombstone(each, until) and not self._has_mark(each, until)
             for each in self._deletions
@@ -56,12 +113,15 @@ class Deletions:
         )
 
     def _has_tombstone(self, deletion: _Deletion, until: float) -> bool:
-        later = (each for each in self._deletions if each.is_removal and deletion.revision <= each.revision <= until)
-        return deletion.is_removal and len({each.key for each in later}) <= self._tombstones_max
+        removals = (each for each in self._deletions if each.is_removal)
+        later = {each.key for each in removals if deletion.revision <= each.revision <= until}
+        is_dropped = self.dropped_tombstones.include(deletion.key, deletion.revision, until)
+        return deletion.is_removal and not (is_dropped and len(later) > self._tombstones_max)
 
     def _has_mark(self, deletion: _Deletion, until: float) -> bool:
         later = (count for index, before, count in self._requests if index >= deletion.log_index and before <= until)
-        return deletion.is_marked and sum(later) <= self._tombstones_max
+        is_dropped = self._dropped_marks.include(deletion.key, deletion.revision, until)
+        return deletion.is_marked and not (is_dropped and sum(later) > self._tombstones_max)
 
 
 def _marked_deletes(entry: AppliedEntry, status: int) -> Iterator[tuple[bytes, int]]:

@@ -27,19 +27,26 @@ from kvjepsen.simulator.level_one import (
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH
+from kvstore.state.contents import Contents
 from kvstore.state.machine import Machine
 
-_EXPIRY_IS_NO_WRITE: Final = 9  # a feature level
+# Feature levels
+_EXPIRY_IS_NO_WRITE: Final = 9
+_EARLIEST_COPY_COUNTS: Final = 12
 
 
 class _Hint(NamedTuple):
-    """A write at level ONE in the log. `value` is None for a delete; the other fields are those of `Outcome`."""
+    """A write at level ONE in the log, with fields of `Outcome`. `value` is None for a delete.
+
+    After the revision `backdates_after`, its stamp counts instead of that of a later copy.
+    """
 
     key: bytes
     value: bytes | None
     revision: int | None
     decided_by: int
     by_copy: bool
+    backdates_after: float
 
 
 class LogInvariants(Evidence):
@@ -47,13 +54,14 @@ class LogInvariants(Evidence):
 
     def __init__(self, history: History, faults: InjectedFaults) -> None:
         super().__init__(history, faults)
-        self.machine = Machine()
+        contents = Contents()
+        self.machine = Machine(contents)
         self._written: dict[int, tuple[bytes, bytes | None]] = {}  # puts and deletes, by revision
         self._hints: dict[str, _Hint] = {}  # by receipt
         self._first_copies: dict[bytes, tuple[str, int]] = {}  # receipt and `decided_by`, by idempotency key
         self._stamps: defaultdict[bytes, list[tuple[int, Stamp]]] = defaultdict(list)
         self._copy_stamps: defaultdict[tuple[bytes, int], list[Stamp]] = defaultdict(list)  # by key and revision
-        self._deletions = Deletions(faults.tombstones_max)
+        self._deletions = Deletions(contents, faults.tombstones_max)
         self._drops_tombstones_from = math.inf  # a revision
         self._old_rule_changes: list[tuple[int, bytes]] = []
         self._old_rules_until = 0
@@ -149,7 +157,8 @@ class LogInvariants(Evidence):
                 first, decided_by = self._first_copies.setdefault(op.idempotency_key, (first, decided_by))
             value = op.value if isinstance(op, HintedPut) else None
             revision = result.revision if result.status == APPLIED else None
-            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt)
+            backdates_after = entry.revision_before if entry.feature_level_before >= _EARLIEST_COPY_COUNTS else math.inf
+            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt, backdates_after)
             if revision is not None and op.idempotency_key is not None:
                 stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
                 self._copy_stamps[op.key, revision].append(stamp)
@@ -169,13 +178,25 @@ class LogInvariants(Evidence):
         return None
 
     def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
-        return self._deletions.may_be_forgotten(key, since, until)
+        return self._deletions.is_forgotten(key, since, until)
 
     def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
         return any(
             written == key and after < revision < before and min(stamps) < stamps[0]
             for (written, revision), stamps in self._copy_stamps.items()
         )
+
+    def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
+        hint = self._hints.get(write.receipt or "") or self._renumbered_hint(write)
+        if hint is None or hint.revision is None or not hint.by_copy:
+            return False
+        # A delete is backdated through its tombstone.
+        has_lost_tombstone = self._deletions.dropped_tombstones.include(hint.key, hint.revision, hint.backdates_after)
+        return revision <= hint.backdates_after or has_lost_tombstone
+
+    def has_hint(self, receipt: str) -> bool:
+        """Whether the write with `receipt` was handed off."""
+        return receipt in self._hints
 
     def revision_of_put(self, key: bytes, value: bytes) -> int:
         """The revision at which `key` got `value`; 0 if it never did."""

@@ -24,19 +24,18 @@ def _check_final_value(client: OrderClient, log: LogInvariants, key: str, sequen
     if sequence.failed is not None and sequence.failed.f != "read" and final == _written_value(sequence.failed):
         return
 
-    if Excuse.LOST_DISK.covers(client.has_lost_disk(sequence)):
-        return
-    if Excuse.WRONG_CLOCKS.covers(sequence.holders and client.have_clocks_been_wrong()):
-        return
-    found_nothing = last_write is not None and last_write.error == ABSENT
-    if Excuse.HELD_LEVEL.covers(found_nothing and log.has_ignored_delete(key.encode())):
+    if last_write is not None and last_write.level == "one":
+        was_handed_off = log.has_hint(client.receipts[last_write.i])
+        if Excuse.LOST_DISK.covers(not was_handed_off and client.has_lost_disk(sequence, last_write)):
+            return
+    if client.excuse_by_clocks(sequence, last_write):
         return
     problem = f"{key} has ended with {final}, but its client's last write was {_written_value(last_write)}"
     _require_excuse(log, problem, sequence, last_write)
 
 
 def _require_excuse(log: LogInvariants, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
-    if not _excuse_by_dropped_tombstone(log, sequence, write):
+    if not _excuse_by_tombstones(log, sequence, write):
         raise Violation(f"out of order: {problem}")
 
 
@@ -44,11 +43,13 @@ def _written_value(write: Operation | None) -> int | None:
     return None if write is None or write.f == "delete" else write.i
 
 
-def _excuse_by_dropped_tombstone(log: LogInvariants, sequence: RequestSequence, last_write: Operation | None) -> bool:
-    """Whether the log shows that `last_write` has lost its effect because the store keeps few tombstones."""
+def _excuse_by_tombstones(log: LogInvariants, sequence: RequestSequence, last_write: Operation | None) -> bool:
+    """Whether the log shows that `last_write` has lost its effect because a tombstone or mark is missing."""
     if last_write is None:
         return False
     key = str(last_write.key).encode()
+    if Excuse.HELD_LEVEL.covers(last_write.error == ABSENT and log.has_ignored_delete(key)):
+        return True
     if Excuse.HELD_LEVEL.covers(last_write.level == "one" and log.has_lost_hint_to_old_rule(key)):
         return True
 

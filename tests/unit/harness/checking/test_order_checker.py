@@ -2,9 +2,10 @@
 
 import pytest
 
+from kvcluster.faults import cut_pairs
 from kvjepsen.checking import order
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.records import ABSENT, ANY_NODE, UNMET, Fault
+from kvjepsen.records import ABSENT, ANY_NODE, UNMET, Fault, Observation
 from tests.support.harness.histories import history, op
 
 
@@ -42,7 +43,6 @@ def test_only_a_slow_request_of_a_moving_client_may_have_given_up():
         ([], "n1", 12, Verdict.INVALID),
         (["clock-set"], "n1", 12, Verdict.INVALID),
         (["kill"], "n2", 12, Verdict.INVALID),
-        (["bridge"], "n2", 12, Verdict.UNKNOWN),
         (["kill"], ANY_NODE, 12, Verdict.UNKNOWN),
         (["kill", "kill ends"], "n1", 2_000, Verdict.UNKNOWN),
         (["kill", "kill ends"], "n1", 4_000, Verdict.INVALID),
@@ -62,3 +62,49 @@ def test_full_disks_are_an_exception_while_they_last():
 def test_only_a_wrong_clock_excuses_a_superseded_write():
     assert verdict(at_quorum("read"), "clock-set", fail="superseded") is Verdict.UNKNOWN
     assert verdict(at_quorum("read"), "kill", fail="superseded") is Verdict.INVALID
+
+
+def verdict_of_three(fault, leaders, *operations):
+    """`leaders` has the leader of each term, or None if it was not observed. The first one precedes `fault`."""
+    recorded = history(*operations)
+    recorded.faults = [fault]
+    recorded.observations = [
+        Observation(2 * term, 2 * term, name, {"term": term, "role": "leader" if name == leader else "follower"})
+        for term, leader in enumerate(leaders, 1)
+        for name in ("n1", "n2", "n3")
+    ]
+    return order.check(recorded).verdict
+
+
+@pytest.mark.parametrize(
+    ("groups", "leaders", "is_excused"),
+    [
+        ("n1|n2 n3", ["n2"], True),
+        ("n1|n2 n3", ["n1"], True),
+        ("n1 n2|n3", ["n3"], True),
+        ("n1 n2|n3", ["n2"], False),
+        ("n1 n2|n3", ["n1"], False),
+        ("n1|n3", ["n2"], False),
+        ("n1|n3", ["n2", "n3"], True),
+        ("n1|n3", ["n2", None], True),
+        ("n2|n3", ["n2", None], False),
+    ],
+)
+def test_partition_must_cut_the_holder_off_from_a_leader_or_the_majority(groups, leaders, is_excused):
+    links = cut_pairs([group.split() for group in groups.split("|")])
+    partition = Fault(3, 3, "bridge", "n1", {"cut_links": links})
+    write = op("write", 1, (10, 11), level="one", node="n1")
+    found = verdict_of_three(partition, leaders, write, at_quorum("read", ended=500, node=ANY_NODE))
+    assert found is (Verdict.UNKNOWN if is_excused else Verdict.INVALID)
+
+
+@pytest.mark.parametrize(("full", "expected"), [("n1", Verdict.INVALID), ("n1,n2", Verdict.UNKNOWN)])
+def test_full_disks_must_leave_no_majority(full, expected):
+    write = op("write", 1, (10, 11), level="one")
+    assert verdict_of_three(Fault(3, 3, "disk-full", full, None), ["n1"], write, at_quorum("read")) is expected
+
+
+def test_fault_of_a_node_that_has_handed_off_is_no_excuse():
+    handed_off = op("write", 0, (5, 6), level="one", node="n1"), op("read", 0, (7, 8), level="quorum")
+    missed = op("write", 1, (10, 11), level="one", node="n2"), at_quorum("read", 0, ended=500, node=ANY_NODE)
+    assert verdict_of_three(Fault(9, 9, "kill", "n1", None), ["n3"], *handed_off, *missed) is Verdict.INVALID
