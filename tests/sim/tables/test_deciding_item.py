@@ -5,30 +5,40 @@ All pages, batches, slices and caches hold two items here.
 
 import asyncio
 import json
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from kvjepsen.simulator.knobs import SIZES, knobs_set
+from kvjepsen.simulator.redis.client import Failure
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits
 from kvstore.client import Put, txn
 from kvstore.client._calls import lock_queue
 from kvstore.client.leases import LeaseGroup
-from kvstore.errors import CorruptData, PreconditionFailed
-from kvstore.model import commands
+from kvstore.errors import Compacted, CorruptData, PreconditionFailed
+from kvstore.model import commands, settings
+from kvstore.model.primitives import Stamp, database_prefix
 from kvstore.model.transactions import transaction
 from kvstore.model.txn_steps import Get
+from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.staleness import StalenessTracker
+from kvstore.redis.patterns import Glob
+from kvstore.state.lifetimes.expiry_deadlines import is_pinned
 from kvstore.state.machine import Machine
+from kvstore.state.ordering.clock_steps import ClockSteps
 from kvstore.state.snapshots.snapshot import SnapshotLoader
+from kvstore.storage.entry import NOOP, LogEntry
 from tests.support.servers.etcd_server import b64
 from tests.support.store.machines import apply, load, new_machine
 from tests.support.store.sick_nodes import Site
-from tests.support.store.sim_levels import QUORUM, write_one
+from tests.support.store.sim_levels import QUORUM, isolate, write_one
+from tests.support.table_store import TableStore
 
 BOUND = 2
 POSITIONS = range(2 * BOUND + 1)
@@ -38,6 +48,8 @@ COUNTS = [
     *(name for name in SIZES[1, 2, 3].split() if name.isupper()),
     *("CLIENT_BATCH_OPS_MAX", "DELETE_PART_KEYS_MAX", "ETCD_RANGE_PAGE_KEYS_MAX", "RANGE_LIMIT_DEFAULT"),
     *("REDIS_KEYS_PAGE_KEYS_MAX", "REDIS_SCAN_COUNT_DEFAULT", "SLICE_ITEMS_MAX"),
+    *("RENAMED_EVENTS_MAX", "_INTERSECTION_LOOKUPS_MAX", "_RANGE_MARKS_MAX", "_REQUIRED_BYTES_MAX"),
+    *("_SEARCHED_BYTES_MAX", "_STEPS_BACK_KEPT", "stream_groups_max"),
 ]
 ONE_ITEM_EACH = ["HINTS_BATCH_BYTES_MAX", "_ROW_BYTES_MAX", "_ROW_DETAIL_BYTES_MAX", "_SLICE_BYTES"]
 
@@ -249,3 +261,159 @@ def test_lagging_node_never_counts_as_fresher_than_it_is(position):
     for index in POSITIONS:
         tracker.record(commit_index=index, as_of_s=index)
     assert min(position, BOUND - 1) <= tracker.as_of(applied_index=position) <= position
+
+
+def is_among_newest(position):
+    return position >= len(POSITIONS) - BOUND
+
+
+def test_only_the_newest_abandoned_stamps_delay_no_request_again():
+    def is_delayed_by(stamp):
+        began_s = cluster.time.now
+        site.run(cluster.call(leader, lambda node: node.wait_for_stamps([stamp], timeout_s=1.0)))
+        return cluster.time.now - began_s > 0.1
+
+    with closing(Site(3)) as site:
+        cluster = site.cluster
+        leader, holder, _ = site.names
+        isolate(cluster, holder)
+        receipts = [write_one(cluster, holder, each.encode(), b"v") for each in KEYS]
+        stamps = [acknowledgement_stamp(cluster.node(holder).stamp(), receipt) for receipt in receipts]
+
+        assert all(map(is_delayed_by, stamps))
+        for position in reversed(POSITIONS):
+            assert is_delayed_by(stamps[position]) != is_among_newest(position)
+
+
+def test_new_leader_never_continues_the_expiry_clock_of_another_term(position):
+    """Its log ends in the term that decides. If it has dropped that term's estimate, it treats the gap as downtime."""
+    clock = ExpiryClock(lambda: 0.0, SimpleNamespace(machine=new_machine()))
+    for each in POSITIONS:
+        clock.on_reading(term=1 + each, ms=10_000 + each)
+    clock.lead(99, [LogEntry(NOOP, 1, 1 + position)])
+
+    is_kept = is_among_newest(position + 1)  # the latest term does not count against the bound
+    assert clock.now_ms() == (10_000 + position if is_kept else 0)
+    assert clock.has_unrecorded_downtime != is_kept
+
+
+def test_only_the_newest_locks_without_a_deadline_are_pinned_by_expire(site, key, position):
+    for name, value in (settings.database_bytes_max(1), 1 << 20), (settings.eviction_setting_name(1), 1):
+        op = commands.set_setting(name, value)
+        site.run(site.cluster.call("n1", lambda node, op=op: node.write(op, timeout_s=1)))
+    for each in KEYS:
+        assert redis(site, "SELECT 1", f"SETNX {each} owner") == 1
+    assert redis(site, "SELECT 1", f"EXPIRE {key} 60") == 1
+
+    machine = site.leader.machine
+    assert is_pinned(machine.deadlines.strings.get(database_prefix(1) + key.encode())) == is_among_newest(position)
+    assert load(machine.snapshot()).database_bytes(1) == machine.database_bytes(1)
+
+
+def test_failed_etcd_lock_leaves_the_queue_behind_the_only_older_key(site, key, others):
+    lease = etcd(site, "lease/grant", TTL=60)["ID"]
+    own_key = f"k/{int(lease):x}"
+    put(site, [key])
+    etcd(site, "kv/put", key=b64(own_key), lease=lease)  # as an earlier attempt of the same client does
+    put(site, others)
+
+    request = json.dumps({"name": b64("k"), "lease": lease}).encode()
+    assert site.run(site.protocols.http("n1", "POST", "/v3/lock/lock", body=request, timeout_s=0.2)) is None
+    site.cluster.run_for(0.5)
+    assert redis(site, "KEYS k/*") == [each.encode() for each in KEYS]
+
+
+def test_etcd_reports_only_the_revoked_lease_of_a_stream_as_expired(site, position, monkeypatch):
+    monkeypatch.setattr("kvstore.etcd.lease._RENEWALS_AT_ONCE_MAX", BOUND)
+    leases = [etcd(site, "lease/grant", TTL=60)["ID"] for _ in POSITIONS]
+    etcd(site, "lease/revoke", ID=leases[position])
+
+    body = "\n".join(json.dumps({"ID": lease}) for lease in leases).encode()
+    reply = site.run(site.protocols.http("n1", "POST", "/v3/lease/keepalive", body=body, timeout_s=1))
+    results = [json.loads(line)["result"] for line in reply.body.splitlines()]
+    assert [(each["ID"], "TTL" in each) for each in results] == [(each, each != leases[position]) for each in leases]
+
+
+def test_only_the_newest_deleted_ranges_supersede_a_pending_write(key, position):
+    machine = new_machine()
+    for each in KEYS:
+        apply(machine, commands.delete_range(each.encode(), each.encode() + b"z"), at=1_000)
+    for state in (machine, load(machine.snapshot())):
+        assert state.is_superseded(key.encode(), Stamp(500, 0, "n2", 1)) == is_among_newest(position)
+
+
+def test_stamp_from_the_future_is_capped_even_if_its_clock_step_is_forgotten(position):
+    steps = ClockSteps()
+    for revision in POSITIONS:
+        steps.add(revision, from_ms=9_000, to_ms=1_000 + revision)
+    capped_ms, *_ = steps.effective((9_000, 0, "n1", 0), revision=position)
+    assert capped_ms == 1_000 + max(position, len(POSITIONS) - BOUND)
+
+
+def test_only_the_lease_that_is_not_due_keeps_its_keys(site, kv, key):
+    leases = [commands.grant(60_000 if each == key else 1_000) for each in KEYS]
+
+    async def grant_together(node):
+        return await asyncio.gather(*(node.write(op, timeout_s=1) for op in leases))
+
+    for each, granted in zip(KEYS, site.run(site.cluster.call("n1", grant_together)), strict=True):
+        puts = [txn.Put(f"{each}/{part}", "v", lease=granted.result.revision) for part in range(BOUND + 1)]
+        site.run(kv.txn(then=puts))
+    site.cluster.run_for(1.5)
+    assert redis(site, "KEYS k/*") == [f"{key}/{part}".encode() for part in range(BOUND + 1)]
+
+
+def test_past_range_is_exact_or_refused(site, kv, position):
+    revision = put(site, KEYS, "old")
+    put(site, KEYS[: position + 1], "new")
+    with knobs_set({"PAST_KEYS_MAX": BOUND}), nullcontext() if position < BOUND else pytest.raises(Compacted):
+        page = site.run(kv.range("k/", revision=revision, limit=len(KEYS)))
+        assert [record.value for _, record in page.records] == [b"old"] * len(KEYS)
+
+
+def test_one_byte_of_a_pattern_decides_in_short_and_long_keys(position):
+    head = b"a" * position
+    pattern = Glob(b"*" + head + b"x*")
+    assert list(filter(pattern.matches, pattern.candidates([head + b"x", head + b"y"]))) == [head + b"x"]
+
+
+@pytest.mark.parametrize(
+    ("add", "command", "count"),
+    [
+        ("XADD source * field {}", "RENAME source target", "XLEN target"),
+        ("ZADD source 1 {}", "ZINTERSTORE target 1 source", "ZCARD target"),
+    ],
+)
+@pytest.mark.parametrize("size", [BOUND, BOUND + 1])
+def test_command_handles_every_element_or_is_refused(site, add, command, count, size):
+    reply = redis(site, *map(add.format, range(size)), command)
+    assert isinstance(reply, Failure) == (size > BOUND)
+    assert redis(site, count) == (0 if size > BOUND else size)
+
+
+def test_only_the_groups_beyond_the_bound_are_refused(site):
+    replies = [redis(site, f"XGROUP CREATE stream {each} $ MKSTREAM") for each in KEYS]
+    assert [reply == b"OK" for reply in replies] == [position < BOUND for position in POSITIONS]
+    assert len(redis(site, "XINFO GROUPS stream")) == BOUND
+
+
+def test_client_reads_pages_up_to_the_last_key_within_its_limit(site, kv, position):
+    async def keys(**options):
+        pages = kv.pages("k/", limit=position + 1, **options)
+        return [key.decode() async for page in pages for key, _ in page.records]
+
+    put(site, KEYS)
+    assert site.run(keys()) == KEYS[: position + 1]
+    assert site.run(keys(reverse=True)) == KEYS[::-1][: position + 1]
+
+
+def test_client_acquires_the_only_free_lock_among_many_at_once(key, others, monkeypatch):
+    async def contend(kv):
+        await kv.batch([Put(f"{each}/{999:016x}", "holder") for each in others])
+        attempts = (asyncio.wait_for(kv.lock(each).acquire(), 0.5) for each in KEYS)
+        return await asyncio.gather(*attempts, return_exceptions=True)
+
+    monkeypatch.setattr(lock_queue, "CLIENT_LOCKS_JOINING_MAX", BOUND)
+    with TableStore() as store:
+        results = store.run_with_client(contend)
+    assert [isinstance(result, Exception) for result in results] == [each != key for each in KEYS]

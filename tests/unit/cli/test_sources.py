@@ -189,6 +189,13 @@ async def test_text_that_only_looks_encoded_stays_text(values: list[str]) -> Non
     assert await read(ndjson(rows)) == ({row["key"].encode(): row["value"].encode() for row in rows}, [])
 
 
+@pytest.mark.parametrize(("encoded", "is_refused"), [(63, False), (64, True)])
+async def test_one_plain_value_among_the_first_64_shows_that_all_are_text(encoded: int, is_refused: bool) -> None:
+    values = [b64(b"green apple")] * encoded + ["plain text"]
+    keys, problems = await read(ndjson([{"key": f"k{number}", "value": value} for number, value in enumerate(values)]))
+    assert (len(keys), len(problems)) == ((0, 1) if is_refused else (len(values), 0))
+
+
 async def test_explicit_format_is_honoured() -> None:
     bare = ndjson([{"key": b64(key), "value": b64(value)} for key, value in KEYS.items()])
     assert await read(bare, "etcd") == (KEYS, [])
