@@ -137,16 +137,21 @@ async def _view(client: Client, query: queries.Query[T]) -> T:
     return result
 
 
-async def check_are_streams(client: Client, names: Sequence[bytes], level: Level) -> None:
+async def check_are_streams(client: Client, names: Sequence[bytes], *, writes: bool) -> None:
     """Raises CommandError if one of `names` holds another type, and no stream of the same name.
 
-    Unless this node knows all of them as streams, it first catches up as `level` requires. Raises KvError.
+    Unless this node knows all of them as streams, it first catches up at the client's level. Raises KvError.
     """
     store = client.services.store
     if all(store.machine.streams.get(name) is not None for name in names):
         return
-    if not client.session.is_fresh:
-        await client.services.executor.wait_until_fresh(level, names)
+
+    if writes:
+        # The write level may be lower than the read level, so this wait does not count for the command's reads.
+        await client.services.executor.wait_until_fresh(client.session.write_level, names)
+    else:
+        await client.services.executor.ensure_fresh(client.session, names)
+
     for name in names:
         if store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None:
             raise wrong_type()

@@ -47,8 +47,7 @@ async def execute(client: Client, access: Access, command: Command, arguments: l
 
 async def _run(client: Client, command: Command, arguments: list[bytes]) -> Reply:
     if command.group == "stream":
-        level = client.session.write_level if command.writes else client.session.read_level
-        await check_are_streams(client, command.keys_of(arguments), level)
+        await check_are_streams(client, command.keys_of(arguments), writes=command.writes)
     if command.served is not None:
         return await command.served(client, arguments)
     call = client.call(command, arguments)

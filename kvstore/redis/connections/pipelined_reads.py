@@ -66,8 +66,7 @@ class PipelinedReads:
 
         following, keys = self._queued_reads(client)
         if following:
-            await client.services.executor.wait_until_fresh(session.read_level, [*command.keys_of(arguments), *keys])
-            session.is_fresh = True
+            await client.services.executor.ensure_fresh(session, [*command.keys_of(arguments), *keys])
             self.covered.extend(following)
 
     def _queued_reads(self, client: Client) -> tuple[list[list[bytes]], list[bytes]]:

@@ -133,8 +133,7 @@ class Executor:
     async def execute(self, command: CommandTraits, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
         """The reply of one command on `keys`. Raises KvError, CommandError."""
         if not command.writes:
-            if not levels.is_fresh:
-                await self.wait_until_fresh(levels.read_level, keys)
+            await self.ensure_fresh(levels, keys)
             return await self._read(call, levels.read_level)
         queued = keys if self.may_conflict(command, call.arguments) else ()
         if len(queued) == 1:
@@ -154,6 +153,12 @@ class Executor:
         return for_locks and any(map(self.key_locks.is_held, names))
 
     # -- reads
+
+    async def ensure_fresh(self, levels: Levels, keys: Sequence[bytes]) -> None:
+        """Wait until `keys` can be read, unless the connection's current command has waited. Raises KvError."""
+        if not levels.is_fresh:
+            await self.wait_until_fresh(levels.read_level, keys)
+            levels.is_fresh = True
 
     async def wait_until_fresh(self, level: Level, footprint: Footprint) -> None:
         """Wait until what this node has applied of `footprint` is as fresh as `level` requires. Raises KvError."""

@@ -118,6 +118,12 @@ def test_redis_pipelines(cluster, redis, write, level, reads, replies, round_tri
         assert redis(*for_each_name(reads)) == replies * ITEMS
 
 
+@pytest.mark.parametrize(("line", "reply"), [("XLEN s", 0), ("XRANGE s - +", []), ("XREAD STREAMS s t 0 0", None)])
+def test_read_of_an_absent_stream(cluster, redis, line, reply):
+    with within_round_trips(cluster, 1):
+        assert redis(line) == [reply]
+
+
 @pytest.mark.parametrize(("command", "after"), [("XREAD", "$"), ("XREADGROUP GROUP g c", ">")])
 def test_read_of_many_idle_streams(cluster, redis, command, after):
     redis(*for_each_name("XGROUP CREATE {} g $ MKSTREAM"))
