@@ -203,7 +203,7 @@ class Server:
             self._start_key_reloads(key_source, vault, keys_digest)
         self._start_background_work(opened.identity, vault, tls)
         for journal in (opened.journal, opened.hints):
-            self._run_until_closed(guard_journal(journal))
+            self._run_until_closed(guard_journal(journal, self._node.failed))
         self._set_up_process()
         engine, election_s = self._node.engine, config.election_ms_max / 1000
         self._run_until_closed(

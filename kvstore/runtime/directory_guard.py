@@ -7,6 +7,7 @@ restart finds, and count as a healthy copy until it needs its next file.
 import asyncio
 import errno
 import os
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.errors import CorruptData
@@ -17,8 +18,8 @@ _MISSING_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE})
 _ADVICE: Final = "If it was moved, move it back. Otherwise replace this member: docs/runbooks/lost-disk.md"
 
 
-async def guard_journal(journal: Journal) -> None:
-    """Raise CorruptData once the segment that `journal` writes to is no longer at its path."""
+async def guard_journal(journal: Journal, stop: Callable[[CorruptData], object]) -> None:
+    """Call `stop` once the segment that `journal` writes to is no longer at its path."""
     last_inode: dict[str, int] = {}  # by path; only that of the last check
     while True:
         path = journal.segments[-1].path
@@ -32,5 +33,6 @@ async def guard_journal(journal: Journal) -> None:
 
         # If another segment has begun meanwhile, the journal may have removed this one itself.
         if is_gone and path == journal.segments[-1].path:
-            raise CorruptData(path, 0, "this open file was deleted, moved or replaced", _ADVICE)
+            stop(CorruptData(path, 0, "this open file was deleted, moved or replaced", _ADVICE))
+            return
         await asyncio.sleep(CHECK_EVERY_S)

@@ -83,7 +83,7 @@ async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> Non
 
 
 @pytest.mark.parametrize("part", ["", "journal", "intents"])
-async def test_node_stops_when_its_files_are_deleted(server, tmp_path, monkeypatch, part):
+async def test_node_stops_when_its_files_are_deleted(server, tmp_path, monkeypatch, caplog, part):
     monkeypatch.setattr("kvstore.runtime.directory_guard.CHECK_EVERY_S", 0.01)
     await server.start()
     try:
@@ -91,6 +91,7 @@ async def test_node_stops_when_its_files_are_deleted(server, tmp_path, monkeypat
         assert not server._stopped.done()
         shutil.rmtree(tmp_path / part, ignore_errors=True)
         assert await asyncio.wait_for(server.until_stopped(), PATIENCE_S) == CorruptData.exit_code
+        assert not [record for record in caplog.records if record.exc_info], "a traceback hides the message"
     finally:
         await server.close()
 

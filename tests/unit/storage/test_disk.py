@@ -38,8 +38,11 @@ async def test_guard_accepts_a_compacted_segment_but_not_a_replaced_one(tmp_path
 
     monkeypatch.setattr("kvstore.runtime.directory_guard.CHECK_EVERY_S", 0)
     monkeypatch.setattr(asyncio, "to_thread", after_next_event)
-    with pytest.raises(CorruptData, match=r"2\.seg"):
-        await asyncio.wait_for(guard_journal(journal), PATIENCE_S)
+    errors = []
+    await asyncio.wait_for(guard_journal(journal, errors.append), PATIENCE_S)
+    (error,) = errors
+    assert isinstance(error, CorruptData)
+    assert "2.seg" in str(error)
     assert not events
 
 
