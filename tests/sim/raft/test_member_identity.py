@@ -8,7 +8,7 @@ import pytest
 from kvstore.config import Address
 from kvstore.errors import KvError, NotAVoter
 from kvstore.model.primitives import Level
-from tests.support.store.changing_cluster import ChangingCluster
+from tests.support.store.changing_cluster import PORT, ChangingCluster
 
 
 @pytest.fixture
@@ -130,6 +130,20 @@ def test_successor_joins_and_leads_while_the_removed_node_runs(cluster, pause_s,
     cluster.join("n4")
     cluster.assert_serves()
     cluster.wait_until(lambda: cluster.node("n3").fence.removed, "the removed node is not fenced")
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.5, 3.0])
+def test_removed_node_does_not_take_the_place_of_a_successor_that_starts_late(cluster, pause_s):
+    cluster.remove("n3")
+    cluster.run_for(pause_s)
+    cluster.on_leader(lambda node: node.membership.add("n3", f"n3b:{PORT}", 2))
+    cluster.members.append("n3")
+    cluster.run_for(3.0)
+    assert cluster.node("n1").engine.configuration.member("n3").is_unregistered_learner
+
+    cluster.start_elsewhere("n3")
+    cluster.assert_serves()
+    assert cluster.node("n3").fence.removed
 
 
 def test_lagging_member_leaves_the_removed_node_for_its_successor():

@@ -3,7 +3,17 @@
 import pytest
 
 from kvstore.errors import NotAVoter
-from tests.support.store.sim_levels import ALL, alarms, heal, isolate, leader_and_followers, running, write
+from tests.support.store.sim_levels import (
+    ALL,
+    alarms,
+    heal,
+    isolate,
+    leader_and_followers,
+    running,
+    value,
+    write,
+    write_one,
+)
 
 
 def check_removal(cluster, name):
@@ -25,6 +35,24 @@ def test_removed_member_reports_removal_until_added_again(cluster):
     cluster.run_for(3.0)
     assert running(cluster, removed).ready() is None
     assert write(cluster, leader, b"key", b"1", ALL).acked == 3
+
+
+def test_member_that_is_added_again_hands_off_its_writes_but_undoes_no_later_one(cluster):
+    leader, removed, _ = leader_and_followers(cluster)
+    isolate(cluster, removed)
+    cluster.run_for(2.0)
+    for key in (b"kept", b"replaced"):
+        write_one(cluster, removed, key, b"old")
+    cluster.run_for(1.0)  # more than the clocks differ
+
+    cluster.run(cluster.call(leader, lambda node: node.remove_member(removed, force=True, timeout_s=5)))
+    write(cluster, leader, b"replaced", b"new")
+    heal(cluster)
+    assert value(cluster, leader, b"kept", ALL) is None
+
+    cluster.run(cluster.call(leader, lambda node: node.add_member(removed, f"{removed}:8481", timeout_s=5)))
+    cluster.run_for(3.0)
+    assert [value(cluster, leader, key, ALL) for key in (b"kept", b"replaced")] == [b"old", b"new"]
 
 
 def test_isolated_member_reports_neither_removal_nor_leader_change(cluster):
