@@ -78,7 +78,10 @@ class Leases(Service):
                     yield LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=ttl_ms // 1000)
 
     async def _renew(self, store: Store, ids: list[int], call: Call) -> list[int]:
-        """A node that is cut off would wait for its leader until the deadline, by when a short lease has expired."""
+        """Renew the leases `ids`. Fail as soon as this node becomes unavailable.
+
+        The client can then renew at another node. If the call waited for its deadline, a short lease would expire.
+        """
 
         def give_up(_reason: str) -> None:
             if not timeout.expired():

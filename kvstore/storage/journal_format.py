@@ -87,7 +87,7 @@ CORRUPTION_ADVICE: Final = (
 )
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
-_BLOCK_BYTES: Final = 4096
+BLOCK_BYTES: Final = 4096
 _PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of all of it
 _HEADER = struct.Struct("<HHIIQ8sQQQQQ")
 _CRC = struct.Struct("<I")
@@ -159,7 +159,7 @@ def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tu
 def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -> tuple[bytes, bytes]:
     tail: bytes = msgpack.packb([header.voted_for, header.configuration.as_wire()])
     length = _PREAMBLE.size + _HEADER.size + more + len(tail)
-    start = max(limits.SEGMENT_HEADER_BYTES, (length + 2 * _BLOCK_BYTES - 1) // _BLOCK_BYTES * _BLOCK_BYTES)
+    start = max(limits.SEGMENT_HEADER_BYTES, (length + 2 * BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES)
     fixed = _HEADER.pack(
         version,
         header.flags,

@@ -6,8 +6,8 @@ from contextlib import closing, contextmanager
 from typing import Final
 
 from kvstore.storage.disk import Disk, read_file
+from kvstore.storage.journal_format import BLOCK_BYTES
 
-BLOCK_BYTES: Final = 4096
 # Not zeros, which in a journal mean that nothing was written.
 _FILLER: Final = b"\xff"
 # ext4 and XFS report damaged metadata as EBADMSG or EUCLEAN, which only Linux defines.

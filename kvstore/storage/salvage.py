@@ -18,7 +18,7 @@ from kvstore.errors import CorruptData, NewerFormat
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import EntryId, LogEntry
-from kvstore.storage.read_errors import BLOCK_BYTES, read_around_errors, suppress_read_error
+from kvstore.storage.read_errors import read_around_errors, suppress_read_error
 from kvstore.storage.segments import SegmentFiles, check_not_truncated, has_segments
 
 FIRST_ENTRY = EntryId(index=1, term=0)
@@ -132,7 +132,7 @@ class _Segment(NamedTuple):
         """Whether read errors may hide records from the offset `position` on."""
         # No record begins with this many zeros, so they show where writing stopped.
         is_end = not any(self.data[position : position + form.GROUP_RECORD_BYTES])
-        return not is_end and any(position < offset + BLOCK_BYTES for offset in self.bad_blocks)
+        return not is_end and any(position < offset + form.BLOCK_BYTES for offset in self.bad_blocks)
 
     def damage_at(self, position: int) -> str:
         return f"{self.path}: an unreadable record at offset {position}"
