@@ -96,6 +96,7 @@ class Parser:
 #    Compacted instead of resuming.
 
 _HEADERS = {"Accept": "text/event-stream"}
+_CHANGE_OVERHEAD_BYTES = 128
 
 
 class WatchEvent(NamedTuple):
@@ -253,7 +254,8 @@ class AsyncWatch:
         if change.revision <= self._buffered_revision():
             return
         self._partial.append(change)
-        self._partial_bytes += len(event.data)
+        # Previous records do not count: a range delete can remove values of any total size.
+        self._partial_bytes += _CHANGE_OVERHEAD_BYTES + len(change.key) + len(change.value or b"")
         if self._partial_bytes > limits.CLIENT_WATCH_BYTES_MAX:
             raise foreign("a revision with more changes than one can have", read=True)
         if event.id is not None:

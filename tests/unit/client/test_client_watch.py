@@ -11,7 +11,7 @@ from kvstore import limits
 from kvstore.client.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, Stream, TimedOut
-from kvstore.client.watch import AsyncWatch, WatchEvent
+from kvstore.client.watch import _CHANGE_OVERHEAD_BYTES, AsyncWatch, WatchEvent
 from kvstore.errors import BadRequest, Compacted, InternalError, KvError, NoQuorum, Overloaded
 
 A, B = "http://a:1", "http://b:1"
@@ -119,6 +119,29 @@ async def test_partial_revision_is_dropped_and_received_again() -> None:
     )
     assert await take_events(net.watch(), 2) == [("a", 5), ("b", 5)]
     assert net.connections == [(A, None), (B, 5)]
+
+
+async def test_only_a_revision_beyond_the_size_bound_is_refused(monkeypatch) -> None:
+    def changes(keys, revision):
+        return [put_event(key, revision, last=key == keys[-1]) for key in keys]
+
+    monkeypatch.setattr(limits, "CLIENT_WATCH_BYTES_MAX", 2 * (_CHANGE_OVERHEAD_BYTES + len("av")))
+    net = WatchTransport(changes("ab", 5)[:1], [*changes("ab", 5), *changes("ab", 6), *changes("abc", 7)])
+    watch = net.watch(patience_s=1)
+    assert await take_events(watch, 4) == [("a", 5), ("b", 5), ("a", 6), ("b", 6)]
+    assert len(net.connections) == 2
+
+    with pytest.raises(InternalError, match="more changes"):
+        await anext(watch)
+    assert watch.revision == 6
+
+
+async def test_previous_values_may_exceed_the_size_bound_of_a_revision(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "CLIENT_WATCH_BYTES_MAX", 1_000)
+    previous = json.loads(put_event("a", 4).partition(b"data: ")[2]) | {"value_base64": "dnZ2" * 1_000}
+    deleted = json.dumps({"key": "a", "mod_revision": 5, "previous": previous})
+    net = WatchTransport([f"id: 5\nevent: delete\ndata: {deleted}\n\n".encode()])
+    assert (await anext(net.watch())).previous.value == b"vvv" * 1_000
 
 
 async def test_duplicate_event_is_delivered_once() -> None:
