@@ -7,7 +7,7 @@ receipt; through a third node, it could otherwise get there sooner. At other lev
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from kvstore import limits
@@ -19,6 +19,10 @@ from kvstore.model.results import Receipt
 
 # The oldest are dropped; they are the most likely to have been handed off.
 _REPEATED_WRITES_MAX: Final = 10_000
+# Even a write without a timeout must succeed without a majority.
+_WAIT_S_MAX: Final = 30.0
+# A younger write may only be delayed by an election, so it stays recorded after a wait for it has failed.
+_OVERDUE_S: Final = 2.0
 
 Sender = Callable[[Request, float], Awaitable[Reply]]
 """Makes a request with retries, within the given seconds."""
@@ -35,12 +39,15 @@ async def poll_receipt(fetch: Callable[[float], Awaitable[Receipt]], pacing: Pac
     pause_s = limits.RECEIPT_POLL_S_MIN
     latest: Receipt | Unavailable | None = None
     while True:
+        left_s = deadline - pacing.now()
         try:
-            latest = await fetch(deadline - pacing.now())
+            latest = await fetch(left_s)
             if latest.state != "pending":
                 return latest
         except Unavailable as error:
-            latest = error  # the node that knows it may come back
+            # The node that knows it may come back. After a short poll, it may only be far away.
+            if latest is None or left_s >= limits.RECEIPT_POLL_S_MAX:
+                latest = error
         except (DeadlineExceeded, CannotConnect):
             # A later poll may have had too little time to get past a failed node.
             if latest is None:
@@ -58,25 +65,39 @@ async def poll_receipt(fetch: Callable[[float], Awaitable[Receipt]], pacing: Pac
     return latest
 
 
+class _Acknowledgement(NamedTuple):
+    response: Reply | WriteResult
+    received_at: float
+
+
 class RepeatedWrites:
     """A client's writes at level ONE that may have an abandoned copy."""
 
     def __init__(self, pacing: Pacing) -> None:
         self._pacing = pacing
-        self.acknowledgements: dict[bytes, Reply | WriteResult] = {}  # by key, oldest first
+        self.acknowledgements: dict[bytes, _Acknowledgement] = {}  # by key, oldest first
 
-    def add(self, key: bytes, acknowledgement: Reply | WriteResult) -> None:
+    def add(self, key: bytes, response: Reply | WriteResult) -> None:
         """Records that a write of `key` was acknowledged after an attempt with an unknown outcome."""
-        self.acknowledgements[key] = acknowledgement
+        self.acknowledgements.pop(key, None)
+        self.acknowledgements[key] = _Acknowledgement(response, self._pacing.now())
         if len(self.acknowledgements) > _REPEATED_WRITES_MAX:
             del self.acknowledgements[next(iter(self.acknowledgements))]
 
-    async def wait(self, keys: Iterable[bytes], send: Sender, deadline: float) -> None:
-        """Waits until the repeated writes of `keys` are no longer pending, at most until `deadline`."""
+    async def wait(self, keys: Iterable[bytes], send: Sender, wait_s: float) -> None:
+        """Waits until the repeated writes of `keys` are no longer pending, at most for `wait_s`."""
         awaited = {key: self.acknowledgements[key] for key in keys if key in self.acknowledgements}
-        if not await self._are_handed_off(awaited, send, deadline):
+        if not awaited or wait_s < limits.RETRY_REMAINING_S_MIN:  # the write itself would have too little time left
+            return
+
+        responses = {key: each.response for key, each in awaited.items()}
+        if not await self._are_handed_off(responses, send, self._pacing.now() + min(wait_s, _WAIT_S_MAX)):
             # Level ONE must work without a majority, so the other keys do not each wait in vain.
-            self.acknowledgements.clear()
+            cutoff = self._pacing.now() - _OVERDUE_S
+            self.acknowledgements = {
+                key: each for key, each in self.acknowledgements.items() if each.received_at > cutoff
+            }
+            return
 
         for key, acknowledgement in awaited.items():
             if self.acknowledgements.get(key) is acknowledgement:

@@ -1,6 +1,8 @@
 """After a write at level ONE was sent twice, the next one of its key waits for its handoff."""
 
+import asyncio
 import json
+import math
 
 import msgpack
 import pytest
@@ -18,11 +20,16 @@ class Cluster(ScriptedTransport):
     def __init__(self, handoff_s=1.0, receipt_error=None):
         super().__init__(self._respond)
         self.polled = set()
+        self.is_connected = False
         self._handoff_s = handoff_s
         self._receipt_error = receipt_error
         self._sequence = 8
 
+    async def close(self):
+        self.is_connected = False
+
     def _respond(self, _endpoint, number):
+        self.is_connected = True
         _, request = self.attempts[-1]
         if number == 1:
             return Broken("reset")
@@ -97,10 +104,13 @@ async def test_without_a_handoff_one_write_waits_and_all_succeed(error):
     cluster = Cluster(handoff_s=100, receipt_error=error)
     kv = client(cluster)
     await kv.batch(puts("abc"))
-    for key in "abca":
-        assert (await kv.put(key, "v", level="one")).receipt
-    assert cluster.polled == {"n2.1.9"}
+    assert (await kv.put("a", "v", level="one")).receipt
     assert cluster.clock_s <= 2.5
+
+    cluster.pauses.clear()
+    for key in "bca":
+        assert (await kv.put(key, "v", level="one")).receipt
+    assert not cluster.pauses
 
 
 @pytest.mark.parametrize(("key", "polled"), [("a", set()), ("b", {"n2.1.10"})])
@@ -111,3 +121,61 @@ async def test_oldest_repeated_write_is_dropped_at_the_bound(monkeypatch, key, p
     await kv.batch(puts("abc"))
     await kv.batch(puts(key))
     assert cluster.polled == polled
+
+
+@pytest.mark.parametrize("key", "ab")
+@pytest.mark.parametrize("timeout_s", [0.01, 0.2])
+async def test_write_with_a_short_timeout_does_not_cancel_the_wait_of_later_ones(key, timeout_s):
+    cluster = Cluster()
+    kv = client(cluster)
+    await kv.batch(puts("ab"))
+    await kv.put("a", "v", level="one", timeout_s=timeout_s)
+    assert bool(cluster.polled) == (timeout_s > 0.1)
+
+    await kv.put(key, "v", level="one")
+    assert cluster.clock_s >= 1
+
+
+async def test_write_without_a_timeout_needs_no_majority():
+    cluster = Cluster(handoff_s=100)
+    kv = client(cluster, timeout_s=math.inf)
+    await kv.batch(puts("a"))
+    await kv.batch(puts("a"))
+    assert cluster.clock_s <= 30
+
+
+async def start_waiting_write(cluster, kv):
+    await WRITES["put"](kv)
+    write = asyncio.create_task(WRITES["put"](kv))
+    while not (cluster.polled or write.done()):
+        await asyncio.sleep(0)
+    return write
+
+
+async def test_write_after_a_cancelled_one_still_waits():
+    cluster = Cluster()
+    kv = client(cluster)
+    write = await start_waiting_write(cluster, kv)
+    assert write.cancel()
+
+    await asyncio.wait([write])
+    await WRITES["put"](kv)
+    assert cluster.clock_s >= 1
+
+
+async def test_write_that_waits_while_the_client_closes_leaves_no_connection():
+    cluster = Cluster(handoff_s=25)
+    kv = client(cluster, timeout_s=60)
+    write = await start_waiting_write(cluster, kv)
+    await kv.close()
+    assert not write.done()
+
+    assert (await write).receipt
+    assert not cluster.is_connected
+
+
+async def test_wait_receipt_returns_pending_if_its_last_poll_is_too_short_for_a_distant_origin():
+    pending = Reply(200, PENDING.headers, b'{"id":"n2.1.9","level":"one","state":"pending","revision":null}')
+    late = problem(MembersUnreachable("n2", read=True))
+    net = ScriptedTransport(lambda *_: pending if net.clock_s < 3.95 else late)
+    assert (await client(net).wait_receipt("n2.1.9", timeout_s=4)).state == "pending"
