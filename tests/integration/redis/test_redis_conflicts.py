@@ -95,8 +95,10 @@ async def test_scripts_and_transactions_do_not_copy_large_collections(redis, mon
     assert await redis("EVAL", script, 0) == ["0", 200, ["199", "x"]]
 
 
-async def test_script_reruns_if_a_large_collection_changes_concurrently(server, redis, monkeypatch):
+@pytest.mark.parametrize("early_guards", [0, 1])
+async def test_script_reruns_if_a_large_collection_changes_concurrently(server, redis, monkeypatch, early_guards):
     pytest.importorskip("lupa")
+    monkeypatch.setattr("kvstore.redis.transactions.view._EARLY_GUARDS_MAX", early_guards)
     await redis("RPUSH", "list", *range(200))
     execute = _ScriptCommands.execute
 

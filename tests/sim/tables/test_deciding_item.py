@@ -19,8 +19,9 @@ from kvstore.client import Put, txn
 from kvstore.client._calls import lock_queue
 from kvstore.client.leases import LeaseGroup
 from kvstore.errors import Compacted, CorruptData, PreconditionFailed
-from kvstore.model import commands, settings
+from kvstore.model import commands, features, settings, steps
 from kvstore.model.primitives import Stamp, database_prefix
+from kvstore.model.results import APPLIED, EXPIRED, TOO_LARGE
 from kvstore.model.transactions import transaction
 from kvstore.model.txn_steps import Get
 from kvstore.node.clocks.expiry_clock import ExpiryClock
@@ -29,13 +30,15 @@ from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.staleness import StalenessTracker
 from kvstore.redis.patterns import Glob
+from kvstore.redis.transactions.claims import Claims
 from kvstore.state.lifetimes.expiry_deadlines import is_pinned
 from kvstore.state.machine import Machine
 from kvstore.state.ordering.clock_steps import ClockSteps
+from kvstore.state.retries.sessions import NODE_USER, Sessions
 from kvstore.state.snapshots.snapshot import SnapshotLoader
 from kvstore.storage.entry import NOOP, LogEntry
 from tests.support.servers.etcd_server import b64
-from tests.support.store.machines import apply, load, new_machine
+from tests.support.store.machines import apply, load, new_machine, small_machine
 from tests.support.store.sick_nodes import Site
 from tests.support.store.sim_levels import QUORUM, isolate, write_one
 from tests.support.table_store import TableStore
@@ -50,6 +53,7 @@ COUNTS = [
     *("REDIS_KEYS_PAGE_KEYS_MAX", "REDIS_SCAN_COUNT_DEFAULT", "SLICE_ITEMS_MAX"),
     *("RENAMED_EVENTS_MAX", "_INTERSECTION_LOOKUPS_MAX", "_RANGE_MARKS_MAX", "_REQUIRED_BYTES_MAX"),
     *("_SEARCHED_BYTES_MAX", "_STEPS_BACK_KEPT", "stream_groups_max"),
+    *("REDIS_CLAIMED_KEYS_MAX", "REDIS_TOUCHED_KEYS_MAX"),
 ]
 ONE_ITEM_EACH = ["HINTS_BATCH_BYTES_MAX", "_ROW_BYTES_MAX", "_ROW_DETAIL_BYTES_MAX", "_SLICE_BYTES"]
 
@@ -297,10 +301,15 @@ def test_new_leader_never_continues_the_expiry_clock_of_another_term(position):
     assert clock.has_unrecorded_downtime != is_kept
 
 
-def test_only_the_newest_locks_without_a_deadline_are_pinned_by_expire(site, key, position):
+def enable_eviction(site):
+    """Make database 1 a cache."""
     for name, value in (settings.database_bytes_max(1), 1 << 20), (settings.eviction_setting_name(1), 1):
         op = commands.set_setting(name, value)
         site.run(site.cluster.call("n1", lambda node, op=op: node.write(op, timeout_s=1)))
+
+
+def test_only_the_newest_locks_without_a_deadline_are_pinned_by_expire(site, key, position):
+    enable_eviction(site)
     for each in KEYS:
         assert redis(site, "SELECT 1", f"SETNX {each} owner") == 1
     assert redis(site, "SELECT 1", f"EXPIRE {key} 60") == 1
@@ -417,3 +426,111 @@ def test_client_acquires_the_only_free_lock_among_many_at_once(key, others, monk
     with TableStore() as store:
         results = store.run_with_client(contend)
     assert [isinstance(result, Exception) for result in results] == [each != key for each in KEYS]
+
+
+def test_unused_session_is_evicted_only_if_it_is_among_the_oldest(position):
+    machine = small_machine(sessions_max=len(POSITIONS))
+    sessions = []
+    for each in POSITIONS:
+        sessions.append(apply(machine, commands.open_session())[0].revision)
+        if each != position:
+            apply(machine, commands.put(b"k", b"v", idempotency_token=(sessions[-1], 1, 1)))
+    assert (apply(machine, commands.open_session())[0].status == APPLIED) == (position < BOUND)
+
+    results = apply(machine, *map(commands.close_session, sessions))
+    assert [result.status != APPLIED for result in results] == [each == position < BOUND for each in POSITIONS]
+
+
+@pytest.mark.parametrize("level", [features.SESSION_EVICTION, features.LEVEL])
+def test_sessions_of_nodes_hide_an_idle_session_only_at_old_levels(position, level):
+    bounds = small_machine(level, sessions_max=len(POSITIONS)).settings
+    sessions = Sessions()
+    for each in POSITIONS:
+        number = sessions.open(0, bounds, "" if each == position else NODE_USER)
+        sessions.look_up_result(number, sequence=2, floor=2, digest=0, now_ms=0, settings=bounds)
+    assert (sessions.open(500_000, bounds) is not None) == (position < BOUND or level == features.LEVEL)
+
+
+def test_only_the_first_job_queues_of_all_databases_are_listed(site, position):
+    databases = POSITIONS[: position + 1]
+    for database in databases:
+        redis(site, f"SELECT {database}", "ZADD arq:queue 0 job")
+    reply = site.run(site.protocols.http("n1", "GET", "/v1/jobs", timeout_s=1))
+    assert [queue["database"] for queue in json.loads(reply.body)["queues"]] == list(databases[:BOUND])
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_repeated_pop_takes_one_element_even_if_its_result_is_too_large_to_keep(excess):
+    push = commands.atomic_batch((), [steps.Push((b"list",), 0, (b"a", b"b", b"c"), 0)])
+    pop = commands.atomic_batch((), [steps.Pop((b"list",), steps.LIST, 1, 1, 0)], b"name")
+    _, expected = apply(new_machine(), push, pop)
+
+    machine = small_machine(kept_answer_bytes_max=len(expected.detail) - excess)
+    _, first, repeated = apply(machine, push, pop, pop)
+    assert first == expected
+    assert (repeated.status == EXPIRED) if excess else (repeated == expected)
+    assert len(machine.collections.get(b"list")) == 2
+
+
+@pytest.mark.parametrize("size", [BOUND, BOUND + 1])
+def test_named_transaction_is_refused_if_its_result_is_too_large_to_keep(size):
+    machine = small_machine(kept_answer_bytes_max=BOUND * 1_300)
+    apply(machine, commands.put(b"k", b"v" * 1_000))
+    named, unnamed = apply(machine, *(transaction((), [Get(b"k")] * size, (), name) for name in (b"name", None)))
+    assert unnamed.status == APPLIED
+    assert (named.status == TOO_LARGE) if size > BOUND else (named == unnamed)
+
+
+@pytest.mark.parametrize("is_past", [False, True])
+def test_large_etcd_transaction_reads_every_value_or_is_refused(site, is_past, monkeypatch):
+    for module in ("etcd.kv", "state.effects.operations"):
+        monkeypatch.setattr(f"kvstore.{module}.LARGE_ANSWER_BYTES_MAX", BOUND * 1_300)
+    monkeypatch.setitem(site.leader.machine._contents.settings, settings.ANSWER_BYTES_MAX, 1_300)
+    value = "v" * 1_000
+    revision = etcd(site, "kv/put", key=b64("k"), value=b64(value))["header"]["revision"]
+    read = {"request_range": {"key": b64("k"), "revision": revision if is_past else 0}}
+
+    responses = etcd(site, "kv/txn", success=[read] * BOUND)["responses"]
+    assert [each["response_range"]["kvs"][0]["value"] for each in responses] == [b64(value)] * BOUND
+    assert "too large" in etcd(site, "kv/txn", success=[read] * (BOUND + 1))["message"]
+
+
+def test_claim_delays_only_the_commands_on_its_first_keys(site, key, position):
+    async def claim(node):
+        claims = Claims(node, asyncio.get_running_loop(), SimpleNamespace(write=partial(write, node), auth_revision=0))
+        own = claims.open()
+        for each in KEYS:
+            await claims.add(own, [each.encode()])
+        asyncio.get_running_loop().call_later(0.3, claims.release, own)
+
+    async def write(node, guards, batch, **_options):
+        await node.write(commands.atomic_batch(guards, batch), timeout_s=1)
+
+    redis(site, f"SET {key} 1")
+    site.run(site.cluster.call("n1", claim))
+    began_s = site.cluster.time.now
+    assert redis(site, f"INCRBYFLOAT {key} 1") == b"2"
+    assert (site.cluster.time.now - began_s > 0.2) == (position < BOUND)
+
+
+def test_cached_key_beyond_a_full_report_counts_as_used_at_its_next_read(site):
+    enable_eviction(site)
+    for each in (*KEYS, *POSITIONS):
+        redis(site, "SELECT 1", f"SET {each} v EX 60")
+
+    cache = site.leader.machine.caches[1]
+    for reported in (BOUND, 2 * BOUND):
+        assert redis(site, "SELECT 1", f"MGET {' '.join(KEYS)}") == [b"v"] * len(KEYS)
+        site.cluster.run_for(0.1)
+        assert next(cache.least_recently_used()) == database_prefix(1) + KEYS[reported].encode()
+
+
+@pytest.mark.parametrize("bound", [{"_SENT_WORDS_MAX": 3 * BOUND}, {"_SENT_BYTES_MAX": len("rpushlist0") * BOUND}])
+def test_script_executes_each_batched_command_once_and_none_after_an_error(site, position, bound):
+    pytest.importorskip("lupa")
+    calls = [f"redis.call('rpush','{'text' if each == position else 'list'}',{each})" for each in POSITIONS]
+    script = f"EVAL {';'.join(calls)} 0"
+    with knobs_set(bound):
+        assert redis(site, script, "LRANGE list 0 -1") == [b"%d" % each for each in POSITIONS if each != position]
+        assert isinstance(redis(site, "DEL list", "SET text v", script), Failure)
+    assert redis(site, "LRANGE list 0 -1") == [b"%d" % each for each in range(position)]
