@@ -39,6 +39,7 @@ _RETIREMENT_S: Final = 30.0  # the manual's figure, not the store's constant
 _USER: Final = "alice"
 _KEY: Final = b"secret"
 _TIMEOUT_S: Final = 3.0
+_FUTURE_REVISION: Final = 1 << 60
 
 _Change = tuple[int, bytes]
 
@@ -114,16 +115,21 @@ class WorkersRun(Run):
         """Watches all keys, and resumes at the next node after each interruption."""
         while True:
             received: list[_Change] = []
-            start = self._watched[-1][0] + 1 if self._watched else 1
+            start = self._watched[-1][0] + 1 if self._watched else self._first_revision()
             name = self._rng.choice(sorted(self.cluster.processes) or self.schedule.nodes)
             with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
                 await asyncio.wait_for(self.cluster.request(name, partial(_collect_changes, start, received)), 1.0)
             self._watched += received
             await asyncio.sleep(0.01)
 
+    def _first_revision(self) -> int:
+        """Where the history begins. It is 1 unless the cluster was restored or recovered."""
+        nodes = filter(None, map(self.cluster.node, self.cluster.processes))
+        return max((node.machine.compacted for node in nodes), default=0) + 1
+
     async def _check_watch(self) -> None:
         machine = self._leader().machine
-        changes = [(change[0], change[1]) for change in machine.changes(0, limits.REVISION_MAX)]
+        changes = [(change[0], change[1]) for change in machine.changes(machine.compacted, limits.REVISION_MAX)]
         while len(self._watched) < len(changes) and self._watched == changes[: len(self._watched)]:
             await asyncio.sleep(0.1)
         if self._watched[: len(changes)] != changes:
@@ -190,7 +196,7 @@ async def _put(level: Level, store: Store) -> None:
 
 
 async def _open_watch(store: Store) -> None:
-    (await store.watch(_KEY, prefix=False, start=1, timeout_s=_TIMEOUT_S)).close()
+    (await store.watch(_KEY, prefix=False, start=_FUTURE_REVISION, timeout_s=_TIMEOUT_S)).close()
 
 
 _REQUESTS: Final[dict[str, Callable[[Store], Awaitable[object]]]] = {

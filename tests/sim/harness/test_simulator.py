@@ -20,6 +20,7 @@ from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule, make_schedule
 from kvjepsen.simulator.run import Result, Run, run, simulate
 from kvjepsen.simulator.shrink import shrink
+from kvjepsen.simulator.workers import simulate_workers
 from kvstore.errors import MembersUnreachable
 from kvstore.model import commands
 from kvstore.model.membership import Configuration, Member
@@ -463,6 +464,13 @@ def test_keyboard_interrupt_is_not_a_node_failure():
 @pytest.mark.long
 def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
     assert problems([simulate_pinned(1045712219047, members=True)]) == {}
+
+
+@pytest.mark.long
+def test_run_with_workers_passes_in_a_restored_cluster():
+    lines = []
+    assert simulate_workers(301, trace=lines.append).problem is None
+    assert any(re.search(r"revision \d{10}", line) for line in lines), "this seed no longer restores its cluster"
 
 
 def test_name_ages_from_the_stamp_of_its_entry():
