@@ -20,6 +20,7 @@ from tests.support.plugins.stall_proof_loop import StallProofLoop, StallProofUvl
 
 pytest_plugins = [
     "kvcluster.pytest_plugin",
+    "tests.support.plugins.compile_once",
     "tests.support.plugins.cpu_report",
     "tests.support.plugins.early_failures",
     "tests.support.plugins.stalls",

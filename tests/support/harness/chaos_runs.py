@@ -4,6 +4,7 @@ A few clients use a correct register store while faults come and go; without a l
 open. One bug can be enabled: an isolated leader serves stale reads. The real checkers run on the resulting history.
 """
 
+import functools
 import heapq
 import io
 import json
@@ -61,11 +62,16 @@ def write_run(directory: Path, kind: str = "passing", *, seed: int = 7, rate: fl
 
     `kind` is "passing", "stale" (a linearizable read shows an old value) or "vacuous" (nothing succeeds under faults).
     """
-    builder = _HistoryBuilder(seed, kind, rate)
+    builder = _build_history(seed, kind, rate)
     (directory / "history.jsonl").write_bytes(builder.sink.getvalue())
     history = read_history(directory / "history.jsonl")
     (directory / "results.json").write_text(json.dumps(_results(kind, seed, builder, history)), encoding="utf-8")
     return directory
+
+
+@functools.cache
+def _build_history(seed: int, kind: str, rate: float) -> "_HistoryBuilder":
+    return _HistoryBuilder(seed, kind, rate)
 
 
 class _HistoryBuilder:
