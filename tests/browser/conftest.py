@@ -3,7 +3,7 @@
 A console message, a script error, a content security policy violation, or a request to any host but the page's node
 fails the test.
 
-Each test costs Chromium seconds of CPU time. Only those of security, editing and navigation run with every change; the
+Each test costs Chromium seconds of CPU time. Only those of security, and one of editing, run with every change; the
 others are marked `long`, and run in the stage `long-browser`.
 """
 

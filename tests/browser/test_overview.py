@@ -29,6 +29,7 @@ def table_cells(page: Any, table: str) -> list[list[str]]:
     return body.evaluate("body => [...body.rows].map(row => [...row.cells].map(cell => cell.innerText.trim()))")
 
 
+@pytest.mark.long
 def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(page: MonitoredPage, kv: Client) -> None:
     tab = page.go()
     tab.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
@@ -133,6 +134,7 @@ def test_durations_have_whole_units(page: MonitoredPage) -> None:
     assert page.go("receipts").evaluate(script) == ["1 min", "0 s", "1 h", "0 s", "2 min", "1 min 1 s", "1.25 ms"]
 
 
+@pytest.mark.long
 def test_every_view_can_be_reached_without_scrolling_sideways(page: MonitoredPage) -> None:
     tab = page.go("receipts")
     links = tab.get_by_role("navigation").get_by_role("link")

@@ -87,6 +87,7 @@ def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: MonitoredPage, k
     assert kv.get(b"shop/teas/assam") is None
 
 
+@pytest.mark.long
 def test_concurrent_edit_fails_and_changes_nothing(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"raced", b"1")
     tab = page.go("keys?key=raced")

@@ -3,10 +3,13 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import names
 from tests.tools import manual_site
 
 
+@pytest.mark.long
 def test_site_is_complete_searchable_and_self_contained(tmp_path: Path) -> None:
     manual_site.build(tmp_path)
     pages = {path: path.read_text(encoding="utf-8") for path in tmp_path.rglob("index.html")}

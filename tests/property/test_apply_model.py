@@ -264,9 +264,9 @@ class Operators(RuleBasedStateMachine):
         self.site.wait(days)
 
 
-@pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.long)])
-def test_two_copies_of_the_directory_never_harm_the_cluster(examples: int) -> None:
-    run_state_machine_as_test(Operators, settings=settings(max_examples=examples, stateful_step_count=15))
+@pytest.mark.long
+def test_two_copies_of_the_directory_never_harm_the_cluster() -> None:
+    run_state_machine_as_test(Operators, settings=settings(max_examples=200, stateful_step_count=15))
 
 
 # Random runs seldom combine the right command with the right fault, so the short sequences are all tried.

@@ -55,6 +55,7 @@ def compare_with_oracle(seeds: range) -> None:
     assert decided > 0.9 * len(seeds) / 2
 
 
+@pytest.mark.long
 def test_search_and_oracle_agree_on_3_000_histories() -> None:
     compare_with_oracle(range(3_000))
 

@@ -375,6 +375,7 @@ def many_faults(seed: int) -> list[str]:
     return random.Random(seed).choices(FAULTS, k=150)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batching", [False, True])
 def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
     met: Counter[str] = Counter()

@@ -14,6 +14,7 @@ from kvstore.model.steps import HASH, LIST, SET, SORTED_SET, unpack_results
 from kvstore.state.datatypes import collection_store, collection_types
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots import snapshot
+from tests.support.long_cases import long_except
 from tests.support.store import wire
 from tests.support.store.machines import new_machine
 
@@ -108,7 +109,7 @@ def random_op(rng, machine, guards):
     )
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", long_except(range(12), [0, 4, 11]))
 def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 1)
     monkeypatch.setattr(collection_store, "_DELETED_NAMES_MAX", 2)

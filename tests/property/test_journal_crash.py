@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, settings
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, PowerLoss, SimDisk
 from tests.support.examples import examples
+from tests.support.long_cases import long_except
 from tests.support.store.journal_crashes import SEEDS, JournalCrashMachine, crash_outcomes, workload
 from tests.support.store.journal_model import DIRECTORY, JournalModel, node_disk
 
@@ -47,7 +48,7 @@ def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: i
         model.reopen(found.after_crash(LOST))
 
 
-@pytest.mark.parametrize("crash_at", range(1, DISK_OPERATIONS + 2))
+@pytest.mark.parametrize("crash_at", long_except(range(1, DISK_OPERATIONS + 2), range(1, DISK_OPERATIONS + 2, 3)))
 def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     disk.crash_at = None
@@ -57,7 +58,7 @@ def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) ->
     model.reopen(disk.after_crash(LOST))
 
 
-@pytest.mark.parametrize("crash_at", range(2, DISK_OPERATIONS + 2, 5))
+@pytest.mark.parametrize("crash_at", long_except(range(2, DISK_OPERATIONS + 2, 5), range(2, DISK_OPERATIONS + 2, 20)))
 def test_power_lost_again_during_recovery_loses_nothing_either(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     if model is None:

@@ -11,3 +11,9 @@ def long_except(cases, default):
         pytest.param(*(each if type(each) is tuple else [each]), marks=() if each in default else pytest.mark.long)
         for each in cases
     ]
+
+
+def long_after(count, cases):
+    """`cases` as parameters, marked `long` after the first `count`."""
+    cases = list(cases)
+    return long_except(cases, cases[:count])

@@ -118,6 +118,7 @@ def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
     assert "up" not in gone.stderr.replace(str(cluster_dir), "")
 
 
+@pytest.mark.long
 def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
     assert kv("cluster", "up", "--dir", str(cluster_dir)).returncode == 0
     assert kv("cluster", "kill", "n1", "n2", "n3", "--dir", str(cluster_dir)).returncode == 0

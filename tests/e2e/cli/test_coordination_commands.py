@@ -62,6 +62,7 @@ def test_data_commands_work_against_a_cluster(
     watcher.communicate()
 
 
+@pytest.mark.long
 def test_lock_and_elect_run_commands_and_handle_signals(
     kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:

@@ -29,6 +29,7 @@ def no_platform(tmp_path: Path) -> dict[str, str]:
     return {"PYTHONPATH": f"{tmp_path / 'site'}:{SOURCES}"}
 
 
+@pytest.mark.long
 def test_only_modules_for_the_platform_fail_to_load(no_platform: dict[str, str], tmp_path: Path) -> None:
     (failed,) = run_commands([f"python -c '{IMPORT_EVERYTHING}'"], tmp_path, variables=no_platform)
     assert failed.split() == [

@@ -15,7 +15,8 @@ from tests.support.steady import eventually
 PASSWORD = "correct horse battery"
 
 
-@pytest.mark.parametrize("controller", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("controller", [True, False])
 async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(steady_cluster, tmp_path, controller):
     endpoints = steady_cluster(1).endpoints
     async with AsyncClient(endpoints) as anonymous:

@@ -103,6 +103,7 @@ def test_service_is_discovered_from_another_host_until_deregistered(
     assert "start one with 'kv agent'" in other.kv("list").stderr
 
 
+@pytest.mark.long
 def test_documented_commands_work(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     (table,) = (block.text for block in blocks("docs/services/discovery.md") if block.language == "toml")
     (tmp_path / "shown.toml").write_text(table)
@@ -125,6 +126,7 @@ def test_documented_commands_work(kv_cluster: ClusterFactory, tmp_path: Path) ->
     assert "shop-8000 is registered" in output[0]
 
 
+@pytest.mark.long
 def test_dev_agent_serves_its_examples_and_cleans_up(tmp_path: Path) -> None:
     http, dns, consul = (f"127.0.0.1:{port}" for port in free_ports(3))
     command = [sys.executable, "-m", "kvcli", "agent", "--dev", "--listen", http, "--listen-dns", dns]

@@ -125,6 +125,7 @@ def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str,
     assert wanted & {injury["fault"] for injury in result.document["faults"]}
 
 
+@pytest.mark.long
 def test_external_cluster_gets_load_but_no_faults(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = kv_cluster(3)
     before = [cluster.process(name) for name in cluster.topology.names]

@@ -137,12 +137,13 @@ def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypa
     assert_no_process_is_left()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mutant", "level", "trials"),
     [
         ("half-quorum", "quorum", TIE_TRIALS[:1]),
-        pytest.param("half-quorum", "quorum", TIE_TRIALS, marks=pytest.mark.long),
-        pytest.param("one-by-leader", "one", TIE_TRIALS, marks=pytest.mark.long),
+        ("half-quorum", "quorum", TIE_TRIALS),
+        ("one-by-leader", "one", TIE_TRIALS),
     ],
 )
 async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str, trials: list[Trial]) -> None:

@@ -27,6 +27,7 @@ def browse(page: Path, profile: Path, *arguments: str) -> subprocess.CompletedPr
     return subprocess.run(command, capture_output=True, timeout=120, check=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["passing", "stale"])
 def test_a_browser_shows_the_page(tmp_path: Path, kind: str) -> None:
     page = report.write(write_run(tmp_path, kind))

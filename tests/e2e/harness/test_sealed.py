@@ -9,6 +9,7 @@ from kvstore.errors import Unauthenticated
 from tests.support.steady import PATIENCE_S, wait_for
 
 
+@pytest.mark.long
 def test_sealed_node_requires_auth_and_writes_an_audit_log_and_backups(steady_cluster, tmp_path):
     setup = SealedSetup(tmp_path)
     cluster = steady_cluster(1, tls=True, env=setup.env | {"KV_BACKUP_EVERY_S": "1"})

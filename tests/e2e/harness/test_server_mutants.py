@@ -30,7 +30,8 @@ def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_d
     return run(plan, out, mutant=mutant, log=print).verdict
 
 
-@pytest.mark.parametrize("mutant", ["condition-ignored", pytest.param("watch-ignored", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", ["condition-ignored", "watch-ignored"])
 def test_broken_compare_and_set_is_detected_through_each_protocol(mutant: str, tmp_path: Path) -> None:
     assert run_with_mutant(mutant, SEEDS[0], 6, tmp_path / "out") == "failed"
 

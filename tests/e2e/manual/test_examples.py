@@ -6,6 +6,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from kvcluster.pytest_plugin import ClusterFactory
 from tests.support.commands import ROOT, SOURCES
 
@@ -21,6 +23,7 @@ EXPECTED_OUTPUTS = {
 }
 
 
+@pytest.mark.long
 def test_the_examples_run(steady_cluster: ClusterFactory) -> None:
     endpoints = ",".join(steady_cluster(3).topology.endpoints)
 

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import blocks, run_commands
 
 # Shell functions stand in for etcdctl and consul, and a second node for the Redis server.
@@ -22,6 +24,7 @@ until kv put ready yes; do sleep 0.2; done
 """
 
 
+@pytest.mark.long
 def test_data_of_each_system_is_imported(tmp_path: Path) -> None:
     imports = [block.text.replace("old:6379", "127.0.0.1:6379") for block in blocks("docs/guides/moving.md")]
     *_, strings, jobs = run_commands([SET_UP_SCRIPT, *imports, "kv get '' --prefix", "kv get __db1__:jobs"], tmp_path)

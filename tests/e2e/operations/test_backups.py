@@ -223,6 +223,7 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
         joiners.stop()
 
 
+@pytest.mark.long
 def test_nodes_make_scheduled_backups(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
     target = tmp_path / "backups"
     env = {"KV_BACKUP_DIR": str(target), "KV_BACKUP_EVERY_S": "1", "KV_BACKUP_KEEP": "2"}

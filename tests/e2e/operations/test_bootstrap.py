@@ -54,6 +54,7 @@ async def test_wiped_majority_waits_for_the_surviving_member(kv_cluster: Cluster
         assert record.value == b"1"
 
 
+@pytest.mark.long
 async def test_new_cluster_names_missing_members_and_can_proceed_without_them(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     *present, missing = cluster.topology.names

@@ -67,6 +67,7 @@ async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFact
     assert_refused_start(serve_until_refused(cluster, "n1"), snapshot)
 
 
+@pytest.mark.long
 async def test_value_that_changed_before_its_snapshot_was_written_stops_the_node(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
     await put_keys(cluster, 3, 1_000 * VALUE)
@@ -85,6 +86,7 @@ async def test_value_that_changed_before_its_snapshot_was_written_stops_the_node
     assert "does not match its hash" in result.stderr
 
 
+@pytest.mark.long
 async def test_missing_snapshot_of_a_compacted_log_stops_the_start(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_SNAPSHOT_LOG_BYTES": str(1 << 20), "KV_LOG_KEEP_BYTES": "0"})
     await put_keys(cluster, 2 * SEGMENT_BYTES // VALUE_BYTES_MAX, b"v" * VALUE_BYTES_MAX)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from kvstore.server import EXIT_INTERNAL
 from tests.support.commands import environment, reserved_ports
 from tests.support.steady import PATIENCE_S
@@ -35,6 +37,7 @@ def test_node_exits_if_leases_cannot_expire(tmp_path):
     assert node.returncode == EXIT_INTERNAL
 
 
+@pytest.mark.long
 def test_agent_exits_if_it_cannot_supervise_its_processes(tmp_path):
     store, http = (f"127.0.0.1:{port}" for port in reserved_ports(2, tmp_path))
     options = ("--data-dir", tmp_path / "data", "--name", "host", "--listen", http)

@@ -70,6 +70,7 @@ async def test_majority_with_full_disks_refuses_only_puts_and_recovers_without_r
                 assert await node_client.get(deleted_key) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("victim_leads", [True, False])
 async def test_one_full_disk_does_not_stop_the_cluster(kv_cluster: ClusterFactory, victim_leads: bool) -> None:
     cluster = kv_cluster(3)

@@ -15,6 +15,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient, Client
 from tests.support.commands import kv
+from tests.support.long_cases import long_except
 
 
 def http_put(endpoint: str, key: str, value: bytes) -> tuple[int, dict[str, Any], float]:
@@ -32,7 +33,7 @@ def kv_put(cluster: Cluster, key: str, value: str) -> subprocess.CompletedProces
     return kv("--endpoints", ",".join(cluster.topology.endpoints), "put", key, value)
 
 
-@pytest.mark.parametrize("survivor_leads", [True, False])
+@pytest.mark.parametrize("survivor_leads", long_except([True, False], [True]))
 async def test_a_write_without_a_majority_is_refused_at_once(kv_cluster: ClusterFactory, survivor_leads: bool) -> None:
     cluster = kv_cluster(3)
     names = cluster.topology.names

@@ -100,6 +100,7 @@ async def test_single_node_adds_a_member_without_a_restart(extra_nodes: ExtraNod
     assert extra_nodes.terminate("n2") == 0
 
 
+@pytest.mark.long
 async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     leader = cluster.leader()

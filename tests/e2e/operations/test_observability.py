@@ -8,6 +8,8 @@ import ssl
 from pathlib import Path
 from urllib.request import Request, urlopen
 
+import pytest
+
 from kvcluster.lifecycle import bring_up
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
@@ -93,6 +95,7 @@ def log_entries(cluster: Cluster, name: str, event: str, request_id: str) -> lis
     return [line for line in entries if (line["event"], line.get("request_id")) == (event, request_id)]
 
 
+@pytest.mark.long
 def test_trace_records_a_killed_leader_and_the_next_election(
     steady_cluster: ClusterFactory,
 ) -> None:

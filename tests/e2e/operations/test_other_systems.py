@@ -52,7 +52,8 @@ def test_client_works_on_windows(tmp_path, kv_store):
     assert python_on("windows", tmp_path, KV_ENDPOINTS=kv_store.endpoint)("-c", APPLICATION).stdout == "1 2 2\n"
 
 
-@pytest.mark.parametrize("options", ["--nodes 1", pytest.param("--proxy --redis --etcd", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("options", ["--nodes 1", "--proxy --redis --etcd"])
 def test_cluster_keeps_its_data_on_macos(kv, tmp_path, options):
     folder = "longer-than-the-path-of-a-socket-" * 4
     try:

@@ -115,6 +115,7 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     assert files_containing(directory, MARKER) == []
 
 
+@pytest.mark.long
 async def test_missing_or_wrong_key_stops_the_start_and_changes_nothing(
     kv_cluster: ClusterFactory, key_file: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -67,6 +67,7 @@ def set_trap(directory: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "unpickling",
     [
@@ -100,6 +101,7 @@ async def wait_until_log_is_compacted(cluster: Cluster, name: str) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_writes_membership_snapshots_and_restart_never_use_pickle(
     steady_cluster: ClusterFactory, tmp_path: Path
 ) -> None:

@@ -129,6 +129,7 @@ def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory
             assert events.result(10) == []
 
 
+@pytest.mark.long
 async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
@@ -198,6 +199,7 @@ async def test_keepalive_stream_survives_leader_failures(steady_cluster: Cluster
         writer.close()
 
 
+@pytest.mark.long
 async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     node = cluster.topology.nodes[0]
@@ -213,6 +215,7 @@ async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFa
         assert received == revisions
 
 
+@pytest.mark.long
 async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     endpoints = cluster.topology.endpoints
@@ -247,6 +250,7 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
     assert tokens[0] > dead.token
 
 
+@pytest.mark.long
 async def test_client_reports_its_lease_lost_in_time_without_a_majority(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:

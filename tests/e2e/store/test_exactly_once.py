@@ -122,7 +122,8 @@ async def wait_for_handoff(cluster: Cluster, key: bytes) -> None:
         await client.get(key, level="all")
 
 
-@pytest.mark.parametrize("times", [2, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("times", [2, 20])
 async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes(
     steady_cluster: ClusterFactory, times: int
 ) -> None:

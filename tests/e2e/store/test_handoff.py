@@ -140,7 +140,8 @@ CONFLICTING_WRITES = {
 }
 
 
-@pytest.mark.parametrize("times", [2, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("times", [2, 30])
 async def test_later_write_wins_after_a_partition(steady_cluster: ClusterFactory, times: int) -> None:
     cluster = steady_cluster(3, proxy=True)
     topology, rng = cluster.topology, random.Random(times)

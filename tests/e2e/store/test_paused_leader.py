@@ -33,7 +33,8 @@ ISOLATION_S = 0.15
 RESPONSE_S_MAX = 15.0
 
 
-@pytest.mark.parametrize("times", [2, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("times", [2, 200])
 async def test_resumed_leader_serves_no_stale_read(kv_cluster: ClusterFactory, times: int) -> None:
     cluster, ledger, rng = kv_cluster(3, proxy=True), Ledger(), random.Random(times)
     responses, replaced = Counter[bytes | int | None](), 0

@@ -30,6 +30,7 @@ from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.connections.access import BY_ITSELF
 from kvstore.redis.connections.checks import CONTROL
 from kvstore.telemetry.metrics import Metrics
+from tests.support.long_cases import long_except
 from tests.support.programs.etcd import channel
 from tests.support.security.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
 from tests.support.servers.accounts import Accounts
@@ -241,7 +242,7 @@ NAMED_IN_HELP = {
 }
 
 
-@pytest.mark.parametrize("protocol", [http_sender, redis_sender, grpc_sender])
+@pytest.mark.parametrize("protocol", long_except([http_sender, redis_sender, grpc_sender], [http_sender]))
 @pytest.mark.parametrize(("option", "value"), NAMED_IN_HELP)
 async def test_option_of_user_admit_allows_only_what_its_help_names(option, value, protocol) -> None:
     accounts = accounts_with_stream()

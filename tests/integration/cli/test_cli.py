@@ -20,6 +20,7 @@ from kvstore.state.machine import Machine
 from tests.support.cli.golden_output import check_golden
 from tests.support.commands import environment
 from tests.support.fork_server import ForkServer
+from tests.support.long_cases import long_except
 from tests.support.servers.memory_store import MemoryStore
 
 OUTPUT_MODES = ("simple", "table", "json", "raw")
@@ -383,7 +384,7 @@ SHORT_BENCH = ("--seconds", "0.3", "--warmup", "0.1", "--clients", "4", "--keys"
 
 
 @pytest.mark.parametrize("protocol", ["http", "batch"])
-@pytest.mark.parametrize("operation", ["put", "get", "mixed"])
+@pytest.mark.parametrize("operation", long_except(["put", "get", "mixed"], ["mixed"]))
 async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operation: str, protocol: str) -> None:
     done = await kv("bench", operation, "--protocol", protocol, *SHORT_BENCH)
     result = json.loads(done.out)

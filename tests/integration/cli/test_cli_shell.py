@@ -15,6 +15,7 @@ from kvstore.client import AsyncClient
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.commands import environment_with_kv
+from tests.support.long_cases import long_except
 from tests.support.servers.memory_store import MemoryStore
 
 PATIENCE_S = 60.0
@@ -100,7 +101,7 @@ async def test_completion_works_in_bash(run: ProgramRunner, words: str, offered:
     assert (code, out.strip(), err) == (0, offered, "")
 
 
-@pytest.mark.parametrize("before", ["", "autoload -Uz compinit; compinit -D -i; "])
+@pytest.mark.parametrize("before", long_except(["", "autoload -Uz compinit; compinit -D -i; "], [""]))
 async def test_the_documented_line_for_zsh_registers_completion(
     run: ProgramRunner, tmp_path: Path, before: str
 ) -> None:

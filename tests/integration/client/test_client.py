@@ -20,6 +20,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
+from tests.support.long_cases import long_except
 from tests.support.servers.memory_store import MemoryStore
 
 UNUSUAL_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
@@ -202,7 +203,7 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
     assert store.calls == []
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", long_except(range(3), [0]))
 @pytest.mark.usefixtures("short_backoff")
 async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore, seed: int) -> None:
     """Each writer increments its own counter, conditional on the revision that it last saw. A retry that was evaluated

@@ -14,6 +14,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, KvError, Put, txn
 from kvstore.errors import BadRequest
 from tests.support.fakes.faulty_servers import never_respond, raw_server, read_request
+from tests.support.long_cases import long_after
 
 WITHOUT_REQUESTS = {"close", "from_env", "from_profile", "from_url"}
 METHODS = {name for name, _ in inspect.getmembers(AsyncClient, callable) if name[0] != "_"} - WITHOUT_REQUESTS
@@ -66,7 +67,9 @@ async def call(client, name):
         return None
 
 
-@pytest.mark.parametrize("options", [{}, {"sessions": False}, {"user": "app", "password": "secret"}], ids=str)
+@pytest.mark.parametrize(
+    "options", long_after(1, [{}, {"sessions": False}, {"user": "app", "password": "secret"}]), ids=str
+)
 async def test_every_method_reaches_the_second_endpoint(monkeypatch, options):
     monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.1)
 

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.support.commands import environment
+from tests.support.long_cases import long_after
 from tests.support.servers.http_server import ThreadedHttpServer
 
 NOT_CLOSED_MESSAGE = (
@@ -62,7 +63,7 @@ def test_closed_and_unused_clients_do_not_warn(http_server: ThreadedHttpServer) 
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
 
 
-@pytest.mark.parametrize("options", ["", "batching=True"])
+@pytest.mark.parametrize("options", long_after(1, ["", "batching=True"]))
 def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedHttpServer, options: str) -> None:
     done = run_program(http_server, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
     assert done.returncode == 1

@@ -17,6 +17,7 @@ from kvcluster import lifecycle, processes, topology
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster, NodeCorrupt, NodeExited, NotReady, PortTaken
 from kvcluster.topology import FILE_NAME, BadClusterDirectory, NodeSpec, Topology
+from tests.support.long_cases import long_except
 
 # Answers /readyz on its port with the status in the file `ready` (200 if there is none); `mode` spoils the start.
 FAKE_NODE_PROGRAM = """
@@ -356,7 +357,7 @@ def test_purge_keeps_the_current_directory(directory, monkeypatch):
     assert list(directory.iterdir()) == []
 
 
-@pytest.mark.parametrize("has_proc", [True, False])
+@pytest.mark.parametrize("has_proc", long_except([True, False], [True]))
 def test_copied_directory_does_not_control_the_original(directory, tmp_path, monkeypatch, has_proc):
     if not has_proc:
         if shutil.which("lsof") is None:

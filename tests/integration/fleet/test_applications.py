@@ -52,6 +52,7 @@ async def run_one_off(client: AsyncClient, name: str, script: str) -> tuple[int,
         return await remote_run.run(client, name, ["sh", "-c", script], output.extend), bytes(output)
 
 
+@pytest.mark.long
 async def test_services_of_an_application_share_code_secrets_and_releases(
     client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ from kvfleet.build.environments import Environment, Environments
 from kvfleet.deploy import projects
 from tests.support.commands import ROOT, with_authorities
 from tests.support.fleet.package_index import git, index, package, serve, write
+from tests.support.long_cases import long_except
 
 __all__ = ["index"]
 
@@ -48,8 +49,9 @@ def install_with_pip(tmp_path, folder) -> dict[str, str]:
     return installed_packages(tmp_path / "pip")
 
 
+@pytest.mark.long
 @needs_uv
-@pytest.mark.parametrize("from_git", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("from_git", [False, True])
 async def test_workspace_member_is_installed_with_siblings_groups_and_locked_versions(tmp_path, index, from_git):
     more = '[tool.uv.sources]\ncommon = {workspace = true}\n[dependency-groups]\nprod = ["server"]\ndev = ["tester"]'
     files = package("packages/api", "api", "common", "tools", more=more) | package("packages/common", "common")
@@ -103,7 +105,7 @@ async def test_extra_index_does_not_hide_the_main_one(tmp_path, index, hashed):
         assert deployed == install_with_pip(tmp_path, folder) == {"tools": "2.0", "special": "1.0"}
 
 
-@pytest.mark.parametrize("repository", [False, True])
+@pytest.mark.parametrize("repository", long_except([False, True], [True]))
 async def test_build_is_clean_and_leaves_the_folder_untouched(tmp_path, index, repository):
     files = {"build/lib/old_migration.py": "", ".gitignore": "*.js", "src/app.js": "", "uv.toml": ""}
     folder = write(tmp_path / "shop", package(".", "shop") | files)

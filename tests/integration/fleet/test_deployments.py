@@ -260,6 +260,7 @@ async def test_installer_running_as_another_user_can_read_its_input() -> None:
     assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=user) == "shop==1"
 
 
+@pytest.mark.long
 async def test_pip_locks_packages_from_a_wheel_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wheels.shop(tmp_path, "1.0")
     monkeypatch.setattr("kvfleet.build.installers.uv", lambda: None)
@@ -355,6 +356,7 @@ async def published_key(client: AsyncClient, name: str, other_than: str = "") ->
 PASSWORD_PRINTER = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 1000", replicas=2)
 
 
+@pytest.mark.long
 async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one"), await hosts("other")
     await wait_until_placeable(one, other)
@@ -388,6 +390,7 @@ async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncC
     assert await deployments.changed_hosts("shop") == []
 
 
+@pytest.mark.long
 async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments, password = Deployments(client), {"PASSWORD": Value("hunter2", encrypted=True)}
@@ -419,6 +422,7 @@ async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: A
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
 
+@pytest.mark.long
 async def test_removed_service_leaves_nothing_and_can_be_redeployed(
     client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
@@ -458,6 +462,7 @@ async def test_removed_service_leaves_nothing_and_can_be_redeployed(
         await host.wait_for_output(task, b"anew")
 
 
+@pytest.mark.long
 async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
@@ -480,6 +485,7 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
     assert await deployments.deploy("shop", SLEEPER) == 1
 
 
+@pytest.mark.long
 async def test_returning_host_runs_the_new_release_with_a_reused_number(client: AsyncClient, hosts: Callable) -> None:
     """While the host was away, its service was removed and deployed again."""
     one = await hosts("one")
@@ -496,6 +502,7 @@ async def test_returning_host_runs_the_new_release_with_a_reused_number(client: 
     await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.task_dir("shop-1-1"), 1))
 
 
+@pytest.mark.long
 async def test_instance_crashing_on_only_one_host_moves_to_another(
     client: AsyncClient, hosts: Callable, tmp_path: Path
 ) -> None:
@@ -528,6 +535,7 @@ async def test_controller_without_a_store_reports_each_problem_once(
     assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
 
 
+@pytest.mark.long
 async def test_removed_host_is_unlisted_and_its_instances_move(
     client: AsyncClient, hosts: Callable, node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

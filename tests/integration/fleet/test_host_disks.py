@@ -55,6 +55,7 @@ async def test_instance_is_restarted_renewed_and_stopped_on_a_full_disk(client, 
     await eventually(lambda: not host.pids() and not host.agent.instances and host.agent.is_published)
 
 
+@pytest.mark.long
 async def test_instance_moves_if_its_status_cannot_even_be_overwritten(client, hosts, monkeypatch):
     monkeypatch.setattr(limits, "FLEET_PROBATION_S", 0)
     full = await hosts("full")

@@ -199,6 +199,7 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     assert "'shop' does not run on 'full', which could not prepare it: [Errno 28] full" in findings
 
 
+@pytest.mark.long
 async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
     client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:

@@ -211,6 +211,7 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
 
 
+@pytest.mark.long
 async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))

@@ -113,6 +113,7 @@ async def test_restart_skips_no_pending_release_command_or_canary_phase(
     assert (release.repeated, service.promoted == 3) == (repeated, promoted)
 
 
+@pytest.mark.long
 async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
     client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:

@@ -25,6 +25,7 @@ __all__ = ["client", "hosts"]
 ENV_FILE = {"PASSWORD": Value("hunter2", encrypted=True), "DEBUG": Value("0", encrypted=True), "LEVEL": Value("info")}
 
 
+@pytest.mark.long
 async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(client, hosts) -> None:
     await wait_until_placeable(host := await hosts("one"))
     deployments = Deployments(client)

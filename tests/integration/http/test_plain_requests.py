@@ -22,6 +22,7 @@ from kvstore.http import connection as connection_module
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
+from tests.support.long_cases import long_after, long_except
 from tests.support.security.tokens import FakeClock, key_set, make_token, oct_key
 from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, SIGNING_KEY
 from tests.support.servers.http_server import AuthHttpFixture, HttpFixture
@@ -173,7 +174,7 @@ def short_lingering_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection_module._CONNECTION_BOUNDS, "lingering_time", 0.05)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", long_except(range(60), range(20)))
 async def test_plain_and_aiohttp_paths_give_the_same_responses(seed: int) -> None:
     requests = random_requests(random.Random(seed))
     assert await responses_to(requests, aiohttp=False) == await responses_to(requests, aiohttp=True)
@@ -182,7 +183,7 @@ async def test_plain_and_aiohttp_paths_give_the_same_responses(seed: int) -> Non
 @pytest.mark.parametrize(
     "unusual", NON_PLAIN_REQUESTS + CLOSING_REQUESTS, ids=range(len(NON_PLAIN_REQUESTS) + len(CLOSING_REQUESTS))
 )
-@pytest.mark.parametrize("first", PLAIN_REQUESTS[::4], ids=range(len(PLAIN_REQUESTS[::4])))
+@pytest.mark.parametrize("first", long_after(1, PLAIN_REQUESTS[::4]), ids=range(len(PLAIN_REQUESTS[::4])))
 async def test_plain_request_may_precede_an_unusual_one(first: bytes, unusual: bytes) -> None:
     requests = [[each.replace(b"%b", b"k")] for each in (first, unusual, CLOSING_REQUESTS[0])]
     assert await responses_to(requests, aiohttp=False) == await responses_to(requests, aiohttp=True)

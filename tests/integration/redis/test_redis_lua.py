@@ -12,6 +12,7 @@ from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL
 from kvstore.redis.commands.scripts import _ScriptCommands
 from kvstore.redis.lua import interpreter
+from tests.support.long_cases import long_after
 from tests.support.servers.redis_server import TextRedisFixture
 
 pytest.importorskip("lupa")
@@ -211,7 +212,15 @@ async def test_a_script_receives_only_the_elements_that_are_really_popped(redis,
 
 @pytest.mark.parametrize(
     "call",
-    ["'set', 'k' .. i, big", "'rpush', 'k', big", "'sunionstore', 'k' .. i, 'source'", "'xadd', 'k', '*', 'f', big"],
+    long_after(
+        1,
+        [
+            "'set', 'k' .. i, big",
+            "'rpush', 'k', big",
+            "'sunionstore', 'k' .. i, 'source'",
+            "'xadd', 'k', '*', 'f', big",
+        ],
+    ),
 )
 async def test_the_changes_of_a_script_are_bounded_while_it_runs(server, redis, monkeypatch, call):
     await redis("SADD", "source", "x" * 10_000)

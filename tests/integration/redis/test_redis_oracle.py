@@ -21,6 +21,7 @@ from kvjepsen.checking.verdict import Verdict
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import Metrics
+from tests.support.long_cases import long_except
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.servers.redis_server import TextRedisConnection
 
@@ -209,7 +210,7 @@ TYPES = {
 }
 
 
-@pytest.mark.parametrize("draws", [20, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("draws", [8, pytest.param(300, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", TYPES)
 async def test_every_command_leaves_the_contents_that_redis_has(servers, kind, draws):
     """A reply does not show what was written. Keys a and b are filled, c is absent, and d has another type."""
@@ -274,7 +275,7 @@ EXPIREAT a 1; PEXPIREAT a 1; HSET h f v; HRANDFIELD h; SADD m x; SSCAN m 0; ZADD
 INCOMPARABLE = "TIME; INFO; ROLE; WAIT 9 0; READONLY; READWRITE; KV.RECEIPT; SENTINEL MYID"
 
 
-@pytest.mark.parametrize("protocol", ["2", "3"])
+@pytest.mark.parametrize("protocol", long_except(["2", "3"], ["3"]))
 async def test_every_command_gets_the_reply_of_redis_in_a_transaction(servers, protocol):
     pytest.importorskip("lupa")
     rng, values = random.Random(protocol), {name: words.split() for name, words in PLACEHOLDERS.items()}

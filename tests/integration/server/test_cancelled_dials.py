@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import DirectConnector, NameConnector
+from tests.support.long_cases import long_except
 from tests.support.security.pki import Pki
 from tests.support.store.peers import Node, at_each_turn, started
 
@@ -75,7 +76,7 @@ def pki(tmp_path_factory):
     return Pki(tmp_path_factory.mktemp("pki"))
 
 
-@pytest.mark.parametrize("secure", [False, True], ids=["plain", "TLS"])
+@pytest.mark.parametrize("secure", long_except([False, True], [False]), ids=["plain", "TLS"])
 @pytest.mark.parametrize("connector_type", [DirectConnector, NameConnector])
 @pytest.mark.parametrize("cause", ["timeout", "peer dropped", "dialer closes", "acceptor closes"])
 def test_interrupted_dial_is_repeated_or_leaves_nothing_behind(cause, connector_type, secure, pki):

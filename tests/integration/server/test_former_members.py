@@ -18,6 +18,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.tls import authority
 from kvstore.transport.framing import Lineage
 from tests.support.commands import ROOT
+from tests.support.long_cases import long_except
 from tests.support.servers.whole_nodes import configs_of, serving
 from tests.support.steady import PATIENCE_S, eventually
 
@@ -134,7 +135,7 @@ async def test_nothing_else_fences(site, tmp_path, monkeypatch, case):
         assert healthy._node.fence.reason is None
 
 
-@pytest.mark.parametrize("predecessor", [Site.cluster, Site.restored])
+@pytest.mark.parametrize("predecessor", long_except([Site.cluster, Site.restored], [Site.restored]))
 async def test_client_does_not_go_back_but_accepts_a_newer_cluster(site, predecessor):
     async with serving(*predecessor(site, "old", "a1")) as (old,):
         await ready(old)

@@ -157,19 +157,17 @@ def key_settings(stored: Path, tmp_path: Path) -> dict[str, str]:
     return {"encryption_key_file": key_file(stored.parent, tmp_path)} if "encrypted" in stored.name else {}
 
 
-def as_param(stored: Path, *, is_variant: bool = False) -> Any:
+def as_param(stored: Path) -> Any:
     """Wraps a data set as a test parameter, marked `long` unless it is part of the default run.
 
-    The default run opens the unencrypted single nodes of all releases, and every data set of the first and last
-    release. It leaves out `encrypted-cluster`, since `encrypted-hinted` is a later state of the same cluster, and
-    `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has. A test that `is_variant` of
-    another one takes only the first and last release.
+    The default run opens the plain journal of every release, the newest snapshot and backup, and the oldest data set
+    of each kind. It leaves out `cluster` and `encrypted-cluster`, since the `hinted` ones are later states of the same
+    clusters, and `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has.
     """
-    releases = sorted({path.parent for path in DIRECTORIES}, key=version_of)
-    cluster = stored.name.endswith(("cluster", "hinted"))
-    slow = cluster or stored.name.startswith("encrypted")
-    similar = stored.name.startswith(("encrypted-cluster", "founded", "restored"))
-    long = similar or ((slow or is_variant) and stored.parent in releases[1:-1])
+    releases = sorted((path.parent for path in DIRECTORIES + BACKUPS if path.name == stored.name), key=version_of)
+    similar = stored.name.startswith(("cluster", "encrypted-cluster", "founded", "restored"))
+    is_newest_snapshot = stored.stem == "snapshot" and stored.parent == releases[-1]
+    long = similar or (stored.name != "journal" and stored.parent != releases[0] and not is_newest_snapshot)
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
 
 
@@ -209,9 +207,7 @@ async def test_old_data_directory_keeps_its_contents(
         await asyncio.to_thread(compare, servers)
 
 
-@pytest.mark.parametrize(
-    "stored", [as_param(path, is_variant=True) for path in DIRECTORIES if path.name == "snapshot"], ids=case_id
-)
+@pytest.mark.parametrize("stored", [as_param(path) for path in DIRECTORIES if path.name == "snapshot"], ids=case_id)
 async def test_old_data_directory_keeps_its_contents_years_later(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,7 +225,9 @@ async def test_old_data_directory_keeps_its_contents_years_later(
         await asyncio.to_thread(compare, servers)
 
 
-@pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "encrypted-rotated"], ids=case_id)
+@pytest.mark.parametrize(
+    "stored", [as_param(path) for path in DIRECTORIES if path.name == "encrypted-rotated"], ids=case_id
+)
 @pytest.mark.parametrize("number", ["1", "2"])
 async def test_directory_encrypted_with_two_keys_needs_both(stored: Path, number: str, tmp_path: Path) -> None:
     keys = key_file(stored.parent, tmp_path, number)
@@ -265,7 +263,9 @@ async def test_a_backup_is_verified_and_restored(
         await asyncio.to_thread(compare, servers)
 
 
-@pytest.mark.parametrize("stored", [path for path in (*DIRECTORIES, *BACKUPS) if "expiring" in path.name], ids=case_id)
+@pytest.mark.parametrize(
+    "stored", [as_param(path) for path in (*DIRECTORIES, *BACKUPS) if "expiring" in path.name], ids=case_id
+)
 async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_path, monkeypatch):
     recorded = recorded_contents(stored)
     if stored in BACKUPS:
@@ -333,7 +333,7 @@ async def test_results_that_depend_on_a_feature_level_stay_the_same(stored, tmp_
 
 @pytest.mark.parametrize(
     "stored",
-    [as_param(path, is_variant=True) for path in DIRECTORIES if path.name.endswith("hinted")],
+    [as_param(path) for path in DIRECTORIES if path.name.endswith("hinted")],
     ids=case_id,
 )
 async def test_old_data_directories_are_recovered_with_their_pending_writes(

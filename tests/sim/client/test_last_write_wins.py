@@ -20,6 +20,7 @@ from kvstore.testing import SimCluster, SimLoop
 from kvstore.testing.cluster import silence_logs
 from tests.support.client.request_balancer import RequestBalancer
 from tests.support.client.trial import APPLICATION, enable_auth
+from tests.support.long_cases import long_after
 from tests.support.servers.simulated_http import HttpHosts
 
 PUTS = ["put one", "put quorum", "put all"]
@@ -225,7 +226,7 @@ WORST_CASES = [
 ]
 
 
-@pytest.mark.parametrize(("scenario", "client"), WORST_CASES, ids=str)
+@pytest.mark.parametrize(("scenario", "client"), long_after(1, WORST_CASES), ids=str)
 def test_last_write_wins_in_the_worst_cases(scenario, client):
     assert wrong_endings(scenario, [client]) == []
 

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.errors import Overloaded
 from tests.support.client.scripted_nodes import Network, client
+from tests.support.long_cases import long_except
 from tests.support.virtual_time import now, on_virtual_time
 
 pytestmark = pytest.mark.parametrize("endpoints", ["balancer", "a,b,c"])
@@ -26,7 +27,7 @@ async def failures(call, *, interval_s, count=CALLS):
     return sum(result is not None for result in await asyncio.gather(*calls, return_exceptions=True))
 
 
-@pytest.mark.parametrize("interval_s", [0, 0.03, 20])
+@pytest.mark.parametrize("interval_s", long_except([0, 0.03, 20], [0.03]))
 @pytest.mark.parametrize(("work_s", "failed"), [(2.5, 0), (60, CALLS)])
 @pytest.mark.parametrize("method", ["get", "put"])
 @on_virtual_time

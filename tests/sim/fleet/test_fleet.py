@@ -50,7 +50,7 @@ def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts]
     assert all(len(each.registry.hosts) == 2 for each in hosts.agents.values())
 
 
-@short_and_long_durations(2, 10)
+@short_and_long_durations(1, 10)
 def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1", "n2", "n3")
     one, other = hosts.start_agent("one"), hosts.start_agent("other")
@@ -76,7 +76,8 @@ def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[.
     assert hosts.last_index - written < 10
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
 def test_all_checks_pass_under_random_faults(seed: int) -> None:
     result = simulate_services(seed)
     assert result.problem is None

@@ -14,7 +14,7 @@ from kvjepsen.odds.plan import LEVELS
 from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import _SyncWait
-from tests.support.long_cases import long_except
+from tests.support.long_cases import long_after, long_except
 
 
 def combination(n, text):
@@ -61,7 +61,7 @@ CHOSEN = [
 SAMPLES = [*plan_combinations(3, 2, seed=1, sample=5), *plan_combinations(3, 3, seed=1, sample=5)]
 
 
-@pytest.mark.parametrize("faults", long_except([*CHOSEN, *SAMPLES], CHOSEN[:4]), ids=lambda each: each.id)
+@pytest.mark.parametrize("faults", long_except([*CHOSEN, *SAMPLES], CHOSEN[:2]), ids=lambda each: each.id)
 def test_combination_passes(faults):
     assert run_combination(faults, seed=1).problems == []
 
@@ -75,15 +75,22 @@ def hints_forgotten():
 
 @pytest.mark.parametrize(
     ("mutant", "faults", "problem"),
-    [
-        (no_step_down, "0 hung, 01 cut", "level quorum was not served"),
-        (ready_on_contact, "1 full", "F1 is ready, but answers no read"),
-        (never_ready_again, "01 cut", "has not recovered"),
-        (never_ready_again, "0 hung, 01 cut", "F1 answers reads, but is not ready"),
-        (lambda: mock.patch.object(OverdueSyncs, "check"), "1 crawling", "F1 is ready although its syncs are overdue"),
-        (lambda: mock.patch.object(_SyncWait, "set_exception"), "1 hung", "level one outlasted its deadline at F1"),
-        (hints_forgotten, "1 killed", "lacks a write that was acknowledged"),
-    ],
+    long_after(
+        2,
+        [
+            (no_step_down, "0 hung, 01 cut", "level quorum was not served"),
+            (ready_on_contact, "1 full", "F1 is ready, but answers no read"),
+            (never_ready_again, "01 cut", "has not recovered"),
+            (never_ready_again, "0 hung, 01 cut", "F1 answers reads, but is not ready"),
+            (
+                lambda: mock.patch.object(OverdueSyncs, "check"),
+                "1 crawling",
+                "F1 is ready although its syncs are overdue",
+            ),
+            (lambda: mock.patch.object(_SyncWait, "set_exception"), "1 hung", "level one outlasted its deadline at F1"),
+            (hints_forgotten, "1 killed", "lacks a write that was acknowledged"),
+        ],
+    ),
     ids=["level", "readiness", "recovery", "false alarm", "overdue syncs", "deadline", "contents"],
 )
 def test_each_check_finds_its_mutant(mutant, faults, problem):

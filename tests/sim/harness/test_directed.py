@@ -15,6 +15,7 @@ from kvstore.state.snapshots import snapshot
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import NO_MESSAGE, Append, Call, SnapshotChunk, TimeoutNow
+from tests.support.long_cases import long_after
 from tests.support.store.sim_levels import leader_and_followers, run_until
 
 NODES = ("n1", "n2", "n3")
@@ -50,6 +51,7 @@ def test_an_isolated_node_returns_without_an_election(cluster, times):
     assert isolate_and_rejoin(cluster, times) == (0, 0)
 
 
+@pytest.mark.long
 def test_without_pre_vote_an_isolated_node_raises_the_term(cluster):
     with MUTANTS["no-pre-vote"]():
         elections, terms = isolate_and_rejoin(cluster, 1)
@@ -152,6 +154,7 @@ def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruptio
     assert max(counts) == 1
 
 
+@pytest.mark.long
 def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):
     away, leader = follower(cluster), cluster.leader()
     cluster.kill(away)
@@ -639,7 +642,7 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     assert named() == {divergence.up_to_date}
 
 
-@pytest.mark.parametrize(("writes", "after"), [(1, 1), (60, 300)])
+@pytest.mark.parametrize(("writes", "after"), long_after(1, [(1, 1), (60, 300)]))
 def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
     divergence = LostCommitsScenario(cluster, writes=writes, after=after)
     cluster.start(divergence.up_to_date)

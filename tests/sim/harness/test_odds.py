@@ -48,7 +48,8 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
     assert {row["verdict"] for row in found.kinds} == {"confirmed" if n > 2 else "inconclusive"}
 
 
-@pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("trials", [10, 400])
 def test_random_trials_confirm_the_exact_formula_and_reject_the_documented_one(trials: int) -> None:
     found = evaluate(
         run_trials(plan_trials([Layout(4)], [0.5], trials, seed=7, every=False), "kill"),
@@ -63,6 +64,7 @@ def test_random_trials_confirm_the_exact_formula_and_reject_the_documented_one(t
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
 
 
+@pytest.mark.long
 def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) -> None:
     def odds(*more: str) -> dict[str, Any]:
         arguments = ["chaos", "odds", "--simulate", "--nodes", "1,2", "--jobs", "1", "--out", str(tmp_path), *more]
@@ -147,7 +149,7 @@ def test_broken_level_is_detected_by_random_failures_over_time(mutant: str) -> N
     assert evaluate_over_time(record)["verdict"] == "refuted"
 
 
-@pytest.mark.parametrize("fault", long_except(FAULTS, ["pause", "isolate"]))
+@pytest.mark.parametrize("fault", long_except(FAULTS, ["isolate"]))
 @pytest.mark.parametrize("n", [2, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 def test_broken_level_is_detected_by_failing_subsets_of_nodes(mutant: str, level: str, n: int, fault: Fault) -> None:

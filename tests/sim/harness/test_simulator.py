@@ -55,7 +55,6 @@ DEFAULT_MUTANTS = [
     "stamps-ignored",
     "ready-on-contact",
     "busy-reports-ignored",
-    "pop-unacknowledged",
     "rotation-ignores-hints",
 ]
 # Random search hardly ever finds these: a directed schedule in this folder shows them.

@@ -12,6 +12,7 @@ from kvstore.model.streams import FIRST_ID
 from kvstore.node import peer_api
 from kvstore.node.node import Node
 from kvstore.testing.cluster import SimCluster
+from tests.support.long_cases import long_after, long_except
 from tests.support.store.sim_levels import (
     NODES,
     ONE,
@@ -215,7 +216,7 @@ def lose_replies(cluster, leader, follower):
 
 
 @pytest.mark.parametrize("fail_link", [cut_link, lose_replies])
-@pytest.mark.parametrize("old_followers", [False, True], ids=["", "followers of 0.11.0"])
+@pytest.mark.parametrize("old_followers", long_except([False, True], [False]), ids=["", "followers of 0.11.0"])
 def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link, old_followers):
     if old_followers:
 
@@ -302,7 +303,7 @@ def test_leader_makes_way_if_its_commits_wait_for_a_follower_that_falls_behind(f
     write(cluster, far, b"k", b"new", timeout_s=0.5)
 
 
-@pytest.mark.parametrize("sync_s", [5.5, 1_000.0], ids=["crawls", "hangs"])
+@pytest.mark.parametrize("sync_s", long_after(1, [5.5, 1_000.0]), ids=["crawls", "hangs"])
 def test_leader_with_overdue_syncs_makes_way_and_is_not_ready(cluster, sync_s):
     leader, follower, _ = leader_and_followers(cluster)
     cluster.sync_s[leader] = sync_s
@@ -374,6 +375,7 @@ def test_leader_stays_if_all_links_are_equally_slow(cluster):
     assert (cluster.leader(), running(cluster, leader).trace.reasons) == (leader, {})
 
 
+@pytest.mark.long
 def test_leader_stays_while_its_majority_receives_a_snapshot():
     """Another leader would need the same followers, and would begin their snapshots anew."""
     names = [f"n{number}" for number in range(1, 6)]
@@ -413,7 +415,7 @@ def poll_peers(cluster):
     return [node.peer_poll.quorum_margin(self_is_healthy=node.why_unhealthy() is None) for node in nodes]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_after(1, FAULTS))
 def test_no_node_counts_a_stuck_follower_in_its_quorum_margin(cluster, fault):
     leader, follower, _ = leader_and_followers(cluster)
     cluster.run_for(0.5)

@@ -127,8 +127,6 @@ def old_directory_sequences():
 
 
 IN_EVERY_RUN = {
-    ("founded", 1, 3, "unchanged", "replaced", "log"),
-    ("founded", 3, 5, "unchanged", "two_replaced_as_founders", "early_snapshot"),
     ("founded", 5, 5, "leader_replaced_elsewhere", "returns_while_two_fail", "late_snapshot"),
 }
 SEQUENCES = [

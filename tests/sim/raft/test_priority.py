@@ -8,6 +8,7 @@ from kvstore.node.membership.priority import PRIORITY_SETTLE_S
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
+from tests.support.long_cases import long_after, long_except
 from tests.support.store.sim_levels import NODES, run_until, running, write
 
 SETTLE_WAIT_S = PRIORITY_SETTLE_S + 2.0
@@ -64,7 +65,7 @@ def test_equal_priorities_cause_no_transfer(start):
 
 
 @pytest.mark.parametrize("fault", ["kill", "power_off", "stop"])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_except(range(5), range(2)))
 def test_low_priority_member_does_not_succeed_the_leader(start, seed, fault):
     cluster = start(seed, n3=0)
     transfer(cluster, "n1")
@@ -89,7 +90,7 @@ def test_low_priority_member_leads_when_no_other_can(start):
     assert cluster.leader() == "n2"
 
 
-@pytest.mark.parametrize("fault", ["frozen", "wrong clock", "restarting"])
+@pytest.mark.parametrize("fault", long_after(1, ["frozen", "wrong clock", "restarting"]))
 def test_an_unhealthy_member_gets_no_leadership(start, fault):
     cluster = start(n2=90)
     transfer(cluster, "n1")

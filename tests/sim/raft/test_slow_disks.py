@@ -15,7 +15,7 @@ def slow_down(cluster, sync_s, names=NODES):
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
-@pytest.mark.parametrize("sync_s", [0.1, 0.35, 1.0])
+@pytest.mark.parametrize("sync_s", long_except([0.1, 0.35, 1.0], [0.35]))
 def test_slow_disks_cause_no_election_during_writes(cluster, sync_s, level):
     elections = cluster.invariants.elections_total
     slow_down(cluster, sync_s)
@@ -39,7 +39,7 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
 @pytest.mark.parametrize(
     ("size", "slow_count"), long_except([(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)], [(3, 1), (3, 2), (5, 4)])
 )
-@pytest.mark.parametrize("sync_s", [0.7, 5.5])
+@pytest.mark.parametrize("sync_s", long_except([0.7, 5.5], [0.7]))
 def test_slow_followers_only_make_a_failover_slower(size, slow_count, sync_s):
     with closing(SimCluster([f"n{number}" for number in range(size)], seed=1)) as cluster:
         cluster.start_all()

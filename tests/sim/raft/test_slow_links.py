@@ -178,6 +178,7 @@ def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
     assert catch_up_progress(cluster, member, via=leader) is None
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_chunks")
 def test_member_that_cannot_catch_up_is_reported_with_its_snapshot_count(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.raft.compaction.CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept

@@ -3,6 +3,7 @@
 import pytest
 
 from kvstore.errors import MembershipRefused
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import NODES, leader_and_followers, others, running, write
 
 
@@ -25,7 +26,7 @@ def stall(cluster, names, seconds):
         cluster.resume(name)
 
 
-@pytest.mark.parametrize("seconds", [0.32, 0.4, 0.5, 0.52, 2.0])
+@pytest.mark.parametrize("seconds", long_except([0.32, 0.4, 0.5, 0.52, 2.0], [0.32, 0.52, 2.0]))
 def test_stalled_follower_reads_queued_heartbeats_before_timing_out(cluster, seconds):
     before = role_changes(cluster)
     for follower in others(cluster.leader()) * 3:

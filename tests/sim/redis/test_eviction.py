@@ -13,6 +13,7 @@ from kvstore.model.settings import EVICT_ANY
 from kvstore.redis.cache_reads import CacheReads
 from kvstore.state.effects import eviction_policies
 from kvstore.testing import SimCluster
+from tests.support.long_cases import long_after
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import NODES, leader_and_followers, running, values
 
@@ -65,7 +66,9 @@ def test_second_policy_is_refused_while_the_level_is_held():
 
 @pytest.mark.parametrize(
     ("function", "faulty", "problem"),
-    [("_is_spared", lambda *_: False, "was evicted"), ("_victims", lambda *_: iter(()), "exceeds its bound")],
+    long_after(
+        1, [("_is_spared", lambda *_: False, "was evicted"), ("_victims", lambda *_: iter(()), "exceeds its bound")]
+    ),
 )
 def test_simulator_detects_a_faulty_eviction(cluster, monkeypatch, function, faulty, problem):
     monkeypatch.setattr(eviction_policies, function, faulty)

@@ -49,7 +49,8 @@ def test_default_plans_have_every_workload():
     assert drawn == {*CHANCES, *RANDOM_REQUESTS} == set(WORKLOADS)
 
 
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(1), range(1, 13)], ids=str)
 def test_a_seed_gives_one_trace_in_every_process(seeds):
     """The other process has another hash seed, and runs the seeds in the opposite order."""
     options = {"copies": False, "gray": False, "workloads": tuple(CHANCES)}
@@ -65,6 +66,7 @@ def test_a_seed_gives_one_trace_in_every_process(seeds):
         assert sum(result.counts[counted] for result in results) > 0, counted
 
 
+@pytest.mark.long
 def test_workers_serve_redis_clients_too():
     silence_logs()
     simulation = WorkersRun(without_faults(1, "jobs", "channels"))
@@ -72,6 +74,7 @@ def test_workers_serve_redis_clients_too():
     assert any(host.sockets for loop, host in simulation.redis.hosts.running.items() if loop.name.endswith("worker"))
 
 
+@pytest.mark.long
 def test_without_lupa_the_simulator_runs_and_says_what_it_leaves_out():
     seed = next(seed for seed in range(100) if make_schedule(seed).redis)
     done = python(

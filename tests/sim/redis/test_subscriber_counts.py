@@ -13,6 +13,7 @@ from kvstore.node.gossip.subscriber_reports import (
     SUBSCRIBERS_SILENCE_S_MAX,
 )
 from kvstore.node.local.subscriber_counts import THIS_PROCESS
+from tests.support.long_cases import long_after
 from tests.support.store.sim_levels import NODES, heal, isolate
 from tests.support.store.sim_workers import cluster_with_workers
 
@@ -57,7 +58,7 @@ def test_refreshed_counts_include_every_earlier_change(cluster):
         assert counted(cluster, *rng.choice(PROCESSES), refresh=True) == sum(counts.values())
 
 
-@pytest.mark.parametrize("fault", ["pause", "isolate"])
+@pytest.mark.parametrize("fault", long_after(1, ["pause", "isolate"]))
 def test_subscribers_of_a_silent_member_are_dropped_until_it_returns(cluster, fault):
     for name, count in zip(NODES, (1, 10, 100), strict=True):
         subscribe(cluster, name, False, count)

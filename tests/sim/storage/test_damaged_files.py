@@ -25,6 +25,7 @@ from kvstore.storage.journal import Journal
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, silence_logs
 from kvstore.testing.disk import KEPT, SimDisk
+from tests.support.long_cases import long_except
 from tests.support.store.failing_disk import FailingDisk
 from tests.support.store.journal_model import record_starts
 from tests.support.store.sim_levels import ALL, NODES, isolate, write, write_one
@@ -114,8 +115,8 @@ def put_back(disk, path, data):
 
 
 @pytest.mark.parametrize("places", [5, pytest.param(400, marks=pytest.mark.long)])
-@pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
-@pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("crashes", long_except([False, True], [False]), ids=["stopped", "killed"])
+@pytest.mark.parametrize("keys", long_except([NO_KEYS, vault(1)], [NO_KEYS]), ids=["plain", "encrypted"])
 @pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
 def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, places):
     disk = directory_after(writes, keys, crashes=crashes)
@@ -145,9 +146,9 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, plac
 
 
 @pytest.mark.parametrize("places", [3, pytest.param(100, marks=pytest.mark.long)])
-@pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize("crashes", long_except([False, True], [True]), ids=["stopped", "killed"])
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
-@pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
+@pytest.mark.parametrize("writes", long_except([2, 18], [18]), ids=["one segment", "compacted"])
 def test_damaged_directory_is_recovered_whole_or_the_loss_is_named(writes, keys, crashes, places):
     disk = directory_after(writes, keys, crashes=crashes)
     outcomes = Counter()
@@ -184,7 +185,11 @@ def test_read_error_in_any_block_loses_nothing_or_the_loss_is_named(writes, keys
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-@pytest.mark.parametrize("kept", [(), ("spare", "reserve")], ids=["empty", "with its preallocated files"])
+@pytest.mark.parametrize(
+    "kept",
+    [pytest.param((), marks=pytest.mark.long), ("spare", "reserve")],
+    ids=["empty", "with its preallocated files"],
+)
 def test_directory_that_has_lost_a_folder_is_refused(folder, kept):
     disk = directory_after(18, NO_KEYS, crashes=False)
     for name in set(disk.list(f"{DATA_DIR}/{folder}")).difference(kept):

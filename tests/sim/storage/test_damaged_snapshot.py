@@ -12,6 +12,7 @@ from kvstore.storage.snapshots import check_snapshot
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, silence_logs
 from kvstore.testing.disk import SimDisk
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import NODES, QUORUM, alarms, others, value, write
 from tests.support.store.vaults import vault
 
@@ -63,7 +64,7 @@ def assert_repaired(cluster, name):
     assert value(cluster, name, b"0") == b"v" * 2_000
 
 
-@pytest.mark.parametrize("kind", DAMAGE)
+@pytest.mark.parametrize("kind", long_except(DAMAGE, ["missing", "flipped frame"]))
 def test_follower_catches_up_although_the_leaders_snapshot_is_damaged(cluster, kind):
     leader = cluster.leader()
     damage_snapshot(cluster, kind)
@@ -74,7 +75,7 @@ def test_follower_catches_up_although_the_leaders_snapshot_is_damaged(cluster, k
     assert_repaired(cluster, leader)
 
 
-@pytest.mark.parametrize("kind", DAMAGE)
+@pytest.mark.parametrize("kind", long_except(DAMAGE, ["truncated", "flipped header"]))
 def test_damaged_snapshot_is_not_used_as_a_backup(cluster, kind):
     damage_snapshot(cluster, kind)
     disk = SimDisk()

@@ -3,6 +3,8 @@
 from contextlib import closing
 from itertools import count, islice
 
+import pytest
+
 from kvjepsen.simulator.plan import ROTATION
 from kvjepsen.simulator.run import run
 from kvstore import limits
@@ -13,6 +15,7 @@ from tests.support.store.sim_levels import NODES, heal, isolate, others, run_unt
 from tests.support.store.vaults import ring, vault
 
 
+@pytest.mark.long
 def test_all_checks_pass_while_encryption_keys_rotate():
     plans = (pinned_plan(seed, storage=True, redis=False, gray=False) for seed in count())
     results = [run(plan) for plan in islice((plan for plan in plans if ROTATION in plan.storage), 2)]

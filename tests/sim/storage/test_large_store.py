@@ -19,6 +19,7 @@ from kvstore.state.snapshots import snapshot
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import SimFile
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import NODES, leader_and_followers, running, start_write, write
 from tests.support.store.vaults import ring
 
@@ -76,6 +77,7 @@ def test_at_most_five_bytes_are_written_for_each_byte_overwritten(filled_cluster
     assert 3 < sum(len(call.args[1]) for call in pwrite.call_args_list) / (2 * STATE_BYTES) < 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("grows", [False, True])
 def test_explicit_interval_does_not_grow(filled_cluster, grows):
     cluster = filled_cluster(grows=grows)
@@ -174,7 +176,7 @@ def test_writes_continue_while_a_snapshot_hangs(filled_cluster):
 
 
 @pytest.mark.parametrize("member", [0, 1], ids=["leader", "follower"])
-@pytest.mark.parametrize("hangs", [False, True], ids=["slow", "hung"])
+@pytest.mark.parametrize("hangs", long_except([False, True], [False]), ids=["slow", "hung"])
 def test_log_does_not_pile_up_in_memory_behind_one_slow_disk(filled_cluster, monkeypatch, member, hangs):
     cluster = filled_cluster(NODES, keys=1)
     monkeypatch.setattr(limits, "LOG_UNSYNCED_BYTES_MAX", SEGMENT_BYTES)
@@ -191,6 +193,7 @@ def test_log_does_not_pile_up_in_memory_behind_one_slow_disk(filled_cluster, mon
     assert cluster.converged()
 
 
+@pytest.mark.long
 def test_disk_that_suffices_for_frequent_snapshots_stays_sufficient(filled_cluster):
     cluster = filled_cluster()
     cluster.run_for(2.0)

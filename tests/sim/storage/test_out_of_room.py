@@ -13,6 +13,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
@@ -168,7 +169,10 @@ def test_data_size_is_unchanged_by_restart(cluster):
 
 @pytest.mark.parametrize(
     ("names", "restart", "roomy"),
-    [(("n1",), False, ()), (("n1",), True, ()), (NODES, False, ()), (NODES, False, ["n3"])],
+    long_except(
+        [(("n1",), False, ()), (("n1",), True, ()), (NODES, False, ()), (NODES, False, ["n3"])],
+        [(("n1",), True, ()), (NODES, False, ())],
+    ),
 )
 def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart, roomy, monkeypatch):
     # The proportions of production: two segments of log per snapshot, four of the largest entries per segment.

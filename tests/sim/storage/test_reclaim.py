@@ -5,6 +5,7 @@ import random
 import pytest
 
 from kvstore.model import commands
+from tests.support.long_cases import long_after
 from tests.support.store.sim_levels import NODES, ONE, running, write
 
 
@@ -32,7 +33,7 @@ def delete_and_compact(cluster, end):
     cluster.run_for(4.0)
 
 
-@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("restart", long_after(1, [False, True]))
 def test_every_member_returns_the_space_of_deleted_keys(cluster, restart):
     empty = max(used_bytes(cluster))
     fill(cluster)

@@ -8,6 +8,7 @@ from kvstore.errors import NodeOutdated, Unauthenticated, Unavailable
 from kvstore.model import auth, commands
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.disk import LOST
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import heal, isolate, leader_and_followers, run_until, write
 from tests.support.store.sim_workers import cluster_with_workers
 
@@ -80,7 +81,7 @@ def restart_alone(cluster, name):
     return cluster.redis.of_process
 
 
-@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("role", long_except([0, 1], [1]), ids=["leader", "follower"])
 @pytest.mark.parametrize(
     ("actions", "verdict"),
     [

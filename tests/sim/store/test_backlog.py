@@ -14,6 +14,7 @@ from kvstore.node.reads.read_index import confirm_leadership
 from kvstore.raft.applier import Applier
 from kvstore.raft.step import Stepper
 from kvstore.testing.busy_reporter import LongTurn
+from tests.support.long_cases import long_except
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import leader_and_followers, new_lease, run_until, running, start_write
 
@@ -99,7 +100,7 @@ def test_large_write_is_not_passed_forever(cluster):
     assert large.result().result.version == 1
 
 
-@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("via", long_except([0, 1], [1]), ids=["leader", "follower"])
 def test_write_that_waits_too_long_is_refused_and_never_applied(cluster, via):
     name = leader_and_followers(cluster)[via]
     writes = [push(cluster, name, LARGE, timeout_s=0.2) for _ in range(200)]
@@ -120,7 +121,7 @@ def test_waiting_writes_go_to_the_next_leader(cluster):
     assert length(cluster) == 30 * LARGE
 
 
-@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("via", long_except([0, 1], [1]), ids=["leader", "follower"])
 def test_step_of_the_timer_adds_no_slices_to_later_turns(cluster, busy, monkeypatch, via):
     names = leader_and_followers(cluster)
     busy.add(names[via])

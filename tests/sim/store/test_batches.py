@@ -11,6 +11,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.service.batch import BatchItem, BatchResult
 from kvstore.testing import SimCluster
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     ONE,
@@ -43,7 +44,7 @@ def outcomes(results: list[BatchResult]) -> list[str | None]:
     return [each.outcome for each in results if isinstance(each, (WriteAnswer, KvError))]
 
 
-@pytest.mark.parametrize("name", ["leader", "follower"])
+@pytest.mark.parametrize("name", long_except(["leader", "follower"], ["follower"]))
 @pytest.mark.parametrize("level", [QUORUM, ALL])
 def test_batch_writes_share_entries_but_have_separate_results(cluster, name, level) -> None:
     leader, follower, _ = leader_and_followers(cluster)

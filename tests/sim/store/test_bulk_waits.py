@@ -15,6 +15,7 @@ from kvjepsen.simulator.redis.client import Failure
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.model import commands
 from kvstore.testing.cluster import silence_logs
+from tests.support.long_cases import long_after
 from tests.support.store.constant_delays import constant_delay_cluster
 from tests.support.store.sim_levels import ONE, QUORUM, leader_and_followers
 from tests.support.table_store import TableStore
@@ -124,7 +125,7 @@ def test_read_of_an_absent_stream(cluster, redis, line, reply):
         assert redis(line) == [reply]
 
 
-@pytest.mark.parametrize(("command", "after"), [("XREAD", "$"), ("XREADGROUP GROUP g c", ">")])
+@pytest.mark.parametrize(("command", "after"), long_after(1, [("XREAD", "$"), ("XREADGROUP GROUP g c", ">")]))
 def test_read_of_many_idle_streams(cluster, redis, command, after):
     redis(*for_each_name("XGROUP CREATE {} g $ MKSTREAM"))
     with within_round_trips(cluster, 1):

@@ -20,6 +20,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from kvstore.transport.messages import CALLS, Append
+from tests.support.long_cases import long_except
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_protocols import MovingClient
 from tests.support.servers.simulated_site import DELAY_S, REDIS_REQUESTS, Site
@@ -457,7 +458,7 @@ def cut_from_leader(cluster, name):
         cluster.network.block(*link)
 
 
-@pytest.mark.parametrize("timeout_s", [0.5, 5.0])
+@pytest.mark.parametrize("timeout_s", long_except([0.5, 5.0], [0.5]))
 @pytest.mark.parametrize("fault", [SimCluster.kill, SimCluster.pause, isolate, cut_from_leader])
 def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(site, fault, timeout_s):
     site.put_at_one()

@@ -14,6 +14,7 @@ from kvstore.model.streams import pack_fields
 from kvstore.state.machine import Machine
 from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.testing.loop import EPOCH_MS
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
@@ -91,8 +92,8 @@ def create_stream_with_max_age(cluster):
     execute(cluster, commands.stream(b"orders", stream_actions.SetBounds(0, 0, 7_200_000, 1)))
 
 
-@pytest.mark.parametrize("ms", [SIX_HOURS_MS, -SIX_HOURS_MS])
-@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("ms", long_except([SIX_HOURS_MS, -SIX_HOURS_MS], [SIX_HOURS_MS]))
+@pytest.mark.parametrize("count", long_except([1, 2, 3], [3]))
 @pytest.mark.parametrize("seconds", [4.0, 2 * JUMP_ACCEPTED_AFTER_S], ids=["short", "long"])
 def test_idempotency_keys_events_and_history_survive_a_clock_jump(cluster, ms, count, seconds):
     create_stream_with_max_age(cluster)

@@ -7,6 +7,7 @@ from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES, LEVEL
 from kvstore.node.leases.expiry import EXPIRY_CLOCK_LOG_S
 from kvstore.testing import SimCluster
+from tests.support.long_cases import long_except
 from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
 from tests.support.store.sim_levels import (
     NODES,
@@ -111,7 +112,7 @@ def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
 
 
-@pytest.mark.parametrize(("corrected_while_running", "early_s"), [(False, 1_800), (True, 0)])
+@pytest.mark.parametrize(("corrected_while_running", "early_s"), long_except([(False, 1_800), (True, 0)], [(True, 0)]))
 def test_slow_wall_clocks_shorten_ttls_only_if_a_restart_corrects_them(cluster, corrected_while_running, early_s):
     def set_clocks(by_ms):
         for name in NODES:

@@ -182,7 +182,8 @@ def test_only_a_majority_at_one_index_disagrees(own, voters, expected):
     assert find_disagreement(own, dict(zip("abcde", voters, strict=False))) == expected
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(30))
 def test_faults_and_membership_changes_fence_no_member(seed, monkeypatch):
     async def check_often(node):
         while True:

@@ -16,6 +16,7 @@ from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.state import machine
 from kvstore.testing import SimCluster
 from tests.golden.releases.frames import OPERATIONS, STEPS
+from tests.support.long_cases import long_except
 from tests.support.store.sim_workers import cluster_with_workers
 
 VALID = commands.put(b"k", b"v")
@@ -116,7 +117,7 @@ def variants(part):
         yield from odd.get(type(part), ())
 
 
-@pytest.mark.parametrize("full", [False, True])
+@pytest.mark.parametrize("full", long_except([False, True], [True]))
 def test_no_invalid_argument_fails_the_estimates_that_precede_the_gate(full):
     samples = [op for op in OPERATIONS if type(op) is not commands.AtomicBatch or len(op.steps) < len(STEPS)]
     samples += [commands.atomic_batch([steps.Guard(b"k", 5, 7, b"")], [step]) for step in STEPS]

@@ -20,6 +20,7 @@ from kvstore.node.store import Pending
 from kvstore.raft import membership
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
@@ -103,6 +104,7 @@ def test_resent_batches_apply_once_in_order(cluster, monkeypatch) -> None:
         assert_committed_in_order(cluster, away, receipts, name)
 
 
+@pytest.mark.long
 def test_mutant_without_deduplication_applies_batches_twice(cluster, monkeypatch) -> None:
     with MUTANTS["intents-applied-twice"]():
         away, receipts = delay_responses(cluster, monkeypatch)
@@ -165,7 +167,7 @@ def test_writes_pending_from_five_restarts_apply_in_epoch_order(cluster, end) ->
     assert values(cluster, b"k0", QUORUM) == [b"4.0"] * 3
 
 
-@pytest.mark.parametrize("operations", range(1, 13))
+@pytest.mark.parametrize("operations", long_except(range(1, 13), range(1, 13, 3)))
 def test_power_loss_during_handoff_neither_loses_nor_repeats_writes(cluster, operations, monkeypatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 2)
     leader, away, _ = leader_and_followers(cluster)
@@ -187,7 +189,7 @@ def test_power_loss_during_handoff_neither_loses_nor_repeats_writes(cluster, ope
 # -- a disk restored from a copy
 
 
-@pytest.mark.parametrize("starts", [0, 1, 4])
+@pytest.mark.parametrize("starts", long_except([0, 1, 4], [1]))
 def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -> None:
     """The restored copy has writes that have since been handed off, and an outdated count of the node's starts."""
     leader, away, _ = leader_and_followers(cluster)
@@ -312,7 +314,7 @@ def test_unreachable_member_needs_force_and_its_loss_is_unknown(cluster) -> None
     assert away not in member_names(cluster)
 
 
-@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("restarted", long_except([False, True], [True]))
 def test_removed_node_refuses_writes_at_level_one(cluster, restarted) -> None:
     _, away, _ = leader_and_followers(cluster)
     remove(cluster, away)
@@ -340,7 +342,7 @@ def test_a_leader_that_is_removed_hands_over_its_writes_too(cluster) -> None:
         write_one(cluster, leader, b"k", b"v")
 
 
-@pytest.mark.parametrize("crash_at", range(1, 13))
+@pytest.mark.parametrize("crash_at", long_except(range(1, 13), range(1, 13, 3)))
 def test_renumbered_writes_are_applied_once_after_a_crash_at_any_disk_operation(monkeypatch, crash_at):
     monkeypatch.setitem(settings._DEFAULTS, settings.ORIGINS_MAX, 1)
     with closing(three_nodes()) as cluster:

@@ -12,6 +12,7 @@ from kvstore.node import queries
 from kvstore.node.leases.lease_timers import STALE_HEAP_ENTRIES_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import batch_of, new_lease, put_item, running
 from tests.support.turns import TurnMeter
 
@@ -110,7 +111,7 @@ def test_a_lease_that_is_kept_alive_by_any_node_stays(cluster: SimCluster) -> No
     assert keep_alive(cluster, "n1", lease) == [0]
 
 
-@pytest.mark.parametrize("how", ["kill", "pause", "partition"])
+@pytest.mark.parametrize("how", long_except(["kill", "pause", "partition"], ["pause"]))
 def test_new_leader_gives_every_lease_its_full_ttl(cluster: SimCluster, how: str) -> None:
     lease = grant(cluster, "n1", b"k")
     for _ in range(4):

@@ -376,6 +376,7 @@ def test_stalled_messages_do_not_count_as_fresh(cluster, counting_writer) -> Non
     assert bounded_reads(cluster, counting_writer, near, 0.15) == (30, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", [None, "delay-is-free"])
 def test_staleness_is_at_least_the_message_delay(cluster, counting_writer, mutant) -> None:
     leader, near, _ = leader_and_followers(cluster)

@@ -5,6 +5,7 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.node.hinted.hints import HintLog
 from kvstore.testing.disk import KEPT
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     QUORUM,
@@ -40,7 +41,7 @@ def restart(cluster, name):
     cluster.run_for(0.1)
 
 
-@pytest.mark.parametrize("discarded_starts", [1, 2, 5])
+@pytest.mark.parametrize("discarded_starts", long_except([1, 2, 5], [2]))
 def test_restored_node_that_restarts_again_applies_each_write_once_and_in_order(cluster, discarded_starts):
     leader, restored, _ = leader_and_followers(cluster)
     restore_older_disk(cluster, restored, discarded_starts)
@@ -69,7 +70,9 @@ def test_restored_node_that_stops_between_its_snapshot_and_the_move_loses_nothin
     assert read(cluster, leader, b"k", ALL).record.version == 1
 
 
-@pytest.mark.parametrize(("level", "at_leader"), [(ALL, True), (ALL, False), (QUORUM, False)])
+@pytest.mark.parametrize(
+    ("level", "at_leader"), long_except([(ALL, True), (ALL, False), (QUORUM, False)], [(ALL, False), (QUORUM, False)])
+)
 def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, level, at_leader):
     monkeypatch.setattr("kvstore.limits.HINTS_BATCH_BYTES_MAX", 1)  # so that the handoff takes many round trips
     leader, restored, _ = leader_and_followers(cluster)

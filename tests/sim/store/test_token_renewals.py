@@ -3,6 +3,7 @@
 import pytest
 
 from kvstore.testing.workers import SimClusterWithWorkers
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import NODES, heal, isolate
 from tests.support.store.sim_workers import cluster_with_workers
 
@@ -36,7 +37,7 @@ def size_in_worker(cluster, name):
     return cluster.run(cluster.call_worker(cluster.workers[name], table_size))
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_except(FAULTS, ["restart", "partition"]))
 def test_member_that_was_away_gets_all_renewals(cluster, fault):
     begin, end = FAULTS[fault]
     renew_in_worker(cluster, "n3", "before", 1_000)

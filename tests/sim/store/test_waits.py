@@ -155,7 +155,11 @@ async def mean_units(cluster, case):
 
 
 CASES = list(all_cases())
-DEFAULT_CASES = [each for each in CASES if each.voters == 3 and each.load != "alone" and "uneven" not in each.cost]
+DEFAULT_CASES = [
+    each
+    for each in CASES
+    if each.voters == 3 and each.load != "alone" and "uneven" not in each.cost and each.role == "follower"
+]
 
 
 @pytest.mark.parametrize("case", long_except(CASES, DEFAULT_CASES), ids=lambda case: " ".join(map(str, case)))

@@ -15,6 +15,7 @@ from kvstore.node.local.watches import Watch, WatchEnd
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
+from tests.support.long_cases import long_except
 
 NODES = ("n1", "n2", "n3")
 
@@ -165,7 +166,7 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
     assert [row[0] for row in again.events] == list(range(node.machine.compacted + 1, node.machine.revision + 1))
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
+@pytest.mark.parametrize("seed", long_except(range(60), [0]))
 def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
     silence_logs()
     cluster = SimCluster(NODES, seed=seed)

@@ -14,6 +14,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.node import queries
 from kvstore.testing import NodeFailed
 from kvstore.testing.workers import SimClusterWithWorkers
+from tests.support.long_cases import long_after
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, others, running
 from tests.support.store.sim_workers import cluster_with_workers
 
@@ -227,7 +228,7 @@ def test_a_run_with_workers_passes() -> None:
     assert (result.problem, result.counts["worker_requests"] > 50) == (None, True)
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", long_after(1, MUTANTS))
 def test_worker_mutant_is_detected(mutant: str) -> None:
     assert simulate_workers(14, mutant).problem.startswith("Violation")
 

@@ -14,6 +14,7 @@ from kvstore.client import AsyncClient, Client, Delete, Get, KeyPart, Put, txn
 from kvstore.errors import IdempotencyConflict, KvError, MembersUnreachable, NotFound, PreconditionFailed
 from kvstore.model.dumps import StreamEvent
 from tests.support.cli.command_tree import COMMAND_TREE
+from tests.support.long_cases import long_except
 from tests.support.table_store import (
     KEYS,
     LEASE,
@@ -157,7 +158,7 @@ BENCHMARKS = [
 ]
 
 
-@pytest.mark.parametrize("row", BENCHMARKS, ids=row_id)
+@pytest.mark.parametrize("row", long_except(BENCHMARKS, BENCHMARKS[:2]), ids=row_id)
 def test_no_operation_of_a_benchmark_at_level_all_succeeds_without_every_member(majority, row):
     finished = majority.run(f"{row} -o json")
     assert (finished.exit_code, json.loads(finished.output)["operations"]) == (MembersUnreachable.exit_code, 0)

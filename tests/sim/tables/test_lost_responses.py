@@ -157,14 +157,14 @@ def test_advice_after_a_lost_response_fits_the_command(command, check):
 long = partial(pytest.param, marks=pytest.mark.long)
 
 
-@pytest.mark.parametrize("fault", [connection_resets, node_freezes, long(node_dies), long(majority_dies)])
+@pytest.mark.parametrize("fault", [connection_resets, long(node_freezes), long(node_dies), long(majority_dies)])
 @pytest.mark.parametrize("row", WRITES + COMMANDS, ids=row_id)
 def test_write_succeeds_or_has_an_unknown_outcome(row, fault, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     check_each_lost_response(row, fault)
 
 
-@pytest.mark.parametrize("fault", [connection_resets, node_freezes, node_dies, long(majority_dies)])
+@pytest.mark.parametrize("fault", [long(connection_resets), node_freezes, long(node_dies), long(majority_dies)])
 @pytest.mark.parametrize("options", [{"batching": True}, {"sessions": False}], ids=str)
 @pytest.mark.parametrize("row", KEY_WRITES, ids=row_id)
 def test_outcome_is_honest_with_batching_and_without_sessions(row, options, fault):

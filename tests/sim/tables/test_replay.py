@@ -17,6 +17,7 @@ from kvstore.raft.applier import Applier
 from kvstore.storage.disk import OsDisk
 from kvstore.testing import SimCluster
 from tests.support.client.calls import READS, WRITES
+from tests.support.long_cases import long_after
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_site import Site
 from tests.support.store.sim_levels import ALL, NODES, write
@@ -88,7 +89,9 @@ def outcome(row, pause_s):
         return re.sub(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms|applied_index)=\d+", "", repr(result)), store.values()
 
 
-@pytest.mark.parametrize("row", READS_AT_ONE + [pytest.param(row, marks=pytest.mark.long) for row in ROWS], ids=row_id)
+@pytest.mark.parametrize(
+    "row", long_after(4, READS_AT_ONE) + [pytest.param(row, marks=pytest.mark.long) for row in ROWS], ids=row_id
+)
 def test_call_waits_for_the_replay(row):
     assert outcome(row, pause_s=0) == outcome(row, pause_s=2.0)
 

@@ -14,6 +14,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import LOST
+from tests.support.long_cases import long_except
 from tests.support.servers.simulated_http import HttpHosts
 from tests.support.store.sim_levels import NODES, ONE, QUORUM, leader_and_followers, value, write, write_one
 from tests.support.store.vaults import ring, vault
@@ -148,7 +149,7 @@ RESTARTS = {
 }
 
 
-@pytest.mark.parametrize("restart", RESTARTS)
+@pytest.mark.parametrize("restart", long_except(RESTARTS, ["all replay their logs", "all load snapshots"]))
 def test_features_go_on_at_the_restarted_node(restart):
     silence_logs()
     at_leader, end = RESTARTS[restart]

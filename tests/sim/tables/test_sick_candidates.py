@@ -40,7 +40,7 @@ FAULTS = long_except(plan.NODE_FAULTS, [plan.BEHIND, plan.SLOW, plan.HUNG, plan.
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("idle_s", long_except([0.0, 3.0], [3.0]))
-@pytest.mark.parametrize("hand_over", [stop, transfer, remove, yield_to_priority])
+@pytest.mark.parametrize("hand_over", long_except([stop, transfer, remove, yield_to_priority], [stop]))
 def test_leadership_goes_to_the_best_healthy_voter(hand_over, idle_s, fault, monkeypatch):
     monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 1_000.0)
     with closing(Site(5)) as site:

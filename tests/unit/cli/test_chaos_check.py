@@ -13,6 +13,7 @@ from kvjepsen.records import Recorder
 from tests.support.cli.golden_output import check_golden
 from tests.support.commands import ROOT, kv
 from tests.support.harness.histories import history, op
+from tests.support.long_cases import long_after
 
 
 class TickingClock:
@@ -114,23 +115,26 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
-    [
-        (["nowhere.jsonl"], 7, "nowhere.jsonl: No such file or directory"),
-        ([str(ROOT / "Makefile")], 7, "Makefile:1: JSON is malformed"),
-        (
-            [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "jepsen"],
-            7,
-            "c01-ok.txt:1: not a line of Jepsen's",
-        ),
-        (
-            [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "porcupine-kv", "--model", "register"],
-            7,
-            "operation 1 is 'append': model register does not know it",
-        ),
-        ([str(ROOT / "pyproject.toml"), "--format", "yaml"], 2, "'yaml' is not one of"),
-        ([str(ROOT / "pyproject.toml"), "--seconds-per-key", "0"], 2, "'0' is not a number"),
-        ([], 2, "Missing argument 'HISTORY'"),
-    ],
+    long_after(
+        3,
+        [
+            (["nowhere.jsonl"], 7, "nowhere.jsonl: No such file or directory"),
+            ([str(ROOT / "Makefile")], 7, "Makefile:1: JSON is malformed"),
+            (
+                [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "jepsen"],
+                7,
+                "c01-ok.txt:1: not a line of Jepsen's",
+            ),
+            (
+                [str(ROOT / "jepsen-like/corpus/kv/c01-ok.txt"), "--format", "porcupine-kv", "--model", "register"],
+                7,
+                "operation 1 is 'append': model register does not know it",
+            ),
+            ([str(ROOT / "pyproject.toml"), "--format", "yaml"], 2, "'yaml' is not one of"),
+            ([str(ROOT / "pyproject.toml"), "--seconds-per-key", "0"], 2, "'0' is not a number"),
+            ([], 2, "Missing argument 'HISTORY'"),
+        ],
+    ),
 )
 def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, message: str) -> None:
     result = kv("chaos", "check", *arguments)

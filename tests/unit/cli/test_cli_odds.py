@@ -17,6 +17,7 @@ from kvcli.display.odds_tables import percent
 from kvcli.help.sizes import duration
 from kvstore.util.install_hints import install_command
 from tests.support.harness.exact_odds import is_served, probability_of
+from tests.support.long_cases import long_except
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
 DOCUMENT_FIELDS = [
@@ -104,7 +105,7 @@ def test_zero_unavailability_has_no_count_of_nines() -> None:
 
 
 @pytest.mark.parametrize("mode", ["simple", "table"])
-@pytest.mark.parametrize("p", ["1e-12", "1e-3", "0.01", "0.5", "0.999", "1"])
+@pytest.mark.parametrize("p", long_except(["1e-12", "1e-3", "0.01", "0.5", "0.999", "1"], ["1e-12", "0.999"]))
 def test_lines_fit_into_eighty_columns(mode: str, p: str) -> None:
     code, out, _ = kv("--nodes", "1-20,97-101,998-999", "--p", p, "-o", mode)
     assert code == 0
@@ -306,12 +307,13 @@ class TestPlot:
         shares, downtimes = axes.get_ylim(), figure.axes[1].get_ylim()
         assert shares == downtimes
 
-    @pytest.mark.parametrize("nodes", ["4", "3,5", "1-60"])
+    @pytest.mark.parametrize("nodes", long_except(["4", "3,5", "1-60"], ["3,5"]))
     def test_plot_is_written_in_both_formats(self, nodes: str, tmp_path: Path) -> None:
         for name, start in (("odds.png", b"\x89PNG"), ("odds.SVG", b"<?xml")):
             assert kv("--nodes", nodes, "--plot", str(tmp_path / name))[0] == 0
             assert (tmp_path / name).read_bytes().startswith(start)
 
+    @pytest.mark.long
     def test_plot_is_deterministic(self, tmp_path: Path) -> None:
         for name in ("a.svg", "b.svg"):
             kv("--plot", str(tmp_path / name))

@@ -46,6 +46,7 @@ from tests.support.fakes.scripted_transport import (
     client,
     problem,
 )
+from tests.support.long_cases import long_except
 
 SESSION, KEY = "KV-Session", "Idempotency-Key"
 
@@ -136,7 +137,7 @@ class TestEveryFailure:
         assert net.openings == 0
 
     @pytest.mark.parametrize("name", IDEMPOTENT_WRITES)
-    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
+    @pytest.mark.parametrize("failure", long_except(UNKNOWN_OUTCOME_STEPS, ["broken", "timeout"]))
     @pytest.mark.parametrize("after", NOT_APPLIED_STEPS)
     async def test_unknown_outcome_survives_later_refusals(self, name: str, failure: str, after: str) -> None:
         """The first attempt may have been applied, regardless of the later attempts."""

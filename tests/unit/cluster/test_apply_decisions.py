@@ -22,6 +22,7 @@ from kvstore.errors import MembershipRefused
 from kvstore.model.features import LEVEL
 from kvstore.tls import authority
 from tests.support.cluster.model_hosts import EMPTY, ModelSite
+from tests.support.long_cases import long_except
 
 
 @pytest.fixture
@@ -38,7 +39,10 @@ def test_stopped_nodes_go_first_and_the_leader_last(site: ModelSite) -> None:
     assert site.apply() == ""
 
 
-@pytest.mark.parametrize(("size", "lost", "restarts"), [(2, 0, 2), (3, 1, 0), (4, 1, 0), (5, 1, 4), (5, 2, 0)])
+@pytest.mark.parametrize(
+    ("size", "lost", "restarts"),
+    long_except([(2, 0, 2), (3, 1, 0), (4, 1, 0), (5, 1, 4), (5, 2, 0)], [(2, 0, 2), (3, 1, 0), (5, 1, 4)]),
+)
 def test_nodes_restart_only_if_the_majority_can_spare_them(site: ModelSite, size, lost, restarts) -> None:
     site.create(size)
     site.set("workers=1")
@@ -160,7 +164,7 @@ def test_an_older_kv_downgrades_no_host(site: ModelSite) -> None:
     assert site.apply("this kv is older") == ""
 
 
-@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
 def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: ModelSite, has_history: bool) -> None:
     site.create(3, "backup_dir=/mnt/backups", "kv2:workers=2", "kv3:audit_log=off")
     if not has_history:
@@ -226,7 +230,7 @@ def test_another_copy_keeps_a_hold_and_can_roll_back(site: ModelSite) -> None:
     assert site.hosts["kv1"].installed.wheel_digest == old
 
 
-@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
 def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> None:
     site.create(3)
     lost, site.path = site.open(), site.path.with_name("new")
@@ -278,7 +282,7 @@ def hold_upgrade(site: ModelSite, *settings: str) -> None:
     site.apply(request="hold")
 
 
-@pytest.mark.parametrize("file", ["previous-software.json", "cluster.json", "ca/ca.pem"])
+@pytest.mark.parametrize("file", long_except(["previous-software.json", "cluster.json", "ca/ca.pem"], ["cluster.json"]))
 def test_a_copy_that_lacks_a_file_is_refused_until_it_is_updated(site: ModelSite, file: str) -> None:
     hold_upgrade(site)
     (site.path / file).unlink()
@@ -320,7 +324,7 @@ def test_hold_does_not_lift_the_hold_of_a_setting(site: ModelSite) -> None:
     assert site.apply("would let it rise", request="hold") == ""
 
 
-@pytest.mark.parametrize("change", ["renew", "workers=1", "workers=", "kv2:backup_keep=5"])
+@pytest.mark.parametrize("change", long_except(["renew", "workers=1", "workers=", "kv2:backup_keep=5"], ["workers=1"]))
 def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: ModelSite, change: str) -> None:
     hold_upgrade(site, "workers=2")
     site.apply(request="rollback")
@@ -355,7 +359,7 @@ def test_a_ca_that_0_12_has_dropped_after_a_rollback_does_not_return(site: Model
         site.adopt("kv1")
 
 
-@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("has_history", long_except([True, False], [True]))
 @pytest.mark.parametrize("updates", [True, False])
 def test_a_rebuilt_directory_locks_out_no_copy_before_it_is_applied(site: ModelSite, has_history, updates) -> None:
     site.create(1)

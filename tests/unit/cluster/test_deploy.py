@@ -133,6 +133,7 @@ def agent_rules() -> list[dict[str, Any]]:
     return yaml.safe_load((RULES.parent / "agent_alerts.yml").read_text())["groups"][0]["rules"]
 
 
+@pytest.mark.long
 @needs_promtool
 def test_promtool_accepts_the_rules_for_agents_and_their_unit_tests() -> None:
     assert f"{len(agent_rules())} rules found" in promtool("check", "rules", "agent_alerts.yml")

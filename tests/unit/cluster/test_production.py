@@ -166,6 +166,7 @@ def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
     assert "replaced-" not in install(kv)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", [("set", "workers=1"), ("renew",)])
 def test_pending_restore_survives_other_changes(kv: Kv, change: tuple[str, ...]) -> None:
     kv("cluster", "restore", str(BACKUP))

@@ -22,9 +22,10 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.deploy.reports import ProxyStatus
 from tests.support.fleet.rollouts import FAILED, SUCCESS, SimulatedFleet
+from tests.support.long_cases import long_except
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_except(range(6), [0]))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1), (3, 1)])
 def test_ten_consecutive_updates_keep_enough_instances_ready(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
@@ -193,7 +194,7 @@ def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
     assert [len(fleet.runs[name].tasks) for name in "ab"] == [0, 4]  # no other host would run them
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_except(range(6), [0]))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1)])
 def test_instance_that_crashes_on_one_host_moves_to_another(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
@@ -208,7 +209,7 @@ def test_instance_that_crashes_on_one_host_moves_to_another(seed: int, surge: tu
     assert fleet.ready() == 3
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_except(range(6), [0]))
 def test_instance_that_crashes_everywhere_is_not_moved_endlessly(seed: int) -> None:
     fleet = SimulatedFleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=seed % 3 + 1), seed)
     fleet.deploy()

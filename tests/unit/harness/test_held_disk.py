@@ -11,6 +11,7 @@ from kvjepsen import held_disk
 from kvstore.storage.disk import OsDisk, OsFile, write_file_atomically
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, SimDisk
+from tests.support.long_cases import long_except
 
 NAMES = ("a", "b", "c", "d")
 REAL_METHODS = {
@@ -54,7 +55,7 @@ def visible_files(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
 
 
 @pytest.mark.usefixtures("held_disk_installed")
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", long_except(range(15), range(5)))
 def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
     """After each random operation both disks show the same files, and keep the same ones in a crash."""
     rng = random.Random(seed)

@@ -208,7 +208,8 @@ def random_operation(rng, machine):
     return commands.atomic_batch([machine.guard_of(name)] * rng.randrange(2), rng.sample(choices, 2))
 
 
-@pytest.mark.parametrize("entries", [300, pytest.param(5_000, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("entries", [300, 5_000])
 def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, entries):
     monkeypatch.setattr(eviction_policies, "_KEYS_SCANNED_AT_ONCE_MAX", 3)
     rng, machine = random.Random(entries), cache()

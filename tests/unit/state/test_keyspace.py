@@ -12,6 +12,7 @@ from kvstore.model.results import Record
 from kvstore.state.base import records
 from kvstore.state.base.records import metadata, record_of, record_packer, record_stamp, value_bytes
 from kvstore.state.machine import Machine
+from tests.support.long_cases import long_except
 from tests.support.store.machines import apply, load, small_machine
 
 UINT64_MAX = (1 << 64) - 1
@@ -44,7 +45,7 @@ def test_node_names_are_stored_in_full_once_the_name_table_is_full(monkeypatch: 
     assert "another" not in records._NODE_NUMBERS
 
 
-@pytest.mark.parametrize("restored", [False, True])
+@pytest.mark.parametrize("restored", long_except([False, True], [True]))
 def test_per_key_overhead_is_below_200_bytes(restored: bool) -> None:
     """The overhead includes the map. Each key is written in its own entry, as by a single client."""
     machine, count = small_machine(history_revisions_max=100), 4_000

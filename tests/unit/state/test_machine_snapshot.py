@@ -14,6 +14,7 @@ from kvstore.model.settings import default_settings
 from kvstore.state.base.keyspace import Keyspace
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots.snapshot import CorruptSnapshot, SnapshotActive
+from tests.support.long_cases import long_except
 from tests.support.store.machines import contents_of, header_of, load, new_machine, with_header, with_settings
 
 
@@ -235,11 +236,12 @@ def test_missing_swapped_or_repeated_frame_is_refused() -> None:
 
 
 @pytest.mark.parametrize("level", [1, LEVEL])
-def test_no_flipped_bit_changes_records_or_tombstones_undetected(level: int) -> None:
+@pytest.mark.parametrize("stride", long_except([7, 1], [7]))  # 7 still reaches every byte
+def test_no_flipped_bit_changes_records_or_tombstones_undetected(level: int, stride: int) -> None:
     frames = list(filled_machine(3, deleted=2, level=level).snapshot())
     for number in (1, 2):
         assert msgpack.unpackb(frames[number])[0] == number
-        for position in range(len(frames[number]) * 8):
+        for position in range(0, len(frames[number]) * 8, stride):
             damaged = bytearray(frames[number])
             damaged[position // 8] ^= 1 << position % 8
             try:

@@ -262,6 +262,7 @@ def test_the_number_of_sessions_is_bounded() -> None:
     assert new_session(machine, at=1_160) == 4
 
 
+@pytest.mark.long
 def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
     """Five seconds of log time with the default settings, in entries of 100 writes. One write in 50 is sent again, one
     or two entries later.

@@ -13,6 +13,7 @@ from kvstore.model.commands import Origin, close_session, compact, delete, grant
 from kvstore.model.results import APPLIED, EXPIRED, GAP, WRONG_EPOCH, OpResult
 from kvstore.state.machine import Machine
 from kvstore.state.snapshots.snapshot import CorruptSnapshot
+from tests.support.long_cases import long_except
 from tests.support.store.machines import (
     apply,
     apply_hints,
@@ -383,7 +384,7 @@ def test_damaged_frame_is_refused_or_loads_consistently(frames: list[bytes]) -> 
 
 
 @pytest.mark.parametrize("index", range(len(FRAMES)))
-@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.long)])  # 7 still reaches every byte
+@pytest.mark.parametrize("stride", long_except([31, 1], [31]))
 def test_flipped_bit_is_refused_or_gives_a_consistent_machine(index: int, stride: int) -> None:
     for position in range(0, len(FRAMES[index]) * 8, stride):
         frame = bytearray(FRAMES[index])

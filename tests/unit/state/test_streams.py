@@ -35,6 +35,7 @@ from kvstore.model.transactions import EQUAL, TARGET_EXISTS, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.datatypes import stream_store
 from kvstore.state.machine import Machine
+from tests.support.long_cases import long_except
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, new_machine, with_settings
 
@@ -372,7 +373,7 @@ def random_op(rng: random.Random) -> Op:
     )()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", long_except(range(8), range(3)))
 def test_restored_streams_behave_like_the_original(seed: int) -> None:
     rng = random.Random(seed)
     machine = restored = new_machine()

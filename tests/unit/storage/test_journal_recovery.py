@@ -11,6 +11,7 @@ from kvstore.storage import journal_format as form
 from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, SimDisk
+from tests.support.long_cases import long_except
 from tests.support.store.journal_model import DIRECTORY, FIRST_RECORD_OFFSET, node_disk, record_starts
 
 SEGMENT_BYTES = 8192 + 6144
@@ -41,7 +42,8 @@ SHORT_GROUPS = [[100, 30, 0], [300], [5] * 10, [50, 60, 70, 80], [1], [40] * 12,
 LONG_GROUPS = [[900], [700], *SHORT_GROUPS]
 
 
-def test_zeros_from_anywhere_in_the_last_4_kib_on_keep_complete_records() -> None:
+@pytest.mark.parametrize("tail_bytes", long_except([512, 4096], [512]))
+def test_zeros_from_anywhere_in_the_tail_on_keep_complete_records(tail_bytes: int) -> None:
     disk, journal = write_journal(SHORT_GROUPS)
     data = disk.read(FIRST_SEGMENT)
     starts = list(record_starts(data))
@@ -49,7 +51,7 @@ def test_zeros_from_anywhere_in_the_last_4_kib_on_keep_complete_records() -> Non
     ends = [after for (_, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_ENTRY]
     # The first group's header and the term are the first two records.
     term_end = starts[2][0]
-    for size in range(end - 4096, end + 1):
+    for size in range(end - tail_bytes, end + 1):
         found = disk.after_crash(KEPT)
         found.cut(FIRST_SEGMENT, size)
         found.open(FIRST_SEGMENT).truncate(len(data))

@@ -6,6 +6,7 @@ from kvjepsen.checker import check
 from kvjepsen.formats import read_history
 from kvjepsen.records import History
 from tests.support.commands import ROOT, kv
+from tests.support.long_cases import long_except
 
 CORPUS = ROOT / "jepsen-like" / "corpus"
 VERDICTS = dict(line.split("\t") for line in (CORPUS / "verdicts.tsv").read_text(encoding="utf-8").splitlines())
@@ -62,7 +63,13 @@ def test_witness_alone_is_not_linearizable(name: str) -> None:
     assert len(result.witness.ops) <= len(found.ops)
 
 
-@pytest.mark.parametrize("name", ["jepsen-etcd/etcd_002.log", "jepsen-etcd/etcd_006.log", "kv/c10-bad.txt"])
+@pytest.mark.parametrize(
+    "name",
+    long_except(
+        ["jepsen-etcd/etcd_002.log", "jepsen-etcd/etcd_006.log", "kv/c10-bad.txt"],
+        ["jepsen-etcd/etcd_002.log", "kv/c10-bad.txt"],
+    ),
+)
 def test_check_command_gives_the_same_verdict(name: str) -> None:
     form = "jepsen" if name.startswith("jepsen-etcd") else "porcupine-kv"
     done = kv("chaos", "check", str(CORPUS / name), "--format", form)

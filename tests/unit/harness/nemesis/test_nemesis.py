@@ -12,6 +12,7 @@ from kvjepsen.nemesis.fault import EffectScope
 from kvjepsen.nemesis.network import Bridge, Halves, Isolate, IsolateLeader, OneWay, Ring
 from kvjepsen.run import capabilities
 from kvjepsen.run.capabilities import Capability, Requirement
+from tests.support.long_cases import long_except
 
 
 class StubContext:
@@ -41,7 +42,7 @@ def reachable_from(context: StubContext, pairs: set[tuple[str, str]], name: str)
     return {other for other in context.names if (name, other) not in pairs and (other, name) not in pairs}
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_except(range(20), range(3)))
 @pytest.mark.parametrize("nodes", [3, 4, 5, 7])
 class TestPartitions:
     async def test_halves_partition_makes_a_majority_and_a_minority(self, nodes: int, seed: int) -> None:
@@ -78,7 +79,7 @@ class TestPartitions:
         assert set(pairs) == {(other, "n1") for other in context.names[1:]}
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_except(range(20), range(3)))
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
 async def test_ring_partition_gives_each_node_a_different_majority(nodes: int, seed: int) -> None:
     context, _, pairs = await partition(Ring(), nodes, seed)
@@ -161,7 +162,7 @@ class Topology:
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", long_except(range(30), range(5)))
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
 def test_two_faults_at_once_hit_no_more_than_a_minority(nodes: int, seed: int) -> None:
     context: Any = FaultContext(Topology(nodes), random.Random(seed))  # type: ignore[arg-type]

@@ -33,6 +33,7 @@ from kvstore.availability import (
 from kvstore.limits import ODDS_NODES_MAX
 from kvstore.model.primitives import Level
 from tests.support.harness.exact_odds import failure_count_distribution, is_served, probability_of, subsets
+from tests.support.long_cases import long_except
 
 LEVELS = ("one", "quorum", "all")
 PROBABILITIES = (0.0, 1e-300, 1e-9, 0.001, 0.01, 0.1, 0.3, 0.5, 0.7, 0.999, 1 - 1e-9, 1.0)
@@ -73,7 +74,7 @@ class TestSurvival:
         assert raft_survival(n, p) == close_to(majority_lives)
         assert raft_failure(n, p) == close_to(1 - majority_lives)
 
-    @pytest.mark.parametrize("n", [10, 51, 71, 100, 101])
+    @pytest.mark.parametrize("n", long_except([10, 51, 71, 100, 101], [10, 51]))
     @pytest.mark.parametrize("p", [p for p in PROBABILITIES if p != 1e-300])
     def test_formulas_stay_exact_for_large_clusters(self, n: int, p: float) -> None:
         chances = failure_count_distribution(n, Fraction(p))

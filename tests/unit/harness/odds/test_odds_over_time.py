@@ -68,7 +68,7 @@ class TestSchedule:
             assert ups == [place % 2 == 1 for place in range(len(ups))]
 
     @pytest.mark.parametrize("n", long_except([3, 4], [4]))
-    @pytest.mark.parametrize("level", LEVELS)
+    @pytest.mark.parametrize("level", long_except(LEVELS, ["quorum"]))
     def test_long_run_outages_match_the_formulas(self, level: str, n: int) -> None:
         """The schedule is stationary from the start, so many short ones behave like one long one."""
         expected = availability.outages(level, n, 20.0, 10.0)
@@ -187,6 +187,7 @@ def run_virtually(cluster: RestartableCluster, failure_model: FailureModel) -> O
 
 
 class TestRunOverTime:
+    @pytest.mark.long
     def test_instant_failover_loses_no_availability(self) -> None:
         failure_model = FAILURE_MODEL._replace(seconds=1000.0)
         found = evaluate_over_time(run_virtually(InstantFailoverStore(), failure_model))

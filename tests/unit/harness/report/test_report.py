@@ -210,9 +210,10 @@ def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     assert "\\xff" in page.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "payload",
-    [*(pytest.param(each * 450, marks=pytest.mark.long) for each in "&\u202e"), HOSTILE_TEXT * 5],
+    ["&" * 450, "\u202e" * 450, HOSTILE_TEXT * 5],
     ids=["escaped", "unprintable", "mixed"],
 )
 def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str) -> None:

@@ -55,6 +55,7 @@ from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.storage.entry import NOOP, REGULAR_ENTRY
 from kvstore.storage.snapshots import SnapshotStore
+from tests.support.long_cases import long_except
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load, new_machine
 from tests.support.store.snapshot_files import save
@@ -283,10 +284,11 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "empty", "text"])
-def test_damaged_backup_is_refused_and_nothing_is_created(tmp_path: Path, damage: str) -> None:
+@pytest.mark.parametrize("stride", long_except([997, 97], [997]))
+def test_damaged_backup_is_refused_and_nothing_is_created(tmp_path: Path, damage: str, stride: int) -> None:
     path = Path(write_backup(busy_machine(), tmp_path / "snapshots"))
     data = bytearray(path.read_bytes())
-    for offset in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:
+    for offset in range(0, len(data), stride) if damage == "flip" else [len(data) // 2]:
         broken = bytearray(data)
         broken[offset] ^= 0x10
         cut = {"flip": broken, "cut": data[:offset], "empty": b"", "text": b"not a backup, but long enough " * 9}[
@@ -364,7 +366,9 @@ def test_recovered_directory_serves_as_a_backup_until_it_is_started(tmp_path, mo
 
 
 @pytest.mark.parametrize(
-    "bad", [{3: b"a"}, {4: b"one"}, {3: b"a", 5: b"b"}, {6: b"two"}], ids=["write", "hint", "two", "pending"]
+    "bad",
+    long_except([{3: b"a"}, {4: b"one"}, {3: b"a", 5: b"b"}, {6: b"two"}], [{3: b"a", 5: b"b"}, {6: b"two"}]),
+    ids=["write", "hint", "two", "pending"],
 )
 def test_recovery_names_entries_that_it_cannot_apply_and_skips_them_on_request(tmp_path, monkeypatch, bad) -> None:
     def apply_and_fail(machine, index, term, command, apply=Machine.apply):
