@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -86,9 +87,13 @@ class DeployHost:
 
     def instance_pids(self) -> dict[str, int]:
         """The pid of each instance that runs."""
-        status = self.directory / "kv-agent" / "tasks"
-        found = {path.parent.name: json.loads(path.read_text())["process"] for path in status.glob("shop-*/status")}
-        return {name: process[0] for name, process in found.items() if process is not None}
+        pids = {}
+        for path in self.directory.glob("kv-agent/tasks/shop-*/status"):
+            with suppress(FileNotFoundError):  # the agent has just removed the task
+                status = path.read_text().strip()  # blank until the shim has started
+                if status and (process := json.loads(status)["process"]):
+                    pids[path.parent.name] = process[0]
+        return pids
 
 
 @pytest.fixture
