@@ -64,6 +64,7 @@ _FORGOTTEN: Final = (
 _READ_BYTES: Final = 64 << 10
 _TIMER_SLACK_S: Final = 0.01
 _SEARCH_BACKOFF: Final = 0.1  # the least time between two searches, as a share of the time that a request is overdue
+_SAME_NODE_S_MAX: Final = 1.0  # how long a silent request is assumed to be at the last node of its connection
 _PROBE: Final = Request("GET", "/livez", "", {}, None, write=False, timed=False, urgent=True)
 
 
@@ -330,7 +331,7 @@ class HttpTransport:
             return False  # a new connection has not shown its node yet, which may be this only one
         sent = False
         for connections in by_request.values():
-            if all(each.is_overdue and each.node != probed.node for each in connections):
+            if all(each.is_overdue for each in connections) and not _has_request(probed.node, connections):
                 self.leave_node(connections[0])
                 connections[0].send_copy_if_overdue()
                 sent = True
@@ -480,6 +481,13 @@ class _HttpStream:
         loop = self._binding.loop
         if not self._binding.forked and not loop.is_closed():
             loop.call_soon_threadsafe(self._transport.stream_ended, self._connection)
+
+
+def _has_request(node: str, connections: list[Connection]) -> bool:
+    """Whether `node` is likely to have the request that waits, with its copies, on `connections`."""
+    if len(connections) == 1 and connections[0].silent_s > _SAME_NODE_S_MAX:
+        return False  # an HTTP load balancer may choose another node for each request of a connection
+    return any(each.node == node for each in connections)
 
 
 async def _acquire(slots: asyncio.Semaphore, within_s: float) -> None:
