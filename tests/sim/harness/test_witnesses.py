@@ -1,6 +1,8 @@
 """Each witness notices a bug that breaks its promise, and the same run passes without the bug."""
 
 import asyncio
+from contextlib import closing
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -10,6 +12,7 @@ from kvjepsen.simulator.plan import BULK_WRITES, Fault, Schedule, Shape, make_sc
 from kvjepsen.simulator.run import run
 from kvjepsen.simulator.witnesses import permissions
 from kvjepsen.simulator.witnesses.forbidden_requests import REQUESTS_BY_VERB, Target
+from kvjepsen.simulator.witnesses.removals import RemovalWitness
 from kvstore.auth import Authenticator
 from kvstore.model import commands
 from kvstore.model.auth import ADMIN, DELETE, NAMES, Rights
@@ -24,6 +27,7 @@ from kvstore.service.authorization import Authorizer
 from kvstore.service.guards import GuardedWatch
 from kvstore.state.auth import Auth
 from kvstore.state.retries.sessions import Sessions
+from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import NODES, leader_and_followers, three_nodes, write
 
 PLAN = Schedule(
@@ -187,6 +191,22 @@ def test_refused_repetition_of_an_applied_write_is_noticed():
 
 def test_backup_before_the_end_of_the_replay_is_noticed():
     check_detection("backups", RESTARTS, patch.object(Reads, "wait_for_replay", AsyncMock()), "a backup lacks writes")
+
+
+def test_member_whose_move_is_not_recorded_counts_as_unreachable():
+    with closing(SimCluster(["n1", "n2"], seed=0)) as cluster:
+        cluster.start_all()
+        cluster.run_for(3)
+        witness = SimpleNamespace(cluster=cluster)
+        members = cluster.node("n2").engine.configuration
+        assert RemovalWitness._can_reach_member(witness, cluster.node("n1"), members)
+
+        cluster.kill("n2")
+        cluster.partition(["n1"], ["n2"])
+        cluster.network.ports["n2"] = 9_000
+        cluster.start("n2")
+        cluster.run_for(1)
+        assert not RemovalWitness._can_reach_member(witness, cluster.node("n1"), members)
 
 
 def test_replaced_node_that_ignores_its_removal_is_noticed():

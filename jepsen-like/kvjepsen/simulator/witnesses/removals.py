@@ -80,4 +80,7 @@ class RemovalWitness(Witness):
         """Whether one of `members` listens at an address that `node` knows. A cluster of one may have no peer port."""
         known = {(each.name, each.peer) for each in node.engine.configuration.members if each.name != node.name}
         listening = {host for host, each in self.cluster.processes.items() if each.transport and each.transport.listens}
-        return any((each.name, each.peer) in known and each.name in listening for each in members.members)
+
+        # The configuration has the old address of a moved member until a peer has reached the new one.
+        actual = {(name, str(self.cluster.peer_address(name))) for name in members.names if name in listening}
+        return not known.isdisjoint(actual)
