@@ -150,6 +150,11 @@ class Stepper:
         for peer, message in inbox:
             self._dispatcher.receive(peer, message, roles.leadership)
 
+        if self._context.full and self._core.leader is None:
+            # Otherwise only a leader's message would show that there is space again. Until then, this node would not
+            # count towards the majority that could replace a leader which it cannot reach (R16).
+            self._context.update_free_space_flags()
+
         if self._timer.may_campaign:
             self._elections.run_pre_vote_if_due()
             self._elections.campaign_if_due()

@@ -215,6 +215,22 @@ def lose_replies(cluster, leader, follower):
     cluster.network.block(follower, leader)
 
 
+def test_follower_whose_disk_is_freed_while_it_has_no_leader_counts_again(cluster):
+    leader, near, far = leader_and_followers(cluster)
+    capacity_bytes = cluster.disks[far].capacity_bytes
+    fill_disk(cluster, far)
+    cut_link(cluster, leader, far)
+    cluster.run_for(1.5)
+    assert running(cluster, far).engine.full
+
+    cluster.disks[far].capacity_bytes = capacity_bytes
+    cluster.hang_disk(leader, 20.0)
+    start_write(cluster, leader, b"k", b"stuck").add_done_callback(ignore)
+    cluster.run_for(5.0)
+    assert cluster.leader() == near
+    write(cluster, far, b"k", b"new")
+
+
 @pytest.mark.parametrize("fail_link", [cut_link, lose_replies])
 @pytest.mark.parametrize("old_followers", long_except([False, True], [False]), ids=["", "followers of 0.11.0"])
 def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link, old_followers):
