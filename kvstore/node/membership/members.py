@@ -132,7 +132,10 @@ class Membership:
         if request.verb == ADD:
             await self._commit_change(lambda current: _with_learner(current, name, detail), deadline)
             return True, 0
+
+        member = self._member(name)
         failed = await self._check_remaining_voters(name, {}, deadline, test_disks=True)
+        self._require_still_member(member)
         if name == self._engine.name:
             await self._hand_over(self._voters_without(name), failed, deadline)
             return False, None
@@ -141,7 +144,7 @@ class Membership:
         deadline = min(deadline, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
         # A voter may have failed during the retirement. Slow disks leave no time for a second test.
         failed = await self._check_remaining_voters(name, failed, deadline, test_disks=False)
-        await self._commit_change(lambda current: self._members_without(current, name, failed), deadline)
+        await self._commit_change(lambda current: self._members_without(current, member, failed), deadline)
         return True, lost
 
     async def _confirm_leadership(self, deadline: float) -> None:
@@ -178,9 +181,23 @@ class Membership:
             log.warning("writes_lost", member=name, writes=left)
         return left
 
-    def _members_without(self, current: Configuration, name: str, failed: dict[str, str]) -> tuple[Member, ...]:
-        self._require_majority_without(name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
-        return membership.without_member(current, name)
+    def _members_without(self, current: Configuration, member: Member, failed: dict[str, str]) -> tuple[Member, ...]:
+        self._require_still_member(member)
+        self._require_majority_without(member.name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
+        return membership.without_member(current, member.name)
+
+    def _member(self, name: str) -> Member:
+        """Raises MembershipRefused if `name` is not a member."""
+        member = self._engine.configuration.member(name)
+        if member is None:
+            raise MembershipRefused(f"{name} is not a member")
+        return member
+
+    def _require_still_member(self, member: Member) -> None:
+        """While a removal waits, other requests can remove `member` and give its name to a successor."""
+        present = self._member(member.name)
+        if member.identity and present.identity != member.identity:
+            raise MembershipRefused(f"{member.name} was replaced while this removal was waiting")
 
     async def _check_remaining_voters(
         self, name: str, failed: dict[str, str], deadline: float, *, test_disks: bool
@@ -205,9 +222,8 @@ class Membership:
 
     def _voters_without(self, name: str) -> list[str]:
         """Raises MembershipRefused if `name` is not a member, or is the only voter."""
-        if self._engine.configuration.member(name) is None:
-            raise MembershipRefused(f"{name} is not a member")
-        left = [voter for voter in self._engine.configuration.voters if voter != name]
+        member = self._member(name)
+        left = [voter for voter in self._engine.configuration.voters if voter != member.name]
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
         return left
