@@ -139,13 +139,7 @@ class Membership:
         if name == self._engine.name:
             await self._hand_over(self._voters_without(name), failed, deadline)
             return False, None
-        lost = await self._unreplicated_writes(name, deadline, force=detail == FORCE)
-        # The removal must be committed before the retirement ends.
-        deadline = min(deadline, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
-        # A voter may have failed during the retirement. Slow disks leave no time for a second test.
-        failed = await self._check_remaining_voters(name, failed, deadline, test_disks=False)
-        await self._commit_change(lambda current: self._members_without(current, member, failed), deadline)
-        return True, lost
+        return True, await self._remove_follower(member, failed, deadline, force=detail == FORCE)
 
     async def _confirm_leadership(self, deadline: float) -> None:
         """Raise NoLeader unless a majority confirms this leader. A deposed one would judge by outdated members."""
@@ -156,35 +150,38 @@ class Membership:
                 return
         raise NoLeader("no majority has confirmed that this node leads")
 
-    async def _unreplicated_writes(self, name: str, deadline: float, *, force: bool) -> int | None:
-        """Make the member `name` stop accepting writes at level ONE, and return how many of them are unreplicated.
-
-        Those writes are lost if the member is removed. None means that the number is unknown. Without `force`, raises
-        MembershipRefused unless the number is 0.
-        """
-        member = self._engine.configuration.member(name)
+    async def _remove_follower(
+        self, member: Member, failed: dict[str, str], deadline: float, *, force: bool
+    ) -> int | None:
+        """Retire `member` and remove it. Returns the number of its writes that are lost, or None if that is unknown."""
+        name = member.name
+        was_voter = self._member(name).voter
         within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (deadline - self._context.loop.time()))
-        left = await self._retirement.retire(name, self._context.deadline_in(within_s))
-        if left is None and (member is None or not member.voter):
-            return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
-        if left and not force:
-            raise MembershipRefused(
-                f"{name} holds {left} acknowledged writes at level one that are not replicated yet; "
-                "retry once they are, or remove it by force and lose them"
-            )
-        if left is None and not force:
-            raise MembershipRefused(
-                f"{name} is unreachable and may hold acknowledged writes at level one that are not replicated; "
-                "start it again, or remove it by force and lose them"
-            )
-        if left != 0:
-            log.warning("writes_lost", member=name, writes=left)
-        return left
+        pending = await self._retirement.retire(name, self._context.deadline_in(within_s))
 
-    def _members_without(self, current: Configuration, member: Member, failed: dict[str, str]) -> tuple[Member, ...]:
-        self._require_still_member(member)
-        self._require_majority_without(member.name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
-        return membership.without_member(current, member.name)
+        # A learner acknowledges nothing; one whose promotion was rolled back would have responded.
+        is_unreachable_learner = pending is None and not was_voter
+        lost = 0 if is_unreachable_learner else pending
+        if lost != 0:
+            if not force:
+                raise _refusal_to_lose_writes(name, lost)
+            log.warning("writes_lost", member=name, writes=lost)
+
+        # The removal must be committed before the retirement ends.
+        deadline = min(deadline, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
+        # A voter may have failed during the retirement. Slow disks leave no time for a second test.
+        failed = await self._check_remaining_voters(name, failed, deadline, test_disks=False)
+
+        def remaining_members(current: Configuration) -> tuple[Member, ...]:
+            self._require_still_member(member)
+            if is_unreachable_learner and name in current.voters:
+                # It was never retired, so it may have acknowledged writes since.
+                raise MembershipRefused(f"{name} was promoted while this removal was waiting; retry")
+            self._require_majority_without(name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
+            return membership.without_member(current, name)
+
+        await self._commit_change(remaining_members, deadline)
+        return lost
 
     def _member(self, name: str) -> Member:
         """Raises MembershipRefused if `name` is not a member."""
@@ -360,6 +357,18 @@ class Membership:
 def _refusal(summary: str, failed: Mapping[str, str]) -> MembershipRefused:
     reasons = "; ".join(f"{name} is unhealthy ({reason})" for name, reason in failed.items())
     return MembershipRefused(f"{summary}: {reasons}", missing=tuple(failed))
+
+
+def _refusal_to_lose_writes(name: str, pending: int | None) -> MembershipRefused:
+    if pending is None:
+        return MembershipRefused(
+            f"{name} is unreachable and may hold acknowledged writes at level one that are not replicated; "
+            "start it again, or remove it by force and lose them"
+        )
+    return MembershipRefused(
+        f"{name} holds {pending} acknowledged writes at level one that are not replicated yet; "
+        "retry once they are, or remove it by force and lose them"
+    )
 
 
 def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member, ...]:

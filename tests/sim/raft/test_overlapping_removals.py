@@ -1,4 +1,4 @@
-"""A removal is for the member that had the name when it began."""
+"""A delayed removal spares the successor of its member, and a learner that has begun to vote."""
 
 import asyncio
 from contextlib import closing
@@ -7,30 +7,105 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import MembershipRefused
-from tests.support.store.sim_levels import leader_and_followers, running, three_nodes
+from kvstore.model.primitives import Level
+from tests.support.store.sim_levels import (
+    heal,
+    isolate,
+    leader_and_followers,
+    run_until,
+    running,
+    three_nodes,
+    value,
+    write,
+    write_one,
+)
 
 
-@pytest.mark.parametrize("slow_step", ["_check_remaining_voters", "_unreplicated_writes"])
-def test_delayed_removal_spares_the_successor(slow_step):
+@pytest.fixture
+def cluster():
     with closing(three_nodes()) as cluster:
-        leader, _, name = leader_and_followers(cluster)
-        members = running(cluster, leader).membership
-        step = getattr(members, slow_step)
+        yield cluster
 
-        async def delayed_step(*arguments, **options):
-            result = await step(*arguments, **options)
-            await asyncio.sleep(6)
-            return result
 
-        with patch.object(members, slow_step, delayed_step):
-            delayed = cluster.request(leader, lambda _: members.remove(name, 20))
-            cluster.run_for(0.5)
+def pause_removal(cluster, name, *, after):
+    """Start to remove `name`, and pause after the step `after`. Returns a function that finishes the removal."""
+    leader = cluster.leader()
+    members = running(cluster, leader).membership
+    owner = members._retirement if after == "retire" else members
+    step = getattr(owner, after)
+    paused = asyncio.Event()
+    resumed = asyncio.Event()
 
-        cluster.run(cluster.request(leader, lambda _: members.remove(name, 2)))
-        cluster.wipe(name)
-        cluster.run(cluster.request(leader, lambda _: members.add(name, str(cluster.peer_address(name)), 2)))
-        cluster.start(name)
+    async def paused_step(*arguments, **options):
+        result = await step(*arguments, **options)
+        paused.set()
+        await resumed.wait()
+        return result
 
-        with pytest.raises(MembershipRefused, match="was replaced"):
-            cluster.run(delayed)
-        assert name in running(cluster, leader).engine.configuration.voters
+    def finish():
+        resumed.set()
+        return cluster.run(removal)
+
+    with patch.object(owner, after, paused_step):
+        removal = cluster.request(leader, lambda _: members.remove(name, 60))
+        run_until(cluster, paused.is_set)
+    return finish
+
+
+def replace_with_stopped_learner(cluster, name):
+    leader = cluster.leader()
+    cluster.run(cluster.request(leader, lambda node: node.membership.remove(name, 5)))
+    cluster.wipe(name)
+    cluster.run(cluster.request(leader, lambda node: node.membership.add(name, str(cluster.peer_address(name)), 2)))
+
+
+def start_and_await_promotion(cluster, name):
+    cluster.start(name)
+    run_until(cluster, lambda: name in voters(cluster))
+    write(cluster, cluster.leader(), b"barrier", b"", Level.ALL)  # now it has applied its promotion
+
+
+def voters(cluster):
+    return running(cluster, cluster.leader()).engine.configuration.voters
+
+
+@pytest.mark.parametrize("step", ["_check_remaining_voters", "retire"])
+def test_delayed_removal_spares_the_successor(cluster, step):
+    *_, name = leader_and_followers(cluster)
+    finish_removal = pause_removal(cluster, name, after=step)
+
+    replace_with_stopped_learner(cluster, name)
+    start_and_await_promotion(cluster, name)
+
+    with pytest.raises(MembershipRefused, match="was replaced"):
+        finish_removal()
+    assert name in voters(cluster)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_delayed_removal_of_an_unreachable_learner_loses_no_write(cluster, is_replaced):
+    leader, _, name = leader_and_followers(cluster)
+    replace_with_stopped_learner(cluster, name)
+    finish_removal = pause_removal(cluster, name, after="retire")
+
+    if is_replaced:
+        replace_with_stopped_learner(cluster, name)
+    start_and_await_promotion(cluster, name)
+    isolate(cluster, name)
+    write_one(cluster, name, b"key", b"pending")
+
+    with pytest.raises(MembershipRefused, match="was promoted"):
+        finish_removal()
+    heal(cluster)
+    assert value(cluster, leader, b"key") == b"pending"
+
+
+def test_learner_that_is_promoted_before_it_retires_is_removed(cluster):
+    *_, name = leader_and_followers(cluster)
+    replace_with_stopped_learner(cluster, name)
+    finish_removal = pause_removal(cluster, name, after="_check_remaining_voters")
+
+    start_and_await_promotion(cluster, name)
+
+    assert finish_removal() == 0
+    assert name not in voters(cluster)
