@@ -66,6 +66,8 @@ async def poll_receipt(fetch: Callable[[float], Awaitable[Receipt]], pacing: Pac
 
 
 class _Acknowledgement(NamedTuple):
+    """A single write's `Reply` is parsed only if it is awaited: the retry loop must not raise on a malformed one."""
+
     response: Reply | WriteResult
     received_at: float
 
