@@ -37,6 +37,8 @@ GAP_S_MAX: Final = 20.0
 SETTLE_S_MAX: Final = 60.0
 # These paths would disturb the load. tests/e2e/security/test_openapi.py fuzzes them.
 API_EXCLUDED_PATHS: Final = "/v1/(auth|cluster/|settings/|compact|snapshot)"
+# Roughly how many operations remain. Schemathesis takes the number of examples for each, not their total.
+API_OPERATIONS: Final = 45
 
 Log = Callable[[str], None]
 
@@ -238,7 +240,7 @@ class Campaign:
             # One thread: Hypothesis calls ast.parse, which is not thread-safe in early releases of Python 3.11.
             options += ["--phases", "fuzzing", "--workers", "1"]
             options += ["--exclude-path-regex", API_EXCLUDED_PATHS if run == 0 else f"{API_EXCLUDED_PATHS}|/v1/watch"]
-            options += ["--max-examples", "5" if run == 0 else str(max(3, min(200, left // 20)))]
+            options += ["--max-examples", "5" if run == 0 else str(max(3, min(200, left // API_OPERATIONS)))]
             options += ["--header", f"Authorization: Bearer {token}"]
             if self.target.tls:
                 options += ["--tls-verify", "false"]
