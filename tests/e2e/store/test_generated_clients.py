@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import with_authorities
 from tests.support.programs.extras import MissingProgram, install_extra
 
 pytestmark = pytest.mark.long
@@ -37,7 +38,8 @@ def endpoint(kv_cluster, tmp_path, monkeypatch):
 
 
 def run(*command):
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    environment = with_authorities(os.environ)  # httpx loads them even for plain HTTP
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
     output = done.stdout + done.stderr
     assert done.returncode == 0, output[-4000:]
     return output
