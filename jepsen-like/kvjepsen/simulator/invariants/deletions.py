@@ -126,10 +126,9 @@ class Deletions:
 
 def _marked_deletes(entry: AppliedEntry, status: int) -> Iterator[tuple[bytes, int]]:
     """The key and the revision of each plain delete in `entry` that had `status`, if such deletes left marks."""
-    if entry.feature_level_before < DELETES_LEAVE_MARKS:
-        return
-    ops = (*map(commands.plain, entry.command.ops), *entry.command.hints)
-    for op, result in zip(ops, entry.results, strict=True):
+    for op, result, feature_level in entry.operations():
+        if feature_level < DELETES_LEAVE_MARKS:
+            continue
         if isinstance(op, commands.Delete | commands.HintedDelete) and result.status == status:
             yield op.key, result.revision
 

@@ -134,10 +134,9 @@ class LogInvariants(Evidence):
         self._deletions.record(entry)
         for key, place in deletes_of_nothing(entry):
             self.writes[key].append(Write(place, None))
-        if entry.feature_level_before < DELETES_LEAVE_MARKS:
-            for op, result in zip(entry.command.ops, entry.results, strict=False):  # an entry of hints has no ops
-                if isinstance(op, Delete) and result.status == NOT_FOUND:
-                    self._ignored_deletes.add(op.key)
+        for op, result, feature_level in entry.operations():
+            if feature_level < DELETES_LEAVE_MARKS and isinstance(op, Delete) and result.status == NOT_FOUND:
+                self._ignored_deletes.add(op.key)
         if self.machine.stamp_floor != ZERO_STAMP:
             self._drops_tombstones_from = min(self._drops_tombstones_from, entry.revision_before)
 

@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 from kvstore import limits
 from kvstore.model import commands
-from kvstore.model.commands import AtomicBatch, Command
-from kvstore.model.results import Change, OpResult
+from kvstore.model.commands import AtomicBatch, Command, HintedWrite, PlainOp, SetSetting
+from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.results import APPLIED, Change, OpResult
 from kvstore.model.steps import Step
 from kvstore.state.base.records import record_of
 from kvstore.state.machine import Machine
@@ -28,6 +29,15 @@ class AppliedEntry(NamedTuple):
         """The steps of its atomic batches."""
         batches = (op for op in map(commands.plain, self.command.ops) if isinstance(op, AtomicBatch))
         return [step for batch in batches for step in batch.steps]
+
+    def operations(self) -> Iterator[tuple[PlainOp | HintedWrite, OpResult, int]]:
+        """Each operation or hint with its result and its feature level, which can rise within an entry."""
+        feature_level = self.feature_level_before
+        ops = (*map(commands.plain, self.command.ops), *self.command.hints)
+        for op, result in zip(ops, self.results, strict=True):
+            yield op, result, feature_level
+            if isinstance(op, SetSetting) and op.name == FEATURE_LEVEL and result.status == APPLIED:
+                feature_level = max(feature_level, op.value)
 
 
 class CommittedLog(NamedTuple):

@@ -9,7 +9,8 @@ from kvjepsen.simulator.checks import DiskRollback, History, InjectedFaults, Vio
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
-from kvstore.model.commands import Op, Origin, encode_hints
+from kvstore.model.commands import Op, Origin, delete, encode, encode_hints, set_setting
+from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import Receipt, Record
 from kvstore.state.effects import changes
@@ -49,6 +50,7 @@ def check_log(history, entries):
     invariants = LogInvariants(history, InjectedFaults())
     invariants.check_responses(CommittedLog(entries))
     invariants.check_hints()
+    return invariants
 
 
 PUT = hint_put(KEY, b"mine", 10)
@@ -237,3 +239,18 @@ def test_receipt_proves_that_a_read_has_missed_a_write(level) -> None:
     read(history, None, 2.0, 2.0, 0, level=level)
     with pytest.raises(Violation, match=f"a read at level {level} without"):
         excuses_of(history)
+
+
+@pytest.mark.parametrize("rises_first", [True, False])
+def test_delete_of_nothing_counts_from_the_operation_that_raises_the_level(rises_first):
+    history = History()
+    put = write(history, "put", 1.0, "n1", receipt="n1.1.1")
+    rise = set_setting(FEATURE_LEVEL, DELETE_MARKS)
+    ops = [rise, delete(KEY)] if rises_first else [delete(KEY), rise]
+    shared_entry = (b"\0" + encode(ops, Stamp(20, 0, "n3", 0)), 2, 1)
+
+    evidence = check_log(history, [shared_entry, entry(3, "n1", PUT)])
+
+    assert evidence.outcomes[put].revision == (None if rises_first else 1)
+    assert len(evidence.writes[KEY]) == 1
+    assert evidence.has_ignored_delete(KEY) != rises_first
