@@ -318,6 +318,7 @@ class Run:
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
+        self.storage.check_recoveries()
 
     def _check_level_all(self, write: RecordedOperation) -> None:
         check_level_all(self.cluster, self._reliable_voters(), write)

@@ -5,6 +5,7 @@
 3. A backup that a node has reported survives a power loss.
 4. A node that has reported a damaged snapshot does not send it again.
 5. A copy of a data directory with a damaged file opens whole, or is refused.
+6. A cluster can be recovered from such copies (`recovery`).
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from typing import Any, Final
 from unittest import mock
 
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.invariants.recovery import Recoveries
 from kvjepsen.simulator.plan import BACKUPS, DAMAGE, DATA_BOUND, ENCRYPTION, ROTATION, Schedule
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import PLAIN, KeyRing
@@ -54,6 +56,7 @@ class StorageRun:
         self._backup_disks: dict[str, SimDisk] = {}
         self._newest_key = len(cluster.names)
         self.counts: Counter[str] = Counter()
+        self._recoveries = Recoveries(cluster) if DAMAGE in self._features else None
         cluster.on_boot.append(self._on_boot)
         if ENCRYPTION in self._features:
             for number, name in enumerate(cluster.names, 1):
@@ -147,6 +150,14 @@ class StorageRun:
                     raise Violation(f"a key rotation does not end: {name} has files with {node.renewal.in_use()}")
                 await asyncio.sleep(_POLL_S)
 
+    def check_recoveries(self) -> None:
+        """Raises Violation."""
+        if self._recoveries is not None:
+            self._recoveries.check(self._all_keys())
+
+    def _all_keys(self) -> Vault:
+        return Vault(_key_ring(*range(self._newest_key + 1)))
+
     async def _back_up(self, process: SimProcess, node: Node, opened: DataDirectory) -> None:
         """Run scheduled backups onto a second disk of the host, which is full now and then."""
         host, rng = process.name, self._rng
@@ -181,7 +192,7 @@ class StorageRun:
         if not paths:
             self._fail(f"a backup is missing, although {host} has reported it")
         for path in paths:
-            self._check_snapshot(host, disk.after_crash(LOST), path, Vault(_key_ring(*range(self._newest_key + 1))))
+            self._check_snapshot(host, disk.after_crash(LOST), path, self._all_keys())
         self.counts["backups"] += 1
 
     async def _bound_data(self, node: Node) -> None:
