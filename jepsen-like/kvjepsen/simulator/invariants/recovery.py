@@ -66,7 +66,7 @@ class Recoveries:
                 if entry in committed and not is_reported:
                     raise Violation(f"a recovery has lost a committed entry: {entry.index} of {name}, from {names}")
 
-        # Only since those restarts can damage to the last write be told from a power loss.
+        # The restarts above must come first: until then, damage to the last write looks like a torn write.
         for _ in range(_DAMAGES_PER_RECOVERY):
             self._check_damaged_copy(disk.after_crash(KEPT), names, vault, intact)
 
