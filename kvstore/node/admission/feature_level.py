@@ -129,7 +129,8 @@ class FeatureLevel:
 
     def refusal_to_forward(self, op: Op, leader: Peer) -> UpgradeIncomplete | None:
         """The error for `op` if `leader` runs a version that does not know it, otherwise None."""
-        if leader.features >= LEVEL or (level := required_level(op)) <= leader.features:
+        level = required_level(op)
+        if level <= leader.features:
             return None
         return _upgrade_incomplete(level, {leader.name: leader})
 

@@ -57,10 +57,9 @@ class WriteGroup:
         """The place of each of them in `ops`."""
         self._outcomes: list[Attempt] = [None] * len(self.ops)
 
-        self.was_attempted = False
-        self.unreached_leader: str | None = None
-        """The last leader to which an attempt found no connection."""
         self._created_at = context.loop.time()
+        self._is_retry = False
+        self._unreached_leader: str | None = None
         self._lost_attempt_at: float | None = None
         self.doubt: KvError | None = None
         """The error of an earlier attempt that may still be applied. Only named writes go on after one."""
@@ -80,6 +79,14 @@ class WriteGroup:
         self._places = [place for place in self._places if self._outcomes[place] is None]
         self.undecided = [self.ops[place] for place in self._places]
 
+    def on_retry(self) -> None:
+        """Note that an attempt has left writes undecided."""
+        self._is_retry = True
+
+    def on_unreached(self, leader: str) -> None:
+        """Note that an attempt found no connection to `leader`."""
+        self._unreached_leader = leader
+
     def on_lost(self, sent_at: float) -> None:
         """Note that the attempt of loop time `sent_at` was lost, rather than refused."""
         if self._lost_attempt_at is None:
@@ -93,18 +100,23 @@ class WriteGroup:
 
     async def drop_outdated(self) -> None:
         """End the writes that must not be attempted now. Call it right before each attempt."""
-        loop = self._context.loop
-        lost_at = self._lost_attempt_at
-        is_past_grace = self.was_attempted and loop.time() - self._created_at >= limits.CLOSED_CLIENT_WAIT_S_MAX
-        was_cut_off = self.unreached_leader is not None and self.unreached_leader == self._context.engine.leader
-        if lost_at is not None or is_past_grace or was_cut_off:
+        if self._needs_waiting_client():
             abandoned = await abandoned_places(self.requests)
             error = write_failures.error(write_failures.NOT_REPEATED)
             self.record([error if place in abandoned else None for place in self._places])
 
-        now = loop.time()
+        now = self._context.loop.time()
+        lost_at = self._lost_attempt_at
         if lost_at is not None and not self.is_named and now > lost_at + self._context.leaders.election_wait_s:
             self.fail(write_failures.error(write_failures.NOT_REPEATED))
         elif now > self.deadline + DEADLINE_TOLERANCE_S:
             required = majority(len(self._context.engine.configuration.voters))
             self.fail(write_failures.error(write_failures.NOT_TAKEN, required=required))
+
+    def _needs_waiting_client(self) -> bool:
+        """Whether a write may be attempted only if its client still waits for it (WG1)."""
+        if self._lost_attempt_at is not None:
+            return True
+        if self._unreached_leader is not None and self._unreached_leader == self._context.engine.leader:
+            return True
+        return self._is_retry and self._context.loop.time() - self._created_at >= limits.CLOSED_CLIENT_WAIT_S_MAX
