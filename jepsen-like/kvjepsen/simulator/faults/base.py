@@ -168,6 +168,16 @@ class FaultKind(ABC):
         """End `fault`, unless it ends by itself."""
 
 
+class PairFault(FaultKind):
+    """A fault whose targets are two nodes."""
+
+    nodes_min = 2
+
+    @classmethod
+    def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
+        return rng.sample(plan.nodes, 2)
+
+
 class TimingFault(FaultKind):
     """A fault that stops no node, and so may hit one host, several or all for seconds."""
 

@@ -5,9 +5,7 @@ import random
 from collections.abc import Iterable
 from typing import ClassVar, Final
 
-from kvjepsen.simulator.faults.base import (
-    FaultKind,
-)
+from kvjepsen.simulator.faults.base import FaultKind, PairFault
 from kvjepsen.simulator.faults.processes import Power
 from kvjepsen.simulator.plan import (
     PAIR,
@@ -33,18 +31,13 @@ async def _transfer(cluster: SimCluster, via: str, name: str, until_s: float) ->
             await asyncio.sleep(0.2)
 
 
-class Transfer(FaultKind):
+class Transfer(PairFault):
     """An operator asks the first node to make the second the leader."""
 
     name = "transfer"
     chance = 0.13
     duration_s = (0.1, 0.5)
-    nodes_min = 2
     aims: ClassVar = {PAIR: 4}
-
-    @classmethod
-    def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
-        return rng.sample(plan.nodes, 2)
 
     def inject(self, fault: PlannedFault) -> None:
         via, successor = fault.nodes

@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 from kvjepsen.simulator.faults.base import (
     OUTLASTS_AN_ELECTION_S,
     FaultKind,
+    PairFault,
     SharedFaultState,
     TimingFault,
 )
@@ -65,15 +66,11 @@ class Isolate(Partition):
         return links
 
 
-class OneWay(Partition):
+class OneWay(Partition, PairFault):
     """Nothing gets from the first node to the second."""
 
     name = "one-way"
     chance = 0.2
-
-    @classmethod
-    def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
-        return rng.sample(plan.nodes, 2)
 
     @staticmethod
     def links(fault: PlannedFault, hosts: Sequence[str]) -> list[Link]:
@@ -81,7 +78,7 @@ class OneWay(Partition):
         return [(source, target)]
 
 
-class CutLink(Partition):
+class CutLink(Partition, PairFault):
     """The first node loses its links to the others. By itself, it is drawn only while the cluster is founded."""
 
     name = "cut-link"
@@ -91,7 +88,7 @@ class CutLink(Partition):
     def draw(cls, rng: random.Random, plan: Schedule) -> list[PlannedFault]:
         if rng.random() > cls.chance:
             return []
-        return [PlannedFault(0.0, 1.0, cls.name, tuple(rng.sample(plan.nodes, 2)))]
+        return [PlannedFault(0.0, 1.0, cls.name, tuple(cls.draw_nodes(rng, plan)))]
 
     @staticmethod
     def links(fault: PlannedFault, hosts: Sequence[str]) -> list[Link]:
@@ -148,18 +145,13 @@ class Ring(_PartitionOfAll):
         return [(nodes[one], nodes[other]) for one, other in places if 1 < abs(one - other) < len(nodes) - 1]
 
 
-class Reset(FaultKind):
+class Reset(PairFault):
     """The connections between two nodes are reset."""
 
     name = "reset"
     chance = 0.33
     duration_s = (0.001, 0.002)
-    nodes_min = 2
     aims: ClassVar = {PAIR: 1}
-
-    @classmethod
-    def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
-        return rng.sample(plan.nodes, 2)
 
     def inject(self, fault: PlannedFault) -> None:
         self.cluster.network.reset(*fault.nodes)
