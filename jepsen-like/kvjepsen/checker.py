@@ -11,7 +11,7 @@ Both checkers are in `checking/`, along with the models and the checkers for oth
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvjepsen import limits
 from kvjepsen.checking.models import MODELS, Call, to_calls
@@ -20,6 +20,12 @@ from kvjepsen.checking.search import SearchResult, search
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, History, Operation
+
+# The functions of the history format that other checkers judge. `append` is among them for its lists.
+_OTHER_FUNCTIONS: Final = frozenset({
+    "acknowledge", "add", "append", "attach", "change", "compacted", "create", "enqueue", "grant", "increment", "keep",
+    "publish", "receive", "revoke", "take", "transfer", "use", "watched",
+})  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +123,9 @@ def check(
 
 
 def operations_outside_models(history: History) -> list[Operation]:
-    """The operations that no model knows, such as those of sets and counters."""
-    return [op for op in history.operations if not any(model.knows(op) for model in MODELS.values())]
+    """The operations that no model knows, such as those of sets and counters. A misspelt one is left for `check`."""
+    others = (op for op in history.operations if op.f in _OTHER_FUNCTIONS)
+    return [op for op in others if not any(model.knows(op) for model in MODELS.values())]
 
 
 def keys_outside_models(history: History) -> set[str | None]:

@@ -1,6 +1,7 @@
 """`kv chaos check`: verdict, exit code, JSON output and the readable violation window."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -227,7 +228,18 @@ def test_wrong_model_is_refused_even_if_it_covers_some_keys(tmp_path):
     assert "model register does not know it" in str(done.exception)
 
 
-def test_operations_that_are_left_out_are_named(tmp_path):
+def test_misspelt_operation_is_refused_instead_of_hiding_its_key(tmp_path):
     path = history_with_a_second_key(tmp_path / "history.jsonl", "put")
     done = CliRunner().invoke(cli, ["chaos", "check", path], standalone_mode=False)
-    assert "'put'" in done.stderr
+    assert "model kv does not know it" in str(done.exception)
+
+
+def test_every_other_operation_of_the_format_is_left_out_and_named(tmp_path):
+    table = (ROOT / "docs/reference/history-format.md").read_text().partition("| `f` | `value`")[2].partition("\n\n")[0]
+    functions = {name for row in table.splitlines()[2:] for name in re.findall(r"\w+", row.split("|")[1])}
+    assert "add" in functions
+
+    for function in functions - {"read", "write", "cas", "delete", "append"}:
+        path = history_with_a_second_key(tmp_path / "history.jsonl", function)
+        done = CliRunner().invoke(cli, ["chaos", "check", path], standalone_mode=False)
+        assert f"left out 1 that no model covers ({function!r})" in done.stderr
