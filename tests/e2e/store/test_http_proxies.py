@@ -5,7 +5,6 @@ import re
 import shutil
 import socket
 import subprocess
-import time
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,6 +28,10 @@ def haproxy_arguments(directory, port, nodes):
     for number, node in enumerate(nodes, 1):
         config = config.replace(f"10.0.0.{number}:8480", node)
     assert "10.0.0." not in config
+    # Each response says how many nodes HAProxy takes for ready.
+    config = config.replace(
+        "frontend http\n", "frontend http\n    http-after-response set-header Ready %[nbsrv(ready)]\n"
+    )
     (directory / "http.cfg").write_text(config)
     return ["-db", "-f", directory / "http.cfg"]
 
@@ -148,16 +151,15 @@ def test_haproxy_takes_writes_at_level_one_without_a_majority(steady_cluster, co
     nodes = cluster.topology.nodes
     connection = connect_through("haproxy", [node.http.removeprefix("http://") for node in nodes])
 
-    def status_of(method, target):
+    def request(method, target):
         connection.request(method, target)
         with connection.getresponse() as response:
             response.read()
-            return response.status
+            return response
 
-    assert status_of("PUT", f"/v1/kv/k?level=all&timeout_ms={PATIENCE_S * 1000}") == 200
+    assert request("PUT", f"/v1/kv/k?level=all&timeout_ms={PATIENCE_S * 1000}").status == 200
     cluster.kill(nodes[0].name)
     cluster.kill(nodes[1].name)
-    wait_for(lambda: status_of("GET", "/readyz") == 503)
-    time.sleep(3)  # for the two failed checks after which HAProxy gives up on a node
+    wait_for(lambda: request("GET", "/readyz").headers["Ready"] == "0")
 
-    wait_for(lambda: status_of("PUT", "/v1/kv/k?level=one") == 202)
+    wait_for(lambda: request("PUT", "/v1/kv/k?level=one").status == 202)

@@ -151,6 +151,25 @@ def test_key_with_many_names_keeps_its_highest_stamp_while_they_expire():
         stamps.expire(b"%d" % ms)
 
 
+def test_name_expires_without_a_scan_of_the_other_stamps_of_its_key():
+    compared = []
+
+    class CountedStamp(tuple):
+        __hash__ = tuple.__hash__
+
+        def __eq__(self, other):
+            compared.append(other)
+            return super().__eq__(other)
+
+    stamps = HintStamps()
+    for ms in range(1, 1_001):
+        stamps.add(b"%d" % ms, b"k", CountedStamp((ms, 0, "n1", 1)), LOWEST_STAMP)
+    compared.clear()
+
+    stamps.expire(b"500")
+    assert len(compared) < 50
+
+
 def test_delete_is_backdated_after_its_tombstone_is_dropped():
     machine = small_machine(tombstones_max=1)
     hand_off(machine, "n1", copy_at(30, None))
