@@ -4,7 +4,7 @@ A backup is named `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files wit
 
 1. The newest `keep` are kept, and optionally one a day.
 2. On the node's own disk, the oldest are removed early if the node or the next backup needs their space, but
-   only if that frees enough.
+   only if that frees enough: the node's whole reserve, or else the part of it that keeps it writing.
 3. The newest intact backup is never removed.
 4. A cluster that is founded again has the same id, and so the same names. The backups of another founding are neither
    counted nor removed: if the new cluster is a mistake, they are all that is left.
@@ -27,6 +27,7 @@ from kvstore.storage.disk import Disk, make_durable_directory
 from kvstore.storage.large_file import LargeFileWriter
 from kvstore.storage.segments import DISK_FULL_ERRNOS
 from kvstore.storage.snapshots import check_snapshot
+from kvstore.util.plurals import plural
 
 _SUFFIX: Final = ".kvsnap"
 _PARTIAL_SUFFIX: Final = ".partial"
@@ -56,6 +57,7 @@ class NodeSpace(Protocol):
 
     def free_bytes(self) -> int: ...
     def reserved_bytes(self) -> int: ...
+    def required_bytes(self) -> int: ...
 
 
 class BackupDirectory:
@@ -112,17 +114,15 @@ class BackupDirectory:
 
     # -- a new backup
 
-    def check_room(self, backup_bytes: int, reclaimable_bytes: int, *, was_full: bool) -> None:
+    def check_room(self, backup_bytes: int, reclaimable_bytes: int) -> None:
         """Raise StorageFull if a backup of `backup_bytes` cannot fit, even after `make_room`. Removes nothing.
 
         The node's disk may gain `reclaimable_bytes` before the backup is written.
-        The free space of another disk counts only if it `was_full`, because some network file systems report none.
+        The free space of another disk is left to `probe_room`, because some network file systems report none.
         """
         missing = self._missing_bytes(backup_bytes) - reclaimable_bytes
         if missing > 0:
             self._choose_for_removal(missing, max(backup_bytes, 1))  # 0 would mean that no backup is planned
-        elif was_full and self._disk.free_bytes(self._schedule.directory) < backup_bytes:
-            raise StorageFull(f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because that disk is full")
 
     def probe_room(self, backup_bytes: int) -> None:
         """Raise the OSError of a full disk if a file of `backup_bytes` cannot be allocated. A quota counts too."""
@@ -185,7 +185,15 @@ class BackupDirectory:
 
         Returns those that were removed: none if they cannot free enough. A new backup then raises StorageFull.
         """
+        node = self._node_space
         missing = self._missing_bytes(backup_bytes)
+        if node is None or missing <= 0:
+            return []
+
+        missing_for_writes = node.required_bytes() - node.free_bytes()
+        return self._remove_oldest(missing, backup_bytes) or self._remove_oldest(missing_for_writes, backup_bytes)
+
+    def _remove_oldest(self, missing: int, backup_bytes: int) -> list[BackupFile]:
         if missing <= 0 or not self._choose_for_removal(missing, backup_bytes):
             return []
 
@@ -208,11 +216,17 @@ class BackupDirectory:
                 return chosen
 
         if backup_bytes:
-            raise StorageFull(
-                f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because the node needs the room on that disk; "
-                f"{missing / _MIB:.1f} MiB are missing"
-            )
+            raise self._no_room_error(missing, backup_bytes)
         return []
+
+    def _no_room_error(self, missing: int, backup_bytes: int) -> StorageFull:
+        detail = (
+            f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because the node needs the room on that disk; "
+            f"{missing / _MIB:.1f} MiB are missing"
+        )
+        if former := {*self._all_backups()} - {*self._own_backups()}:
+            detail += f". Move or delete {plural(len(former), 'backup')} of a former cluster, up to {max(former).name}"
+        return StorageFull(detail)
 
     def _missing_bytes(self, backup_bytes: int) -> int:
         """The space that the node would lack after a new backup. 0 if the backups are on another disk."""
@@ -256,9 +270,12 @@ class BackupDirectory:
         present = self._now() if last is None else last.moment
         return sorted(self._own_backups(), key=lambda each: (each == last, each.moment <= present, each))
 
-    def _own_backups(self) -> list[BackupFile]:
+    def _all_backups(self) -> list[BackupFile]:
         matches = map(self._pattern.fullmatch, self._disk.list(self._schedule.directory))
-        backups = [BackupFile(match[2], int(match[1]), match[0]) for match in matches if match]
+        return [BackupFile(match[2], int(match[1]), match[0]) for match in matches if match]
+
+    def _own_backups(self) -> list[BackupFile]:
+        backups = self._all_backups()
         self._foundings = {each: self._foundings[each] for each in backups if each in self._foundings}
 
         founding = self._founding()

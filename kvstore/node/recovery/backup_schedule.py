@@ -104,7 +104,7 @@ class ScheduledBackups:
         self._worker = _DaemonWorker()
         self._tasks = Tasks("scheduled backups", loop, essential=True)
         self._removed_early_s = -math.inf  # loop time
-        self._disk_full_s = -math.inf  # loop time; reset by the next backup that fits
+        self._was_disk_full = False  # reset by the next backup that fits
         self._stagger_s = stagger_s
         self.made_total = 0
         self.failed_total = 0
@@ -139,7 +139,7 @@ class ScheduledBackups:
                 if not isinstance(error, (OSError, KvError, CorruptData, WrongKey)):
                     log.exception("backup_failed")
                 if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    self._disk_full_s = self._loop.time()
+                    self._was_disk_full = True
                 self.failed_total += 1
                 self._raise_alarm(str(error))
                 await asyncio.sleep(min(every_s, limits.BACKUP_RETRY_S_MAX))
@@ -192,11 +192,10 @@ class ScheduledBackups:
         """Raise StorageFull or OSError if the backup cannot fit. Otherwise each retry would cost a snapshot."""
         if await self._in_thread(partial(self._directory.has_backup_of, self._backups.next_index)):
             return
-        was_full = self._loop.time() - self._disk_full_s < self.schedule.every_s
         backup_bytes = self._backups.next_bytes_min
         reclaimable_bytes = self._backups.reclaimable_bytes
-        await self._in_thread(partial(self._directory.check_room, backup_bytes, reclaimable_bytes, was_full=was_full))
-        if self._disk_full_s > -math.inf:
+        await self._in_thread(partial(self._directory.check_room, backup_bytes, reclaimable_bytes))
+        if self._was_disk_full:
             await self._in_thread(partial(self._directory.probe_room, backup_bytes))
 
     async def _take_backup(self) -> None:
@@ -207,7 +206,7 @@ class ScheduledBackups:
                 has_removed_early = await self._make_room(backup.size)
                 await self._write(backup)
                 self.made_total += 1
-                self._disk_full_s = -math.inf
+                self._was_disk_full = False
         finally:
             backup.close()
         self.last_s = self._wall_ms() / 1000

@@ -59,6 +59,11 @@ class SnapshotInterval:
         # Two more segments: the log grows while the next snapshot is written, and only whole segments are dropped.
         return max(self.free_bytes_wanted, snapshot_bytes + self.bytes_min) + 2 * limits.SEGMENT_BYTES
 
+    def required_bytes(self) -> int:
+        """The part of `reserved_bytes` that keeps the node writing: room for one more segment and a snapshot."""
+        newest = self._snapshots.latest()
+        return limits.SEGMENT_BYTES + (0 if newest is None else newest.size)
+
     def update(self, state_bytes: int, log_bytes: int) -> None:
         """Recompute the interval for a state of `state_bytes`, with `log_bytes` of log after the newest snapshot."""
         newest = self._snapshots.latest()

@@ -216,6 +216,7 @@ class SharedDisk(SimDisk):
     """The node's disk, with a backup of each of the first `days` of 2020. Sizes are counted in backups."""
 
     RESERVED = 10
+    REQUIRED = 6
 
     def __init__(self, tmp_path, days, *, spare):
         super().__init__()
@@ -230,7 +231,9 @@ class SharedDisk(SimDisk):
 
     def start(self, node_disk=None, **options):
         space = SimpleNamespace(
-            free_bytes=lambda: (node_disk or self).free_bytes(""), reserved_bytes=lambda: self.RESERVED * len(self.data)
+            free_bytes=lambda: (node_disk or self).free_bytes(""),
+            reserved_bytes=lambda: self.RESERVED * len(self.data),
+            required_bytes=lambda: self.REQUIRED * len(self.data),
         )
         return start("backups", AsyncMock(side_effect=lambda *_: MemoryBackup(self.data)), self, space=space, **options)
 
@@ -273,11 +276,12 @@ async def test_retries_of_a_backup_that_cannot_fit_take_no_snapshots(tmp_path, m
 
 
 @pytest.mark.parametrize("reported_bytes", [0, 1 << 40], ids=["no free space is reported", "quota"])
-async def test_other_disk_that_stays_full_costs_one_snapshot(tmp_path, reported_bytes):
+async def test_other_disk_that_stays_full_costs_one_snapshot(tmp_path, monkeypatch, reported_bytes):
+    monkeypatch.setattr("kvstore.limits.BACKUP_RETRY_S_MAX", 0.001)
     disk = SharedDisk(tmp_path, 1, spare=-SharedDisk.RESERVED)
     mount = Mock(wraps=disk, free_bytes=lambda _directory: reported_bytes)
     take = AsyncMock(side_effect=lambda *_: MemoryBackup(disk.data))
-    scheduled, alarms = start("backups", take, mount, every_s=0.001)
+    scheduled, alarms = start("backups", take, mount)
     scheduled._backups.next_bytes_min = len(disk.data)
     await eventually(lambda: scheduled.failed_total > 5)
     assert take.await_count == 1
@@ -347,6 +351,28 @@ async def test_full_node_removes_backups_only_if_that_frees_enough(tmp_path, mis
     assert alarms.raised.is_set() == (len(kept) < 3)
 
 
+@pytest.mark.parametrize(("free", "kept"), [(6, [1, 2, 3]), (5, [2, 3]), (4, [3]), (3, [1, 2, 3])])
+async def test_backups_that_cannot_free_the_reserve_still_make_room_for_writes(tmp_path, free, kept):
+    disk = SharedDisk(tmp_path, 3, spare=free - SharedDisk.RESERVED)
+    scheduled, _ = disk.start(not_ready=lambda: "the disk is full")
+    await scheduled._make_room()
+    await scheduled.close()
+    assert disk.indices() == kept
+
+
+async def test_skipped_backup_names_the_former_backups_that_take_its_room(tmp_path):
+    disk = SharedDisk(tmp_path, 0, spare=2)
+    machine = with_settings(new_machine(), **{FOUNDED_MS: founded_on(1)})
+    name = f"c-n1-{1:020d}-19700101T120000Z.kvsnap"
+    write_file_atomically(disk, "backups", name, [Path(write_backup(machine, tmp_path / "former")).read_bytes()])
+    disk.leave(0)
+
+    scheduled, alarms = disk.start(founding=lambda: founded_on(2))
+    await eventually(lambda: scheduled.failed_total)
+    await scheduled.close()
+    assert f"1 backup of a former cluster, up to {name}" in next(iter(alarms)).detail
+
+
 async def test_full_node_keeps_its_backups_on_another_disk(tmp_path):
     disk = SharedDisk(tmp_path, 2, spare=1_000_000)
     scheduled, alarms = disk.start(node_disk=SimDisk(0))
@@ -401,7 +427,7 @@ def test_backups_of_another_founding_stay(tmp_path, founding, kept, is_disk_tigh
         sizes[day] = len(data)
 
     missing = max(1, sum(size for day, size in sizes.items() if day not in kept))
-    space = SimpleNamespace(free_bytes=lambda: 0, reserved_bytes=lambda: missing)
+    space = SimpleNamespace(free_bytes=lambda: 0, reserved_bytes=lambda: missing, required_bytes=lambda: missing)
     directory = BackupDirectory(
         disk, Schedule("backups", 1, 1), "c-n1-", lambda: NOW_MS, NO_KEYS, space, lambda: founding
     )
