@@ -166,7 +166,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     set of operations that cannot be ordered goes to standard error. Files may be compressed with gzip or lz4.
 
     Model register has read, write, compare-and-set and delete; model kv adds append. Keys with other
-    operations are left out, and counted.
+    operations are left out and counted: the verdict says nothing about them.
     """
     from kvcli.display.windows import WORDS, explain, to_json
     from kvjepsen import checker
