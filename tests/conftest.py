@@ -89,3 +89,11 @@ def kv_forks() -> Iterator[ForkServer]:
     server = ForkServer(["kvcli.main", "kvstore.client._http.pool"])
     yield server
     server.close()
+
+
+@pytest.fixture
+def no_cycle_collector():
+    """Only reference counting frees objects, as with the old objects of a node."""
+    gc.disable()
+    yield
+    gc.enable()

@@ -21,7 +21,7 @@ from kvstore.net.http2.frames import FRAME_BYTES
 from kvstore.net.http2.headers import Headers, encoded
 from kvstore.net.http2.stream import Stream, StreamGone
 from kvstore.util import slices
-from kvstore.util.request_context import CLIENT_HAS_LEFT, REQUEST
+from kvstore.util.request_context import REQUEST, attach_to_client
 
 GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
 
@@ -62,7 +62,7 @@ class Grpc:
             return
         parent = stream.headers.get(b"traceparent")
         REQUEST.set((self._services.next_id(), None if parent is None else parent.decode("latin-1")))
-        CLIENT_HAS_LEFT.set(stream.is_abandoned)
+        attach_to_client(stream)
         try:
             method, call = _method(stream), self._call(stream)
             if method.client_streams or method.server_streams or method.waits:

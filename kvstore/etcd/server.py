@@ -42,7 +42,7 @@ from kvstore.telemetry.meters import EtcdMeter
 from kvstore.telemetry.metrics import Metrics
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
-from kvstore.util.request_context import CLIENT_HAS_LEFT, REQUEST
+from kvstore.util.request_context import CLIENT_HAS_LEFT, REQUEST, attach_to_client
 
 _log = structlog.get_logger("kvstore.etcd")
 
@@ -226,7 +226,7 @@ class EtcdServer:
         body = await _body(stream)  # first: some clients fail on a response before their request has ended
         call = _call(request, stream.address, stream.certificate)
         call.disconnected = lambda: stream.finished
-        CLIENT_HAS_LEFT.set(stream.is_abandoned)
+        attach_to_client(stream)
         reply = await self._reply(request, path, query, call, partial(self._post_http2, path, body, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)

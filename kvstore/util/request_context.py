@@ -5,9 +5,10 @@ forwarded or logged, and only within the request's own task: work that serves ma
 """
 
 import re
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.limits import REQUEST_ID_CHARS_MAX
 
@@ -39,6 +40,22 @@ def _never() -> bool:
 # Returns whether the client has closed its connection or cancelled its call. Set in the request's own task, and
 # inherited by the tasks that it starts.
 CLIENT_HAS_LEFT: Final[ContextVar[Callable[[], bool]]] = ContextVar("client_has_left", default=_never)
+
+
+class ClientLink(Protocol):
+    """The connection or stream on which a request has arrived."""
+
+    def is_abandoned(self) -> bool: ...
+
+
+def attach_to_client(link: ClientLink) -> None:
+    """This task serves the client of `link`.
+
+    The reference is weak, because every task and timer holds its context. One that `link` stores would form a cycle,
+    and a node rarely scans for those (`kvstore.runtime.garbage`).
+    """
+    reference = weakref.ref(link)
+    CLIENT_HAS_LEFT.set(lambda: (alive := reference()) is None or alive.is_abandoned())
 
 
 def client_has_left() -> bool:

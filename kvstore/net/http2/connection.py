@@ -156,7 +156,7 @@ class Connection(asyncio.Protocol):
 
     def answer_by_task(self, stream: Stream) -> None:
         """Serves a request whose body has not been consumed."""
-        stream.task = self.tasks.start(self._answer(stream))
+        self.tasks.start(self._answer(stream))
 
     def _preface(self, data: bytes) -> bytes:
         if not f.PREFACE.startswith(data[: len(f.PREFACE)]):

@@ -41,6 +41,7 @@ class Stream:
     """
 
     __slots__ = (
+        "__weakref__",
         "_body",
         "_connection",
         "_held_bytes",
@@ -55,7 +56,6 @@ class Stream:
         "on_cancel",
         "receive_window",
         "send_window",
-        "task",
         "timeout",
     )
 
@@ -77,7 +77,6 @@ class Stream:
         self.on_cancel: Callable[[], object] | None = None
         self.receive_window = WINDOW_BYTES
         self.send_window = send_window
-        self.task: asyncio.Task[None] | None = None
         self._connection = connection
         self._body = bytearray()
         self._held_bytes = 0
@@ -199,7 +198,7 @@ class Stream:
                 connection.write(answer(self.id, head, data, trailers))
                 self._close()
             else:
-                self.task = connection.tasks.start(connection.finish(self, data, head, trailers))
+                connection.tasks.start(connection.finish(self, data, head, trailers))
                 return
         connection.answered(self)
 

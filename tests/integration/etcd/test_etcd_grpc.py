@@ -1,6 +1,7 @@
 """The gRPC server with the gRPC library as its client: calls, streams, errors, deadlines and shutdown."""
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
+from kvstore.net.http2.connection import Connection
 from tests.support.fakes.http2_client import IDLE_ITERATIONS, REQUEST_HEADERS, FrameClient, data, run_until_idle, server
 from tests.support.programs.etcd import Stub, channel
 from tests.support.security.etcd_permissions import ALL_KEYS, check_range_permissions, watch_request
@@ -66,6 +68,26 @@ async def test_transaction_reads_keys_at_an_earlier_revision(stub: Stub) -> None
         await stub.Txn(reads_at(revision + 3, b"a"))
     with pytest.raises(grpc.aio.AioRpcError, match="too large"):
         await stub.Txn(reads_at(revision + 2, *[b"b"] * 9))
+
+
+@pytest.mark.usefixtures("no_cycle_collector")
+async def test_finished_and_cancelled_calls_are_freed_without_the_cycle_collector(stub, monkeypatch):
+    streams = []
+    answer_by_task = Connection.answer_by_task
+
+    def observe(connection, stream):
+        streams.append(weakref.ref(stream))
+        answer_by_task(connection, stream)
+
+    monkeypatch.setattr(Connection, "answer_by_task", observe)
+    await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))
+    watch = stub.Watch()
+    await watch.write(rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"a")))
+    await watch.read()
+    watch.cancel()
+
+    assert len(streams) == 2
+    await eventually(lambda: not any(stream() for stream in streams))
 
 
 async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:

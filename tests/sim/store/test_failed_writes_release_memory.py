@@ -1,6 +1,5 @@
 """A write that fails releases its value at once, without the help of the garbage collector."""
 
-import gc
 import sys
 
 import pytest
@@ -10,15 +9,8 @@ from kvstore.model import commands
 from tests.support.store.sim_levels import ALL, QUORUM, isolate, leader_and_followers
 
 
-@pytest.fixture
-def no_collector():
-    gc.disable()
-    yield
-    gc.enable()
-
-
 @pytest.mark.parametrize("level", [QUORUM, ALL])
-def test_writes_that_time_out_or_are_refused_leave_no_cycles(cluster, no_collector, level):
+def test_writes_that_time_out_or_are_refused_leave_no_cycles(cluster, no_cycle_collector, level):
     value = bytes(bytearray(5_000))
     references = sys.getrefcount(value)
     leader, follower, _ = leader_and_followers(cluster)
