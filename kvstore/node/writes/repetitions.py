@@ -50,6 +50,8 @@ def committed_outcome(
     """The outcome of `op`, which this node has applied with `result`. That proves only that a majority has it."""
     voters = len(context.engine.configuration.voters)
     if level is Level.ALL and took_effect(op, result):
+        # Unless a refusal has named them, any other voter may lack it: only the leader saw who confirmed it.
+        missing = missing or tuple(sorted({*context.engine.configuration.voters} - {context.engine.name}))
         return write_failures.error(
             write_failures.LEVEL_NOT_MET, required=voters, acked=majority(voters), missing=missing
         )

@@ -278,6 +278,7 @@ def test_write_at_all_that_is_found_in_the_log_does_not_claim_its_level(trio):
     trio.cluster.power_off(trio.leader)
 
     assert trio.outcome(put) == "committed"
+    assert set(put.exception().missing) == {trio.leader, trio.other}
     assert trio.times_applied() == 1
 
 
