@@ -20,11 +20,11 @@ from kvstore.http.operations import (
     IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
-    WHOLE,
     WRITE_ERRORS,
     Header,
     Operation,
     Response,
+    matching,
     stamped,
     structured,
 )
@@ -304,7 +304,7 @@ _HEADERS: Final = content_type(OCTETS)
 _RESUME_INDEX: Final = Header(
     "KV-Resume-Index",
     "Allows the status 202 instead of a long wait. At first 0, and then the KV-Applied-Index of that response.",
-    WHOLE,
+    matching(parse.DIGITS.pattern.decode(), "0"),
 )
 
 
