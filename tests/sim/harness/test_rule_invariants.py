@@ -13,6 +13,7 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.simulator import invariants
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.invariants import derived_state, durability, elections, raft, replication, staleness
+from kvjepsen.simulator.invariants.membership import MembershipRules
 from kvjepsen.simulator.plan import PlannedFault
 from kvjepsen.simulator.requests import try_request, try_write
 from kvstore import limits
@@ -35,6 +36,7 @@ from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.busy_reporter import LongTurn
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import KEEPALIVE, Append, AppendReply, Busy, ReadRound
+from tests.support.store.sim_levels import run_until
 
 FOUNDERS = ("n1", "n2", "n3")
 
@@ -327,3 +329,24 @@ def test_every_numbered_rule_has_an_invariant_or_a_reason():
 
     checks = (raft, replication, elections, staleness, invariants.reads, invariants.membership)
     assert numbers(rules, membership) == numbers(*checks)
+
+
+def test_lost_directory_of_a_founder_may_campaign_without_its_registration():
+    with closing(SimCluster(FOUNDERS)) as cluster:
+        raft.observe_processes(cluster)
+        cluster.start_all()
+        run_until(cluster, cluster.leader)
+        name = next(each for each in FOUNDERS if each != cluster.leader())
+        run_until(cluster, lambda: cluster.monitors[name].journal.durable_index > 1)
+        assert not cluster.node(name).engine.configuration.member(name).identity
+
+        cluster.wipe(name)
+        for other in {*FOUNDERS} - {name}:
+            cluster.kill(other)
+        host = cluster.start_on("returned", name, cluster.wiped_disks[name])
+        with mock.patch.object(
+            MembershipRules, "_check_right_to_vote", autospec=True, side_effect=MembershipRules._check_right_to_vote
+        ) as check:
+            cluster.run_for(2.0)
+        assert cluster.node(host) is not None
+        assert check.called

@@ -121,10 +121,17 @@ class MembershipRules(Observer):
             if not any(member.identity == after.identity for each in stored for member in each.members):
                 self.fail("M7", f"promotes {after.name}, which has not stored its registration")
 
+    def _has_founded(self) -> bool:
+        """Whether this data directory is a founder's first. That one may return after its host was wiped."""
+        cluster = self.cluster
+        name = self.node.name
+        first_lost = next((each.identity for each in cluster.lost_disks if each.member_name == name), None)
+        return name in cluster.first_names and (name not in cluster.wiped or self.identity == first_lost)
+
     def _check_right_to_vote(self, *, campaigns: bool) -> None:
         cluster = self.cluster
         name = self.node.name
-        has_founded = name in cluster.first_names and name not in cluster.wiped
+        has_founded = self._has_founded()
         if self.journal.last_index == 1 and not (has_founded and all(map(cluster.starts.get, cluster.first_names))):
             self.fail("M6", "takes part in an election with an empty data directory")
 
