@@ -193,7 +193,7 @@ class LogClock:
             self.set(self._wall.wall_ms())
             self.holding = True
         else:
-            self.holding = abs(self._wall_clock_lead_ms()) > self._wall.drift_ms_max()
+            self.holding = self.has_gap_to_wall_clock()
 
     def end(self) -> None:
         """Stop keeping log time, because this node is no longer the leader.
@@ -211,6 +211,10 @@ class LogClock:
         self.holding = False
 
     # -- corrections
+
+    def has_gap_to_wall_clock(self) -> bool:
+        """Whether log time differs from the wall clock by more than the allowed drift, as it does after a downtime."""
+        return abs(self._wall_clock_lead_ms()) > self._wall.drift_ms_max()
 
     def release_writes(self) -> None:
         """Let the waiting writes proceed, unless a correction of log time is in progress."""

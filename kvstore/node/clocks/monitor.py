@@ -39,6 +39,8 @@ CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
 # A longer round trip makes the measured offset too imprecise.
 ROUND_TRIP_TO_DRIFT_RATIO_MAX: Final = 0.5
+# The pause before each repetition of a comparison for which writes wait.
+_RETRY_PAUSES_S: Final = (0.05, 0.2)
 
 
 class ClockMonitor:
@@ -147,15 +149,31 @@ class ClockMonitor:
             self.offsets_ms = {engine.name: 0.0}
             self._release_writes_if_clock_confirmed()  # a single voter is a majority by itself
 
-            others = [name for name in engine.configuration.voters if name != engine.name]
-            await asyncio.gather(*map(self._measure_offset, others))
+            await self._measure_offsets()
+            for pause_s in _RETRY_PAUSES_S:
+                if not self._is_worth_repeating():
+                    break
+                await asyncio.sleep(pause_s)
+                await self._measure_offsets()
             self._act_on_offsets()
         finally:
             if self._task is task:  # otherwise the leadership has changed
-                # Writes wait for one comparison at most, even if too few voters have responded.
+                # Writes go on even if too few voters have responded: on a slow link, no comparison may ever succeed.
                 self._task = None
                 self._expiry_clock.stop_asking()
                 self._log_clock.release_writes()
+
+    async def _measure_offsets(self) -> None:
+        unmeasured = [name for name in self._context.engine.configuration.voters if name not in self.offsets_ms]
+        await asyncio.gather(*map(self._measure_offset, unmeasured))
+
+    def _has_measured_majority(self) -> bool:
+        return 2 * len(self.offsets_ms) > len(self._context.engine.configuration.voters)
+
+    def _is_worth_repeating(self) -> bool:
+        """Whether the waiting writes would get outdated stamps, with which older writes at ONE could replace them."""
+        log_clock = self._log_clock
+        return log_clock.holding and not self._has_measured_majority() and log_clock.has_gap_to_wall_clock()
 
     def _release_writes_if_clock_confirmed(self) -> None:
         """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock."""
@@ -174,8 +192,7 @@ class ClockMonitor:
         Returns True if a majority of the voters agrees with this leader's wall clock.
         """
         engine = self._context.engine
-        has_majority = 2 * len(self.offsets_ms) > len(engine.configuration.voters)
-        if not engine.leads or not has_majority:
+        if not engine.leads or not self._has_measured_majority():
             return False
 
         outliers = self._outliers()

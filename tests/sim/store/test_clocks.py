@@ -3,6 +3,9 @@
 If the clocks stay at the new time, log time follows them without making anything expire.
 """
 
+import asyncio
+import math
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -11,6 +14,7 @@ from kvstore import limits
 from kvstore.model import commands, stream_actions
 from kvstore.model.features import CLOCK_STEPS, LEVEL
 from kvstore.model.streams import pack_fields
+from kvstore.node.clocks.monitor import RESPONSE_S_MAX, ClockMonitor
 from kvstore.state.machine import Machine
 from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.testing.loop import EPOCH_MS
@@ -263,3 +267,44 @@ def test_new_leader_delays_writes_only_until_a_majority_confirms_its_clock(clust
     began = cluster.time.now
     assert abs(log_time_error_ms(cluster)) < 500
     assert cluster.time.now - began < 0.1
+
+
+def restart_after_downtime(cluster):
+    """Restart all nodes. Log time then lags the wall clocks by ten seconds."""
+    write(cluster, "n1", b"k", b"first", ALL)
+    cluster.run_for(0.5)
+    for name in NODES:
+        cluster.kill(name)
+    cluster.run_for(10.0)
+    cluster.start_all()
+
+
+def delay_clock_responses(monkeypatch, count):
+    """Each node that starts from now on answers its first `count` requests for its clock too late."""
+    serve = ClockMonitor._serve_clock_call
+    requests = Counter()
+
+    async def serve_late(monitor, peer, request):
+        requests[monitor] += 1
+        if requests[monitor] <= count:
+            await asyncio.sleep(2 * RESPONSE_S_MAX)
+        return await serve(monitor, peer, request)
+
+    monkeypatch.setattr(ClockMonitor, "_serve_clock_call", serve_late)
+
+
+@pytest.mark.parametrize("failed_comparisons", [1, 2])
+def test_first_write_after_a_downtime_waits_for_a_comparison_that_succeeds(cluster, monkeypatch, failed_comparisons):
+    delay_clock_responses(monkeypatch, failed_comparisons)
+    restart_after_downtime(cluster)
+    run_until(cluster, cluster.leader)
+
+    assert abs(log_time_error_ms(cluster)) < 1_000
+
+
+def test_writes_resume_after_a_downtime_even_if_no_comparison_succeeds(cluster, monkeypatch):
+    delay_clock_responses(monkeypatch, math.inf)
+    restart_after_downtime(cluster)
+    run_until(cluster, cluster.leader)
+
+    assert write(cluster, cluster.leader(), b"k", b"v", timeout_s=2.0).outcome == "committed"
