@@ -36,13 +36,14 @@ proc ::redis::__dispatch__ {id method args} {
 """
 
 # A client blocks, and is served, some time after the command that causes it; these tests of lists expect it at once.
-# (test, start of a line in it, the number of blocked clients to wait for after that line)
+# Only its reply shows that it was served: it stops counting as blocked before its move is committed.
+# (test, start of a line in it, the wait to insert after that line)
 EXTRA_WAITS = [
-    ("Linked LMOVEs", "r rpush", 0),
-    ("Circular BRPOPLPUSH", "r rpush", 0),
-    ("PUSH resulting from BRPOPLPUSH affect WATCH", "r lpush", 0),
-    ("BRPOPLPUSH with multiple blocked clients", "$rd1 brpoplpush", 1),
-    ("BRPOPLPUSH with multiple blocked clients", "$rd2 brpoplpush", 2),
+    ("Linked LMOVEs", "r rpush", "$rd2 read"),
+    ("Circular BRPOPLPUSH", "r rpush", "$rd2 read"),
+    ("PUSH resulting from BRPOPLPUSH affect WATCH", "r lpush", "$blocked_client read"),
+    ("BRPOPLPUSH with multiple blocked clients", "$rd1 brpoplpush", "wait_for_blocked_clients_count 1 3000"),
+    ("BRPOPLPUSH with multiple blocked clients", "$rd2 brpoplpush", "wait_for_blocked_clients_count 2 3000"),
 ]
 
 # Reason -> patterns of the names of the tests that are skipped for it.
@@ -94,9 +95,9 @@ def copy_suite(tests: Path) -> None:
     scripting.write_text(scripting.read_text().replace("foreach is_eval {0 1}", "foreach is_eval {1}"))
     lists = tests / "unit" / "type" / "list.tcl"
     text = lists.read_text()
-    for name, line, blocked in EXTRA_WAITS:
+    for name, line, wait in EXTRA_WAITS:
         at = text.index("\n", text.index(line, text.index(f'test "{name}"')))
-        text = f"{text[:at]}\nwait_for_blocked_clients_count {blocked} 3000{text[at:]}"
+        text = f"{text[:at]}\n{wait}{text[at:]}"
     lists.write_text(text)
 
 
