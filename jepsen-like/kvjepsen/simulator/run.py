@@ -252,7 +252,7 @@ class Run:
         self.faults.heal()
         for workload in self.workloads:
             cluster.run(workload.on_healed(), timeout_s=2 * HEAL_S_MAX)
-        cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
+        cluster.run(self._converge(), timeout_s=(2 + self.faults.shared.members.unfinished) * HEAL_S_MAX)
 
         self._check_from_outside()
         self._check_log()
@@ -339,10 +339,14 @@ class Run:
 
     # -- the end
 
-    async def _wait_stable_membership(self, until_s: float) -> tuple[str, ...]:
+    def _recovery_deadline_s(self, healed_at_s: float) -> float:
+        """Replacements of a member wait for each other, so one may wipe a disk long after all else has healed."""
+        return max([healed_at_s, *self.cluster.wiped_at_s.values()]) + HEAL_S_MAX
+
+    async def _wait_stable_membership(self, healed_at_s: float) -> tuple[str, ...]:
         """Wait until no membership change is pending, and return the voters. Diverged members are replaced first."""
         cluster = self.cluster
-        while cluster.time.now < until_s:
+        while cluster.time.now < self._recovery_deadline_s(healed_at_s):
             await asyncio.sleep(0.2)
             self._wipe_diverged_members()
             leader = cluster.leader()
@@ -399,8 +403,9 @@ class Run:
     async def _converge(self) -> None:
         """Write at level ALL through every voter, then wait until all TTLs have expired and the replicas converge."""
         cluster = self.cluster
-        until = cluster.time.now + HEAL_S_MAX
-        voters = await self._wait_stable_membership(until)
+        healed_at_s = cluster.time.now
+        voters = await self._wait_stable_membership(healed_at_s)
+        until = self._recovery_deadline_s(healed_at_s)
         for workload in self.workloads:
             await workload.on_members_settled()
 

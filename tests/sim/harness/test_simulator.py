@@ -489,3 +489,18 @@ def test_member_of_an_earlier_founding_is_replaced_after_an_old_copy_of_a_disk()
     assert result.problem is None
     assert "cut_short" not in result.counts
     assert cluster.wiped == {first_leader.result()}
+
+
+def test_time_to_recover_counts_from_the_last_of_many_queued_replacements(monkeypatch):
+    monkeypatch.setattr("kvjepsen.simulator.run.HEAL_S_MAX", 5.0)
+    simulation = Run(Schedule(1, False, ("n1", "n2", "n3"), (), (PlannedFault(1.0, 1.1, "slow", (), 1),), ()))
+    members = simulation.faults.shared.members
+
+    async def replace_at(at_s):
+        await asyncio.sleep(at_s)
+        await members.replace("n3", at_s)
+
+    for at_s in (4.0, 8.0, 12.0):
+        members.begin(replace_at(at_s))
+    assert simulation.execute().problem is None
+    assert simulation.cluster.wiped_at_s["n3"] >= 12.0

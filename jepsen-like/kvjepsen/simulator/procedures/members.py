@@ -44,6 +44,11 @@ class MemberChanges:
         """Run one of the procedures below in the background."""
         self._tasks.start(procedure)
 
+    @property
+    def unfinished(self) -> int:
+        """How many procedures are running, or waiting for another."""
+        return len(self._tasks)
+
     def settle(self) -> bool:
         """Return whether all procedures have ended. Then begin one for each member that has lost its disk."""
         if not self._tasks:
