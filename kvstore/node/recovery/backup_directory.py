@@ -20,6 +20,7 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
+from kvstore import limits
 from kvstore.encryption.envelope import Vault, WrongKey
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.node.recovery.snapshot_origin import read_origin
@@ -190,8 +191,12 @@ class BackupDirectory:
         if node is None or missing <= 0:
             return []
 
-        missing_for_writes = node.required_bytes() - node.free_bytes()
-        return self._remove_oldest(missing, backup_bytes) or self._remove_oldest(missing_for_writes, backup_bytes)
+        # If the whole reserve is out of reach, less keeps the node writing: one segment does so for a while.
+        free = node.free_bytes()
+        for gap in (missing, node.required_bytes() - free, limits.SEGMENT_BYTES - free):
+            if removed := self._remove_oldest(gap, backup_bytes):
+                return removed
+        return []
 
     def _remove_oldest(self, missing: int, backup_bytes: int) -> list[BackupFile]:
         if missing <= 0 or not self._choose_for_removal(missing, backup_bytes):

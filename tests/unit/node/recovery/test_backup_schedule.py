@@ -360,6 +360,15 @@ async def test_backups_that_cannot_free_the_reserve_still_make_room_for_writes(t
     assert disk.indices() == kept
 
 
+async def test_only_spare_backup_makes_room_for_a_segment(tmp_path, monkeypatch):
+    disk = SharedDisk(tmp_path, 2, spare=-SharedDisk.RESERVED)
+    monkeypatch.setattr("kvstore.limits.SEGMENT_BYTES", len(disk.data) // 2)
+    scheduled, _ = disk.start(not_ready=lambda: "the disk is full")
+    await scheduled._make_room()
+    await scheduled.close()
+    assert disk.indices() == [2]
+
+
 async def test_skipped_backup_names_the_former_backups_that_take_its_room(tmp_path):
     disk = SharedDisk(tmp_path, 0, spare=2)
     machine = with_settings(new_machine(), **{FOUNDED_MS: founded_on(1)})
