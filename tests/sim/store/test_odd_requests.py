@@ -10,13 +10,14 @@ import random
 import re
 from contextlib import closing, contextmanager
 from itertools import combinations
+from unittest.mock import AsyncMock
 
 import pytest
 import structlog
 
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, WRITES, Draw, HttpRequest
 from kvjepsen.simulator.odd_requests.http import post
-from kvjepsen.simulator.odd_requests.workload import unique_value
+from kvjepsen.simulator.odd_requests.workload import RequestsWorkload, unique_value
 from kvjepsen.simulator.redis.client import Failure
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.auth import passwords
@@ -24,6 +25,8 @@ from kvstore.model import commands
 from kvstore.model.auth import ROOT, USER_PASSWORD
 from kvstore.model.features import LEVEL
 from kvstore.node.admission import gate
+from kvstore.node.node import Node
+from kvstore.node.store import BackupPending
 from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.state.snapshots import snapshot
@@ -227,3 +230,16 @@ def test_bitop_of_two_values_is_not_the_value_of_a_request(combine):
     values = set(map(unique_value, range(100)))
     assert len(values) == 100
     assert values.isdisjoint(bytes(map(combine, *pair)) for pair in combinations(values, 2))
+
+
+def test_workload_does_not_take_a_backup_in_progress_for_a_pending_write(monkeypatch):
+    monkeypatch.setattr(Node, "backup", AsyncMock(side_effect=BackupPending(7)))
+    request = HttpRequest("GET", "/v1/snapshot", {"KV-Resume-Index": "0"}, b"", "GET /v1/snapshot")
+    with closing(SimCluster(("n1",))) as cluster:
+        cluster.redis = Protocols(cluster)
+        workload = RequestsWorkload(cluster.redis, random.Random(0))
+        cluster.start_all()
+        cluster.run_for(3)
+
+        assert cluster.run(workload._send("n1", None, request)).status == 202
+        cluster.run(workload.finish(["n1"]))

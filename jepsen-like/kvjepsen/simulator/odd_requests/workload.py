@@ -198,7 +198,7 @@ class RequestsWorkload(Workload):
             self.counts["acknowledged"] += request.takes("Idempotency-Key")  # only writes do
             for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
                 self._seen[field.decode()].append(json.loads(found))
-        if reply.status == 202:
+        if _is_pending_write(request.route, reply.status):
             self._seen["KV-Stamp"].append(reply.headers["KV-Stamp"])
         return reply
 
@@ -211,7 +211,7 @@ class RequestsWorkload(Workload):
     async def finish(self, voters: Sequence[str]) -> None:
         self._shown += await self._get(voters, "/v1/dump?prefix=")
         for position, exchange in enumerate(self._exchanges):
-            if exchange.status == 202:
+            if _is_pending_write(exchange.route, exchange.status):
                 receipt = await self._get(voters, exchange.headers["Location"])
                 self._exchanges[position] = exchange._replace(body=receipt)
 
@@ -234,6 +234,11 @@ class RequestsWorkload(Workload):
         for value in self._refused_values:
             if value in shown or b64encode(value) in shown:
                 raise Violation(f"a write that was refused took effect: its value is {value!r}")
+
+
+def _is_pending_write(route: str, status: int) -> bool:
+    """Whether a response acknowledges a write at ONE. A backup that is in progress has the same status."""
+    return status == 202 and route != _BACKUP
 
 
 def _refuses_value(value: bytes, pipeline: Pipeline, replies: list[Any]) -> bool:
