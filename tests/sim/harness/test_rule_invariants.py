@@ -350,3 +350,26 @@ def test_lost_directory_of_a_founder_may_campaign_without_its_registration():
             cluster.run_for(2.0)
         assert cluster.node(host) is not None
         assert check.called
+
+
+@pytest.mark.parametrize("has_booted", [False, True])
+def test_later_directory_of_a_founder_may_not_vote_even_if_it_returns(has_booted):
+    with closing(SimCluster(FOUNDERS)) as cluster:
+        raft.observe_processes(cluster)
+        for name in FOUNDERS if has_booted else FOUNDERS[:2]:
+            cluster.start(name)
+        cluster.run_for(0.01)
+        cluster.partition(["n1"], ["n2"])
+
+        cluster.wipe("n3")
+        cluster.start("n3")
+        run_until(cluster, lambda: cluster.node("n3"))
+        cluster.wipe("n3")
+        host = cluster.start_on("returned", "n3", cluster.wiped_disks["n3"])
+        run_until(cluster, lambda: cluster.node(host))
+
+        for listener in cluster.node(host).trace.listeners:
+            if isinstance(listener.__self__, MembershipRules):
+                listener("vote_granted", {})
+        with pytest.raises(InvariantBroken, match=r"^M6"):
+            cluster.run_for(0.01)

@@ -26,16 +26,26 @@ Configurations = dict[tuple[int, int], Configuration]
 
 
 class MembershipRules(Observer):
-    """Checks the rules above. All processes of a cluster share `configurations`."""
+    """Checks the rules above. All processes of a cluster share `configurations` and `founding_identities`."""
 
     def __init__(
-        self, cluster: SimCluster, process: SimProcess, opened: DataDirectory, configurations: Configurations
+        self,
+        cluster: SimCluster,
+        process: SimProcess,
+        opened: DataDirectory,
+        configurations: Configurations,
+        founding_identities: set[str],
     ) -> None:
         super().__init__(cluster, process, opened)
         self._configurations = configurations
         if not configurations:  # the first process is a founder
             configurations[self.journal.log[0].id] = opened.initial
         self._first_index, _term = min(configurations)
+
+        # A founder's first directory may return on another host, after its own was wiped.
+        if self.node.name in cluster.first_names and self.node.name not in cluster.wiped:
+            founding_identities.add(self.identity)
+        self._has_founded = self.identity in founding_identities
 
         self._check_snapshot()
         self.on_change()
@@ -121,17 +131,10 @@ class MembershipRules(Observer):
             if not any(member.identity == after.identity for each in stored for member in each.members):
                 self.fail("M7", f"promotes {after.name}, which has not stored its registration")
 
-    def _has_founded(self) -> bool:
-        """Whether this data directory is a founder's first. That one may return after its host was wiped."""
-        cluster = self.cluster
-        name = self.node.name
-        first_lost = next((each.identity for each in cluster.lost_disks if each.member_name == name), None)
-        return name in cluster.first_names and (name not in cluster.wiped or self.identity == first_lost)
-
     def _check_right_to_vote(self, *, campaigns: bool) -> None:
         cluster = self.cluster
         name = self.node.name
-        has_founded = self._has_founded()
+        has_founded = self._has_founded
         if self.journal.last_index == 1 and not (has_founded and all(map(cluster.starts.get, cluster.first_names))):
             self.fail("M6", "takes part in an election with an empty data directory")
 

@@ -30,6 +30,7 @@ def observe_processes(cluster: SimCluster) -> None:
     """Check the rules, the durability and the derived state of each process that `cluster` starts from now on."""
     acknowledged: Acknowledgements = {}
     configurations: Configurations = {}
+    founding_identities: set[str] = set()
 
     def on_boot(process: SimProcess, opened: DataDirectory) -> None:
         observers = (
@@ -37,7 +38,7 @@ def observe_processes(cluster: SimCluster) -> None:
             ElectionRules(cluster, process, opened),
             ReadRules(cluster, process, opened),
             StalenessRules(cluster, process, opened),
-            MembershipRules(cluster, process, opened, configurations),
+            MembershipRules(cluster, process, opened, configurations, founding_identities),
             Durability(cluster, process, opened),
             HintRelease(cluster, process, opened),
             DerivedState(cluster, process, opened),
