@@ -20,7 +20,6 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
-from kvstore import limits
 from kvstore.encryption.envelope import Vault, WrongKey
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.node.recovery.snapshot_origin import read_origin
@@ -58,7 +57,7 @@ class NodeSpace(Protocol):
 
     def free_bytes(self) -> int: ...
     def reserved_bytes(self) -> int: ...
-    def required_bytes(self) -> int: ...
+    def partial_reserves(self) -> tuple[int, ...]: ...
 
 
 class BackupDirectory:
@@ -191,9 +190,9 @@ class BackupDirectory:
         if node is None or missing <= 0:
             return []
 
-        # If the whole reserve is out of reach, less keeps the node writing: one segment does so for a while.
         free = node.free_bytes()
-        for gap in (missing, node.required_bytes() - free, limits.SEGMENT_BYTES - free):
+        smaller_gaps = [reserve - free for reserve in node.partial_reserves()]
+        for gap in (missing, *smaller_gaps):
             if removed := self._remove_oldest(gap, backup_bytes):
                 return removed
         return []

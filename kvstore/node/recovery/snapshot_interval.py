@@ -54,20 +54,23 @@ class SnapshotInterval:
 
     def reserved_bytes(self) -> int:
         """The free space that backups must leave on the node's disk."""
-        newest = self._snapshots.latest()
-        snapshot_bytes = 0 if newest is None else newest.size
         # Two more segments: the log grows while the next snapshot is written, and only whole segments are dropped.
-        return max(self.free_bytes_wanted, snapshot_bytes + self.bytes_min) + 2 * limits.SEGMENT_BYTES
+        return max(self.free_bytes_wanted, self._snapshot_bytes() + self.bytes_min) + 2 * limits.SEGMENT_BYTES
 
-    def required_bytes(self) -> int:
-        """The part of `reserved_bytes` that keeps the node writing: room for one more segment and a snapshot."""
+    def partial_reserves(self) -> tuple[int, ...]:
+        """The amounts of free space that are worth making if `reserved_bytes` is out of reach, largest first.
+
+        Room for a segment and a snapshot keeps the node writing. Room for a segment does so for a while.
+        """
+        return (limits.SEGMENT_BYTES + self._snapshot_bytes(), limits.SEGMENT_BYTES)
+
+    def _snapshot_bytes(self) -> int:
         newest = self._snapshots.latest()
-        return limits.SEGMENT_BYTES + (0 if newest is None else newest.size)
+        return 0 if newest is None else newest.size
 
     def update(self, state_bytes: int, log_bytes: int) -> None:
         """Recompute the interval for a state of `state_bytes`, with `log_bytes` of log after the newest snapshot."""
-        newest = self._snapshots.latest()
-        snapshot_bytes = 0 if newest is None else newest.size
+        snapshot_bytes = self._snapshot_bytes()
         # A state that compresses well has a small snapshot, but takes as long to serialize.
         wanted = int(max(snapshot_bytes * LOG_SNAPSHOT_SHARE, state_bytes * LOG_STATE_SHARE))
         if not self._grows or wanted <= self.bytes_min:

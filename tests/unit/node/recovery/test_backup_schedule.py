@@ -233,7 +233,7 @@ class SharedDisk(SimDisk):
         space = SimpleNamespace(
             free_bytes=lambda: (node_disk or self).free_bytes(""),
             reserved_bytes=lambda: self.RESERVED * len(self.data),
-            required_bytes=lambda: self.REQUIRED * len(self.data),
+            partial_reserves=lambda: (self.REQUIRED * len(self.data), len(self.data) // 2),
         )
         return start("backups", AsyncMock(side_effect=lambda *_: MemoryBackup(self.data)), self, space=space, **options)
 
@@ -360,9 +360,8 @@ async def test_backups_that_cannot_free_the_reserve_still_make_room_for_writes(t
     assert disk.indices() == kept
 
 
-async def test_only_spare_backup_makes_room_for_a_segment(tmp_path, monkeypatch):
+async def test_only_spare_backup_makes_room_for_a_segment(tmp_path):
     disk = SharedDisk(tmp_path, 2, spare=-SharedDisk.RESERVED)
-    monkeypatch.setattr("kvstore.limits.SEGMENT_BYTES", len(disk.data) // 2)
     scheduled, _ = disk.start(not_ready=lambda: "the disk is full")
     await scheduled._make_room()
     await scheduled.close()
@@ -436,7 +435,7 @@ def test_backups_of_another_founding_stay(tmp_path, founding, kept, is_disk_tigh
         sizes[day] = len(data)
 
     missing = max(1, sum(size for day, size in sizes.items() if day not in kept))
-    space = SimpleNamespace(free_bytes=lambda: 0, reserved_bytes=lambda: missing, required_bytes=lambda: missing)
+    space = SimpleNamespace(free_bytes=lambda: 0, reserved_bytes=lambda: missing, partial_reserves=tuple)
     directory = BackupDirectory(
         disk, Schedule("backups", 1, 1), "c-n1-", lambda: NOW_MS, NO_KEYS, space, lambda: founding
     )
