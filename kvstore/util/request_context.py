@@ -49,10 +49,10 @@ class ClientLink(Protocol):
 
 
 def attach_to_client(link: ClientLink) -> None:
-    """This task serves the client of `link`.
+    """Make `client_has_left` report on `link` in this task, and in the tasks and timers that it starts.
 
-    The reference is weak, because every task and timer holds its context. One that `link` stores would form a cycle,
-    and a node rarely scans for those (`kvstore.runtime.garbage`).
+    `link` may own such tasks and timers. A strong reference to it would then form a cycle, which a node collects only
+    rarely (`kvstore.runtime.garbage`).
     """
     reference = weakref.ref(link)
     CLIENT_HAS_LEFT.set(lambda: (alive := reference()) is None or alive.is_abandoned())

@@ -340,7 +340,10 @@ class Run:
     # -- the end
 
     def _recovery_deadline_s(self, healed_at_s: float) -> float:
-        """Replacements of a member wait for each other, so one may wipe a disk long after all else has healed."""
+        """When the cluster must have recovered: HEAL_S_MAX after the last fault.
+
+        That fault can be a disk that is wiped after `healed_at_s`, because replacements of a member run one at a time.
+        """
         return max([healed_at_s, *self.cluster.wiped_at_s.values()]) + HEAL_S_MAX
 
     async def _wait_stable_membership(self, healed_at_s: float) -> tuple[str, ...]:
