@@ -22,6 +22,7 @@ from typing import Final
 import structlog
 
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, EXPIRY_CLOCK_QUERY
+from kvstore.model.membership import majority
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node import peer_api
 from kvstore.node.base.alarms import CLOCK_DRIFT, Alarm, Alarms
@@ -36,11 +37,12 @@ from kvstore.util.tasks import Tasks
 log = structlog.get_logger()
 
 CHECK_EVERY_S: Final = 1.0
+# How long each attempt of a comparison waits. Late responses still count during the next attempts.
 RESPONSE_S_MAX: Final = 0.5
-# A longer round trip makes the measured offset too imprecise.
-ROUND_TRIP_TO_DRIFT_RATIO_MAX: Final = 0.5
-# The pause before each repetition of a comparison for which writes wait.
 _RETRY_PAUSES_S: Final = (0.05, 0.2)
+_COMPARISON_S_MAX: Final = (1 + len(_RETRY_PAUSES_S)) * RESPONSE_S_MAX + sum(_RETRY_PAUSES_S)
+# After a longer round trip, the measured offset is too imprecise to call a clock wrong.
+ROUND_TRIP_TO_DRIFT_RATIO_MAX: Final = 0.5
 
 
 class ClockMonitor:
@@ -150,30 +152,35 @@ class ClockMonitor:
             self._release_writes_if_clock_confirmed()  # a single voter is a majority by itself
 
             await self._measure_offsets()
-            for pause_s in _RETRY_PAUSES_S:
-                if not self._is_worth_repeating():
-                    break
-                await asyncio.sleep(pause_s)
-                await self._measure_offsets()
             self._act_on_offsets()
         finally:
             if self._task is task:  # otherwise the leadership has changed
-                # Writes go on even if too few voters have responded: on a slow link, no comparison may ever succeed.
+                # Writes go on even if too few voters have responded, because a later comparison may fail too.
                 self._task = None
                 self._expiry_clock.stop_asking()
                 self._log_clock.release_writes()
 
     async def _measure_offsets(self) -> None:
-        unmeasured = [name for name in self._context.engine.configuration.voters if name not in self.offsets_ms]
-        await asyncio.gather(*map(self._measure_offset, unmeasured))
+        """Fill `offsets_ms`. Try again if log time needs a correction, which only a majority can allow.
+
+        Without the correction, new writes get outdated stamps, and older writes at ONE can replace them.
+        """
+        with Tasks("clock requests", self._context.loop, essential=True) as requests:
+            await self._ask_unmeasured_voters(requests)
+            for pause_s in _RETRY_PAUSES_S:
+                if self._has_measured_majority() or not self._log_clock.has_gap_to_wall_clock():
+                    return
+                await asyncio.sleep(pause_s)
+                await self._ask_unmeasured_voters(requests)
+
+    async def _ask_unmeasured_voters(self, requests: Tasks) -> None:
+        for name in self._context.engine.configuration.voters:
+            if name not in self.offsets_ms:
+                requests.start(self._measure_offset(name))
+        await requests.wait(RESPONSE_S_MAX)
 
     def _has_measured_majority(self) -> bool:
-        return 2 * len(self.offsets_ms) > len(self._context.engine.configuration.voters)
-
-    def _is_worth_repeating(self) -> bool:
-        """Whether the waiting writes would get outdated stamps, with which older writes at ONE could replace them."""
-        log_clock = self._log_clock
-        return log_clock.holding and not self._has_measured_majority() and log_clock.has_gap_to_wall_clock()
+        return len(self.offsets_ms) >= majority(len(self._context.engine.configuration.voters))
 
     def _release_writes_if_clock_confirmed(self) -> None:
         """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock."""
@@ -248,11 +255,11 @@ class ClockMonitor:
         return ClockRequest(log_time)
 
     async def _measure_offset(self, name: str) -> None:
-        """Add the voter `name` to `offsets_ms`, unless it responds too late or not at all."""
+        """Add the voter `name` to `offsets_ms`, unless its response is missing or inconclusive."""
         request = self._request_for(name)
         began_s = self._clock.monotonic()
         began_wall_ms = self._clock.wall_ms()
-        deadline = self._context.deadline_in(RESPONSE_S_MAX)
+        deadline = self._context.deadline_in(_COMPARISON_S_MAX)
         try:
             response = await self._context.calls.call(name, peer_api.CLOCK, request, deadline)
         except CALL_ERRORS:
@@ -263,12 +270,17 @@ class ClockMonitor:
             self._expiry_clock.on_answer(estimate.term, estimate.ms)
 
         round_trip_ms = (self._clock.monotonic() - began_s) * 1000
-        if round_trip_ms > ROUND_TRIP_TO_DRIFT_RATIO_MAX * self._state.machine.clock_drift_ms_max:
+        uncertainty_ms = round_trip_ms / 2
+        offset_ms = response.wall_ms - (began_wall_ms + uncertainty_ms)
+
+        drift_ms = self._state.machine.clock_drift_ms_max
+        is_precise = round_trip_ms <= ROUND_TRIP_TO_DRIFT_RATIO_MAX * drift_ms
+        proves_agreement = abs(offset_ms) + uncertainty_ms <= drift_ms
+        if not (is_precise or proves_agreement):
             return
 
         self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, 0))
-        halfway_wall_ms = began_wall_ms + round_trip_ms / 2
-        self.offsets_ms[name] = response.wall_ms - halfway_wall_ms
+        self.offsets_ms[name] = offset_ms
         self._release_writes_if_clock_confirmed()
 
     # -- on a follower

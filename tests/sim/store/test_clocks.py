@@ -17,12 +17,14 @@ from kvstore.model.streams import pack_fields
 from kvstore.node.clocks.monitor import RESPONSE_S_MAX, ClockMonitor
 from kvstore.state.machine import Machine
 from kvstore.state.ordering.clock_steps import AGE_TRIM_PAUSE_MS
+from kvstore.testing.cluster import SIM_SETTINGS, SimCluster
 from kvstore.testing.loop import EPOCH_MS
 from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
     QUORUM,
+    alarms,
     heal,
     isolate,
     leader_and_followers,
@@ -271,7 +273,7 @@ def test_new_leader_delays_writes_only_until_a_majority_confirms_its_clock(clust
 
 def restart_after_downtime(cluster):
     """Restart all nodes. Log time then lags the wall clocks by ten seconds."""
-    write(cluster, "n1", b"k", b"first", ALL)
+    write(cluster, "n1", b"k", b"first", ALL, timeout_s=5.0)
     cluster.run_for(0.5)
     for name in NODES:
         cluster.kill(name)
@@ -279,7 +281,7 @@ def restart_after_downtime(cluster):
     cluster.start_all()
 
 
-def delay_clock_responses(monkeypatch, count):
+def delay_clock_responses(monkeypatch, count, delay_s=4 * RESPONSE_S_MAX):
     """Each node that starts from now on answers its first `count` requests for its clock too late."""
     serve = ClockMonitor._serve_clock_call
     requests = Counter()
@@ -287,7 +289,7 @@ def delay_clock_responses(monkeypatch, count):
     async def serve_late(monitor, peer, request):
         requests[monitor] += 1
         if requests[monitor] <= count:
-            await asyncio.sleep(2 * RESPONSE_S_MAX)
+            await asyncio.sleep(delay_s)
         return await serve(monitor, peer, request)
 
     monkeypatch.setattr(ClockMonitor, "_serve_clock_call", serve_late)
@@ -308,3 +310,54 @@ def test_writes_resume_after_a_downtime_even_if_no_comparison_succeeds(cluster, 
     run_until(cluster, cluster.leader)
 
     assert write(cluster, cluster.leader(), b"k", b"v", timeout_s=2.0).outcome == "committed"
+
+
+@pytest.fixture
+def distant_cluster():
+    """Round trips take longer than one attempt to compare the clocks."""
+    settings = SIM_SETTINGS._replace(heartbeat_s=0.6, election_s_min=3.0, election_s_max=5.0)
+    with closing(SimCluster(NODES, seed=1, settings=settings)) as cluster:
+        cluster.start_all()
+        cluster.run_for(10.0)
+        cluster.network.delay_s = (0.27, 0.28)
+        yield cluster
+
+
+def test_older_write_at_one_does_not_replace_the_first_write_after_a_downtime_on_slow_links(distant_cluster):
+    cluster = distant_cluster
+    restart_after_downtime(cluster)
+    isolate(cluster, "n1")
+    cluster.run_for(0.1)
+    older = write_one(cluster, "n1", b"k", b"older")
+    run_until(cluster, cluster.leader)
+    write(cluster, cluster.leader(), b"k", b"newer", timeout_s=5.0)
+
+    heal(cluster, 15.0)
+    assert value(cluster, "n1", b"k", timeout_s=5.0) == b"newer"
+    assert receipt(cluster, "n1", older).state == "superseded"
+
+
+def test_first_write_on_slow_links_waits_for_only_one_exchange_of_clocks(distant_cluster):
+    cluster = distant_cluster
+    restart_after_downtime(cluster)
+    run_until(cluster, cluster.leader)
+
+    began_s = cluster.time.now
+    write(cluster, cluster.leader(), b"k", b"v", timeout_s=5.0)
+    round_trip_s = sum(cluster.network.delay_s)
+    assert cluster.time.now - began_s < 2.5 * round_trip_s
+
+
+def test_slow_responses_do_not_make_a_right_clock_look_wrong(monkeypatch):
+    delay_clock_responses(monkeypatch, math.inf, delay_s=0.4)
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        cluster._wall_offsets_ms.update(n1=0, n2=0, n3=0)
+        cluster.start_all()
+        cluster.run_for(2.0)
+        leader = cluster.leader()
+        execute(cluster, commands.set_setting("clock_drift_ms_max", 100))
+
+        for _ in range(6):
+            cluster.run_for(0.5)
+            assert cluster.leader() == leader
+            assert not alarms(cluster, leader)
