@@ -355,7 +355,7 @@ def test_slow_responses_do_not_make_a_right_clock_look_wrong(monkeypatch):
         cluster.start_all()
         cluster.run_for(2.0)
         leader = cluster.leader()
-        execute(cluster, commands.set_setting("clock_drift_ms_max", 100))
+        monkeypatch.setattr(Machine, "clock_drift_ms_max", 100)
 
         for _ in range(6):
             cluster.run_for(0.5)
