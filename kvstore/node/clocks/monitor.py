@@ -5,6 +5,9 @@ is accurate to half the round trip. A clock that is further from the median than
 If that clock is the leader's, it transfers leadership to a voter whose clock is right; otherwise it may correct log
 time by its clock (`kvstore.node.clocks.log_clock`).
 
+A slow response is too imprecise for the median, but can still prove that a clock is within the drift of the leader's.
+Once that is proved for a majority of all voters, the leader may correct log time without waiting for the others.
+
 The request also keeps the followers' other clocks up to date while no entry is written. What it carries depends on the
 feature level that the follower knows:
 
@@ -80,6 +83,8 @@ class ClockMonitor:
         self._ahead_at_index: int | None = None
         """The last index of the log when the hybrid clock was found to be far ahead."""
         self.offsets_ms: dict[str, float] = {}
+        self._agreeing: set[str] = set()
+        """The voters whose clocks are certainly within the drift of this leader's."""
 
         context.calls.serve(peer_api.CLOCK, self._serve_clock_call)
 
@@ -149,6 +154,7 @@ class ClockMonitor:
         task = asyncio.current_task()
         try:
             self.offsets_ms = {engine.name: 0.0}
+            self._agreeing = {engine.name}
             self._release_writes_if_clock_confirmed()  # a single voter is a majority by itself
 
             await self._measure_offsets()
@@ -161,14 +167,15 @@ class ClockMonitor:
                 self._log_clock.release_writes()
 
     async def _measure_offsets(self) -> None:
-        """Fill `offsets_ms`. Try again if log time needs a correction, which only a majority can allow.
+        """Ask the voters for their clocks. Try again if log time needs a correction, which only a majority can allow.
 
         Without the correction, new writes get outdated stamps, and older writes at ONE can replace them.
         """
         with Tasks("clock requests", self._context.loop, essential=True) as requests:
             await self._ask_unmeasured_voters(requests)
             for pause_s in _RETRY_PAUSES_S:
-                if self._has_measured_majority() or not self._log_clock.has_gap_to_wall_clock():
+                is_conclusive = self._is_majority(self.offsets_ms) or self._is_majority(self._agreeing)
+                if is_conclusive or not self._log_clock.has_gap_to_wall_clock():
                     return
                 await asyncio.sleep(pause_s)
                 await self._ask_unmeasured_voters(requests)
@@ -179,8 +186,8 @@ class ClockMonitor:
                 requests.start(self._measure_offset(name))
         await requests.wait(RESPONSE_S_MAX)
 
-    def _has_measured_majority(self) -> bool:
-        return len(self.offsets_ms) >= majority(len(self._context.engine.configuration.voters))
+    def _is_majority(self, voters: Sized) -> bool:
+        return len(voters) >= majority(len(self._context.engine.configuration.voters))
 
     def _release_writes_if_clock_confirmed(self) -> None:
         """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock."""
@@ -189,27 +196,25 @@ class ClockMonitor:
         if self._expiry_clock.is_asking:
             return  # a majority is not enough: the last voter may be the only one that knows the expiry clock
 
-        is_confirmed = self._act_on_offsets()
-        if is_confirmed:
+        if self._context.engine.leads and self._is_majority(self._agreeing):
+            self._log_clock.correct_log_time()
             self._log_clock.release_writes()
 
-    def _act_on_offsets(self) -> bool:
-        """Update the clock drift alarms, then correct log time or transfer leadership.
-
-        Returns True if a majority of the voters agrees with this leader's wall clock.
-        """
+    def _act_on_offsets(self) -> None:
+        """Update the clock drift alarms, then correct log time or transfer leadership."""
         engine = self._context.engine
-        if not engine.leads or not self._has_measured_majority():
-            return False
+        if not engine.leads:
+            return
 
-        outliers = self._outliers()
-        self._update_alarms(outliers)
-        if engine.name in outliers:
-            self._transfer_leadership(outliers)
-            return False
-
-        self._log_clock.correct_log_time()
-        return True
+        if self._is_majority(self.offsets_ms):
+            outliers = self._outliers()
+            self._update_alarms(outliers)
+            if engine.name in outliers:
+                self._transfer_leadership(outliers)
+            else:
+                self._log_clock.correct_log_time()
+        elif self._is_majority(self._agreeing):
+            self._log_clock.correct_log_time()
 
     def _outliers(self) -> dict[str, float]:
         """The voters whose clocks are too far from the median, each with its offset from it in milliseconds."""
@@ -255,7 +260,7 @@ class ClockMonitor:
         return ClockRequest(log_time)
 
     async def _measure_offset(self, name: str) -> None:
-        """Add the voter `name` to `offsets_ms`, unless its response is missing or inconclusive."""
+        """Ask the voter `name` for its clock, and record what its response shows."""
         request = self._request_for(name)
         began_s = self._clock.monotonic()
         began_wall_ms = self._clock.wall_ms()
@@ -265,7 +270,8 @@ class ClockMonitor:
         except CALL_ERRORS:
             return
 
-        # Estimates are lower bounds, so they hold however slow the response was.
+        # Stamps and estimates are lower bounds, so they hold however slow the response was.
+        self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, 0))
         for estimate in response.estimates:
             self._expiry_clock.on_answer(estimate.term, estimate.ms)
 
@@ -274,13 +280,10 @@ class ClockMonitor:
         offset_ms = response.wall_ms - (began_wall_ms + uncertainty_ms)
 
         drift_ms = self._state.machine.clock_drift_ms_max
-        is_precise = round_trip_ms <= ROUND_TRIP_TO_DRIFT_RATIO_MAX * drift_ms
-        proves_agreement = abs(offset_ms) + uncertainty_ms <= drift_ms
-        if not (is_precise or proves_agreement):
-            return
-
-        self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, 0))
-        self.offsets_ms[name] = offset_ms
+        if round_trip_ms <= ROUND_TRIP_TO_DRIFT_RATIO_MAX * drift_ms:
+            self.offsets_ms[name] = offset_ms
+        if abs(offset_ms) + uncertainty_ms <= drift_ms:
+            self._agreeing.add(name)
         self._release_writes_if_clock_confirmed()
 
     # -- on a follower

@@ -361,3 +361,32 @@ def test_slow_responses_do_not_make_a_right_clock_look_wrong(monkeypatch):
             cluster.run_for(0.5)
             assert cluster.leader() == leader
             assert not alarms(cluster, leader)
+
+
+@pytest.mark.parametrize(
+    "delays_s",
+    [
+        pytest.param({"n4": 0.1, "n5": 0.1}, id="right clocks respond last"),
+        pytest.param({"n1": 0.6, "n2": 0.6, "n4": 0.6, "n5": 0.6}, id="most clocks respond late"),
+    ],
+)
+def test_two_wrong_clocks_of_five_do_not_step_log_time(monkeypatch, delays_s):
+    serve = ClockMonitor._serve_clock_call
+
+    async def serve_late(monitor, peer, request):
+        await asyncio.sleep(delays_s.get(monitor._context.engine.name, 0))
+        return await serve(monitor, peer, request)
+
+    monkeypatch.setattr(ClockMonitor, "_serve_clock_call", serve_late)
+    with closing(SimCluster((*NODES, "n4", "n5"), seed=1)) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        write(cluster, "n3", b"k", b"v", ALL)
+        jump_clocks(cluster, ("n1", "n2"), SIX_HOURS_MS)
+        cluster.run_for(2 * JUMP_ACCEPTED_AFTER_S)
+
+        leader = running(cluster, cluster.leader())
+        cluster.processes[leader.name].loop.call_soon(leader.engine.transfer, "n1", lambda _error: None)
+        run_until(cluster, lambda: cluster.leader() == "n1")
+        cluster.run_for(4.0)
+        assert not has_stepped(cluster)
