@@ -6,7 +6,7 @@ If that clock is the leader's, it transfers leadership to a voter whose clock is
 time by its clock (`kvstore.node.clocks.log_clock`).
 
 A slow response is too imprecise for the median, but can still prove that a clock is within the drift of the leader's.
-Once that is proved for a majority of all voters, the leader may correct log time without waiting for the others.
+Once that is proved for a majority of all voters, the leader may correct log time too.
 
 The request also keeps the followers' other clocks up to date while no entry is written. What it carries depends on the
 feature level that the follower knows:
@@ -196,25 +196,38 @@ class ClockMonitor:
         if self._expiry_clock.is_asking:
             return  # a majority is not enough: the last voter may be the only one that knows the expiry clock
 
-        if self._context.engine.leads and self._is_majority(self._agreeing):
-            self._log_clock.correct_log_time()
+        if not self._is_majority(self._agreeing) and self._may_minority_decide_median():
+            return  # wait for the other voters
+
+        is_confirmed = self._act_on_offsets()
+        if is_confirmed:
             self._log_clock.release_writes()
 
-    def _act_on_offsets(self) -> None:
-        """Update the clock drift alarms, then correct log time or transfer leadership."""
+    def _may_minority_decide_median(self) -> bool:
+        """Whether fewer than half of all voters are known to be near the median of the offsets so far."""
+        near_count = len(self.offsets_ms) - len(self._outliers())
+        return 2 * near_count < len(self._context.engine.configuration.voters)
+
+    def _act_on_offsets(self) -> bool:
+        """Update the clock drift alarms, then correct log time or transfer leadership.
+
+        Returns True if the voters confirm this leader's wall clock.
+        """
         engine = self._context.engine
         if not engine.leads:
-            return
+            return False
 
         if self._is_majority(self.offsets_ms):
             outliers = self._outliers()
             self._update_alarms(outliers)
             if engine.name in outliers:
                 self._transfer_leadership(outliers)
-            else:
-                self._log_clock.correct_log_time()
-        elif self._is_majority(self._agreeing):
-            self._log_clock.correct_log_time()
+                return False
+        elif not self._is_majority(self._agreeing):
+            return False
+
+        self._log_clock.correct_log_time()
+        return True
 
     def _outliers(self) -> dict[str, float]:
         """The voters whose clocks are too far from the median, each with its offset from it in milliseconds."""

@@ -390,3 +390,16 @@ def test_two_wrong_clocks_of_five_do_not_step_log_time(monkeypatch, delays_s):
         run_until(cluster, lambda: cluster.leader() == "n1")
         cluster.run_for(4.0)
         assert not has_stepped(cluster)
+
+
+def test_slightly_wrong_new_leader_does_not_wait_for_a_frozen_voter(cluster):
+    leader, skewed, _ = leader_and_followers(cluster)
+    cluster.jump_clock(skewed, 1_500)
+    cluster.run_for(2 * JUMP_ACCEPTED_AFTER_S)
+    cluster.processes[leader].loop.call_soon(running(cluster, leader).engine.transfer, skewed, lambda _error: None)
+    run_until(cluster, lambda: running(cluster, skewed).engine.leads)
+    cluster.pause(leader)
+
+    began_s = cluster.time.now
+    write(cluster, skewed, b"k", b"v")
+    assert cluster.time.now - began_s < RESPONSE_S_MAX / 2
