@@ -15,9 +15,10 @@ from contextlib import closing
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, Write, is_applied_twice, key_of
+from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, Write, is_applied_twice
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
+from kvjepsen.simulator.odd_requests.level_one import writes_at_one
 from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import outcome_of
 from kvjepsen.simulator.redis.workload import Workload
@@ -152,6 +153,7 @@ class RequestsWorkload(Workload):
         }
 
     async def _send_pipeline(self, node: str, token: str | None, pipeline: Pipeline) -> list[Any]:
+        self._sent_at_one[node] += writes_at_one(pipeline)
         with closing(await self.connect(node)) as connection:
             login = [("AUTH", token)] if token else []
             replies = (await connection.request(*login, *pipeline, timeout_s=_WAIT_S))[len(login) :]
@@ -178,8 +180,7 @@ class RequestsWorkload(Workload):
     async def _send(self, node: str, token: str | None, request: HttpRequest) -> Reply | None:
         if request.takes("timeout_ms"):
             request = request.with_parameter("timeout_ms", self.rng.choice((20, 500, 500, 500, 1_000)))
-        if request.route in ("PUT /v1/kv/{key}", "DELETE /v1/kv/{key}") and "level=one" in request.target:
-            self._sent_at_one[node].append((key_of(request.target), request.body if request.method == "PUT" else None))
+        self._sent_at_one[node] += writes_at_one(request)
         headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
         reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
         described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
