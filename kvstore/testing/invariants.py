@@ -352,6 +352,7 @@ class NodeMonitor:
         self.identity = identity
         self.incarnation = incarnation
         self.journal = journal
+        self.engine = member
         self.on_change: list[Callable[[], None]] = []  # further checks
         self._invariants = invariants
         self._core: Core = member._core

@@ -59,6 +59,7 @@ class Excuse(Enum):
 
     # Members
     SECOND_CLUSTER = "empty restart of a founder left out", "they found a second cluster"
+    LATE_FOUNDER = "gray fault left out until a late founder can vote", "cannot vote until a leader has registered it"
     SINGLE_MOVE = "move delayed until other changes end", "Move the next node once `kv member list` shows", _MOVES
     UNNOTICED_REMOVAL = "removed node could reach no member", "until it reaches a member that knows"
     FAILED_REMOVAL = "level one left out after a failed removal", "the member resumes after 30 s", _REMOVAL

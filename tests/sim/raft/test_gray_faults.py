@@ -1,12 +1,27 @@
 """Gray faults of the simulated cluster: a member keeps running and stays in contact, but does not do its work."""
 
+from contextlib import closing
+
 import pytest
 
 from kvjepsen.simulator.faults.gray import GRAY_FAULTS, GRAY_S
+from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.plan import PlannedFault, Schedule
 from kvjepsen.simulator.run import run
 from kvstore.errors import DeadlineExceeded, KvError
-from tests.support.store.sim_levels import ALL, ONE, leader_and_followers, others, running, start_write, value, write
+from kvstore.testing import SimCluster
+from tests.support.store.sim_levels import (
+    ALL,
+    NODES,
+    ONE,
+    leader_and_followers,
+    others,
+    run_until,
+    running,
+    start_write,
+    value,
+    write,
+)
 
 
 @pytest.mark.long
@@ -19,6 +34,25 @@ def test_healthy_majority_serves_and_every_node_knows_its_health(faults, size):
     assert result.problem is None
     assert result.counts["faults"] == len(faults)
     assert result.counts["probes"] > 30 * size
+
+
+def test_gray_fault_is_left_out_only_until_a_late_founder_can_vote():
+    fault = PlannedFault(0.0, GRAY_S, "hung-disk", ("follower",))
+    with closing(SimCluster(NODES)) as cluster:
+        nemesis = SimNemesis(cluster, NODES)
+        cluster.start_all()
+        run_until(cluster, lambda: all(cluster.node(name) and cluster.node(name).engine.is_founder for name in NODES))
+        cluster.kill("n1")
+        cluster.run_for(2.0)
+        cluster.start("n1")
+        run_until(cluster, lambda: cluster.monitors["n1"].journal.durable_index > 1)
+
+        nemesis.inject(fault)
+        assert not nemesis.injected
+
+        cluster.run_for(2.0)
+        nemesis.inject(fault)
+        assert nemesis.injected
 
 
 def test_hung_disk_completes_no_sync_until_the_hang_ends(cluster):

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.faults.base import (
     SharedFaultState,
 )
@@ -51,7 +52,7 @@ class SimNemesis:
     def inject(self, fault: PlannedFault) -> None:
         """Inject `fault` now and schedule its healing."""
         if fault.is_gray:
-            if not self._is_founded():
+            if not self._is_founded() or Excuse.LATE_FOUNDER.covers(not self._can_all_founders_vote()):
                 return
             fault = fault._replace(nodes=tuple(map(self._node_in_role, fault.nodes)))
             self.gray_nodes.update(fault.nodes)
@@ -74,6 +75,10 @@ class SimNemesis:
         """Whether every initial member has a log. Until then an election needs them all."""
         first = [self.cluster.monitors.get(name) for name in self.cluster.first_names]
         return all(monitor is not None and monitor.journal.durable_index > 1 for monitor in first)
+
+    def _can_all_founders_vote(self) -> bool:
+        """False while an initial member that missed the first election has not received its registration (M7)."""
+        return all(self.cluster.monitors[name].engine.is_listed for name in self.cluster.first_names)
 
     def _node_in_role(self, role: str) -> str:
         """The leader, or one of the nodes after it. While there is no leader, the first node stands in."""
