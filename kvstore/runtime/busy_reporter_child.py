@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore import limits
-from kvstore.util.tcp_keepalive import enable_keepalive
+from kvstore.transport.socket_options import tune
 
 if TYPE_CHECKING:
     import ssl
@@ -154,8 +154,7 @@ class Reporter:
     def _connect(self, peer: str, host: str, port: int) -> socket.socket:
         connection = socket.create_connection((host, port), limits.HANDSHAKE_S_MAX)
         try:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            enable_keepalive(connection, limits.PEER_SILENCE_S_MAX)
+            tune(connection)
             if self._instructions.tls is not None:
                 connection = self._start_tls(connection, peer, *self._instructions.tls)
             hello = bytes.fromhex(self._instructions.hello)

@@ -18,7 +18,6 @@ Malformed input ends only the link on which it arrived.
 
 import asyncio
 import math
-import socket
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -34,7 +33,7 @@ from kvstore.transport import framing, messages
 from kvstore.transport.interfaces import OtherClusters, Peer, TransportEvents
 from kvstore.transport.messages import BadMessage
 from kvstore.transport.peer_tls import PeerTls
-from kvstore.util.tcp_keepalive import enable_keepalive
+from kvstore.transport.socket_options import tune
 
 _LOG_EVERY: Final = 100
 ANOTHER_CLUSTER: Final = (
@@ -608,13 +607,3 @@ def peer_of(hello: framing.Hello) -> Peer:
         feature_level_max=hello.features if hello.features_known else None,
         began_ms=None if hello.lineage is None else hello.lineage.began_ms,
     )
-
-
-def tune(sock: socket.socket) -> None:
-    """Set TCP_NODELAY, and make the kernel close a connection that has been silent for PEER_SILENCE_S_MAX.
-
-    Otherwise a link through a partition would first wait for the kernel's retransmission timer, which doubles
-    up to two minutes, long after the partition has healed.
-    """
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    enable_keepalive(sock, limits.PEER_SILENCE_S_MAX)
