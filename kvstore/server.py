@@ -60,6 +60,7 @@ from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
 from kvstore.tls.reloader import CertificateReloader
+from kvstore.transport.packet_loss import LossMonitor
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
@@ -330,6 +331,10 @@ class Server:
             self._run_until_closed(memory.set_default_bound(node, OsDisk(), config.data_dir, self._memory_bytes()))
         await member.connect(partial(_fetch_cluster, config))
         self._watch_event_loop(transport, tls)
+
+        loss_monitor = LossMonitor(transport.connections)
+        monitoring.publish_packet_loss(self._metrics, loss_monitor)
+        self._run_until_closed(loss_monitor.run(), essential=False)
 
     def _watch_event_loop(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
         reports, files = self._node.engine.busy_reports, None if tls is None else tls.files

@@ -30,6 +30,7 @@ from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.metrics import Metrics, Value
 from kvstore.tls.expiry import expired_message
 from kvstore.tls.reloader import CertificateReloader
+from kvstore.transport.packet_loss import LossMonitor
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.memory_budget import MemoryBudget
 from kvstore.util.tasks import Tasks
@@ -175,6 +176,12 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
     for name, read in table:
         metrics.watch(name, read)
     publish_watches(metrics, node.watches)
+
+
+def publish_packet_loss(metrics: Metrics, monitor: LossMonitor) -> None:
+    """Publish the retransmissions and the packet loss on the way to each peer."""
+    metrics.watch("kv_peer_retransmissions_total", monitor.retransmissions)
+    metrics.watch("kv_peer_packet_loss_ratio", monitor.loss_ratios)
 
 
 def publish_watches(metrics: Metrics, watches: Watches) -> None:

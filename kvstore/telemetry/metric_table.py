@@ -363,6 +363,15 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_peer_refused_handshakes_total", "Handshakes refused."),
             _counter_row("kv_peer_late_handshakes_total", "Handshakes that took too long."),
             _counter_row("kv_peer_reconnects_total", "Reconnections to peers."),
+            _counter_row(
+                "kv_peer_retransmissions_total", "TCP packets sent again to that member. Linux only.", "member"
+            ),
+            _gauge_row(
+                "kv_peer_packet_loss_ratio",
+                "The share of the packets to that member that were lost in the last 30 s, apart from outages. "
+                "Linux only.",
+                "member",
+            ),
             _counter_row("kv_tls_handshakes_total", "TLS handshakes done.", "door"),
             _gauge_row("kv_tls_handshakes_pending", "TLS handshakes in progress.", "door"),
             _counter_row("kv_tls_refused_total", "TLS connections refused.", "door", "reason"),

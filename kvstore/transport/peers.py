@@ -298,6 +298,10 @@ class PeerTransport:
             if link.remote and link.peer and link.peer.features >= messages.BUSY_REPORTS
         }
 
+    def connections(self) -> dict[str, asyncio.Transport | None]:
+        """The outgoing connection to each peer, or None while there is none."""
+        return {name: link.transport if (link := self._ready.get(name)) else None for name in self._dialers}
+
     def peer(self, name: str) -> Peer | None:
         link = self._ready.get(name)
         return None if link is None else link.peer

@@ -72,6 +72,9 @@ def run(out: Path, factor: float, only: Sequence[str] = ()) -> list[AlertOutcome
                 start_prometheus(out / f"{cluster_kind}-prometheus", lab, factor) as monitor,
             ):
                 for scenario in scenarios:
+                    if reason := scenario.why_unavailable():
+                        print(f"{', '.join(scenario.alerts)}: skipped, because {reason}", file=sys.stderr)
+                        continue
                     outcomes += run_scenario(scenario, lab, monitor, factor)
     return outcomes
 

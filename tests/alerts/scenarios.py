@@ -17,8 +17,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from kvcluster.privileged import PacketLoss
 from kvcluster.supervisor import START_TIMEOUT_S
 from kvcluster.topology import HOST, free_ports
+from kvjepsen.run.capabilities import why_no_nftables
 from kvstore.node.base.directory import Bootstrap
 from kvstore.node.recovery.new_cluster import restore
 from kvstore.storage.disk import OsDisk
@@ -37,12 +39,14 @@ class Scenario(NamedTuple):
     """A fault, and the `alerts` that must fire while it is active.
 
     `inject` is the context manager that injects it, `fault` describes it, and `cluster_kind` is "three" or "one".
+    `why_unavailable` returns why this machine cannot inject it, or "".
     """
 
     alerts: tuple[str, ...]
     fault: str
     inject: Callable[[AlertCluster], Any]
     cluster_kind: str = "three"
+    why_unavailable: Callable[[], str] = lambda: ""
 
 
 @contextmanager
@@ -59,6 +63,17 @@ def follower_paused(lab: AlertCluster) -> Iterator[None]:
     lab.cluster.pause(victim)
     yield
     lab.cluster.resume(victim)
+
+
+@contextmanager
+def lossy_follower(lab: AlertCluster) -> Iterator[None]:
+    victim = lab.cluster.topology.node(lab.followers()[0])
+    loss = PacketLoss([victim.peer_port], 10)
+    loss.start()
+    try:
+        yield
+    finally:
+        loss.stop()
 
 
 @contextmanager
@@ -398,6 +413,9 @@ SCENARIOS: Final = (
     Scenario(("KvLeaderChangesOften",), "leadership is transferred repeatedly", repeated_leader_transfers),
     Scenario(("KvCommitStalled",), "the leader's entries are dropped, but not its heartbeats", replication_blocked),
     Scenario(("KvMemberStale",), "the leader's entries do not reach one follower", replication_to_one_follower_blocked),
+    Scenario(
+        ("KvPacketLoss",), "10% of the packets to a follower are lost", lossy_follower, why_unavailable=why_no_nftables
+    ),
     Scenario(("KvFsyncSlow",), "every fsync of a follower takes 150 to 200 ms longer", slow_disk),
     Scenario(("KvEventLoopLags",), "a follower is stopped for 350 ms again and again", follower_stalls),
     Scenario(("KvClockDrift",), "the clock of a follower is 8 s ahead", skewed_clock),

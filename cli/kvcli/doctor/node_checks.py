@@ -27,9 +27,6 @@ LOOP_LAG_S_LONG: Final = 0.25
 CLOCK_SHARE_MAX: Final = 0.5
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
 CA_S_SOON: Final = 90 * 86_400.0
-# Shares of the election timeout.
-ROUND_TRIP_SHARE_ADVISED: Final = 0.2
-ROUND_TRIP_SHARE_MAX: Final = 0.5
 FILES_SHARE_MAX: Final = 0.8
 FILES_MIN: Final = 1_024
 LAG_ENTRIES_MANY: Final = 10_000
@@ -239,31 +236,6 @@ def certificate_authority(evidence: Evidence) -> Outcome:
     return Outcome(
         seen, [Finding("ca_expires", detail, todo, Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT)]
     )
-
-
-def network(evidence: Evidence) -> Outcome:
-    """The longest round trip between two members, against the election timeout."""
-    round_trips = [
-        (seconds, name, labels.get("member", "?"))
-        for name, samples in evidence.nodes("kv_peer_round_trip_seconds").items()
-        for labels, seconds in samples.rows("kv_peer_round_trip_seconds")
-    ]
-    timeouts = evidence.values("kv_raft_election_timeout_seconds")
-    if not round_trips or not timeouts:
-        return Outcome(None, skipped="no node has measured a round trip")
-    (seconds, source, target), timeout_s = max(round_trips), min(timeouts.values())
-    seen = f"round trips take up to {max(1, round(1000 * seconds))} ms ({source} to {target})"
-    if seconds <= ROUND_TRIP_SHARE_ADVISED * timeout_s:
-        return Outcome(seen)
-    heartbeat_ms = 10 * math.ceil(round(100 * seconds, 1))
-    finding = Finding(
-        "round_trip_long",
-        f"{seen}, and election_ms_min is {1000 * timeout_s:.0f}: a failover may need several elections",
-        f"set on all nodes: heartbeat_ms={heartbeat_ms} election_ms_min={6 * heartbeat_ms} "
-        f"election_ms_max={10 * heartbeat_ms}",
-        Exit.ABSENT if seconds > ROUND_TRIP_SHARE_MAX * timeout_s else Exit.OK,
-    )
-    return Outcome(seen, [finding])
 
 
 def files(evidence: Evidence) -> Outcome:

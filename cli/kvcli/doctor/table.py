@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvcli.doctor import cluster_checks, feature_levels, node_checks, production_checks
+from kvcli.doctor import cluster_checks, feature_levels, network_checks, node_checks, production_checks
 from kvcli.doctor.report import Check, Evidence, Report, verdict_of
 
 CHECKS: Final[dict[str, Check]] = {
@@ -20,7 +20,7 @@ CHECKS: Final[dict[str, Check]] = {
     "memory": node_checks.memory,
     "sync": node_checks.sync,
     "loop": node_checks.event_loop,
-    "network": node_checks.network,
+    "network": network_checks.network,
     "clocks": node_checks.clocks,
     "versions": node_checks.versions,
     "features": feature_levels.features,

@@ -96,6 +96,18 @@ groups:
             Their disks are full or stalled, or the entries do not reach them. kv_raft_member_lag_entries shows which
             followers lag.
           runbook: docs/runbooks/alerts.md#kvcommitstalled
+      - alert: KvPacketLoss
+        expr: >-
+          avg_over_time(kv_peer_packet_loss_ratio{job="kvstore"}[2m]) > 0.03
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} loses {{ $value | humanizePercentage }} of its packets to {{ $labels.member }}'
+          description: >-
+            Each lost packet can delay requests by 200 ms or more. Check the network of the host that the lossy links
+            have in common. If that host leads, kv doctor names a better leader for kv member transfer.
+          runbook: docs/runbooks/alerts.md#kvpacketloss
       - alert: KvFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)

@@ -233,6 +233,37 @@ tests:
       - eval_time: 12m
         alertname: KvCommitStalled
         exp_alerts: []
+  - name: KvPacketLoss fires
+    interval: 1m
+    input_series:
+      - series: 'kv_peer_packet_loss_ratio{job="kvstore",instance="n1",member="n2"}'
+        values: '0.1x8 0.02 0.1x30'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvPacketLoss
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: n1
+              job: kvstore
+              member: n2
+            exp_annotations:
+              summary: 'n1 loses 10% of its packets to n2'
+              description: >-
+                Each lost packet can delay requests by 200 ms or more. Check the network of the host that the lossy
+                links have in common. If that host leads, kv doctor names a better leader for kv member transfer.
+              runbook: docs/runbooks/alerts.md#kvpacketloss
+  - name: KvPacketLoss does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_peer_packet_loss_ratio{job="kvstore",instance="n1",member="n2"}'
+        values: '0.02x40'
+      - series: 'kv_peer_packet_loss_ratio{job="kvstore",instance="n1",member="n3"}'
+        values: '0x9 0.5 0.5 0x30'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvPacketLoss
+        exp_alerts: []
   - name: KvFsyncSlow fires
     interval: 1m
     input_series:

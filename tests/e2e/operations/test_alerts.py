@@ -7,6 +7,7 @@ import pytest
 from tests.alerts import prometheus
 from tests.alerts.__main__ import SPEEDUP, run
 from tests.alerts.rules import load_rules
+from tests.alerts.scenarios import SCENARIOS
 
 
 @pytest.mark.long
@@ -14,4 +15,11 @@ from tests.alerts.rules import load_rules
 def test_every_alert_fires_on_its_fault_and_clears_afterwards(tmp_path: Path) -> None:
     outcomes = run(tmp_path / "alerts", SPEEDUP)
     assert [outcome for outcome in outcomes if outcome.fired_s is None or outcome.resolved_s is None] == []
-    assert sorted(outcome.alert for outcome in outcomes) == sorted(rule["alert"] for rule in load_rules())
+
+    skipped = {
+        alert: reason for scenario in SCENARIOS if (reason := scenario.why_unavailable()) for alert in scenario.alerts
+    }
+    tried = [outcome.alert for outcome in outcomes]
+    assert sorted([*tried, *skipped]) == sorted(rule["alert"] for rule in load_rules())
+    if skipped:
+        pytest.skip(f"the other alerts work, but these were not tried: {skipped}")
