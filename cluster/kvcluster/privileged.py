@@ -93,11 +93,11 @@ class NftFailed(LocalError):
 
 class PacketLoss:
     """Simulates packet loss. Between the calls of `start` and `stop`, it drops `percent` percent of the loopback
-    packets to and from `ports`. Each process uses its own nftables table.
+    packets to and from `ports`. Each instance uses its own nftables table.
     """
 
     def __init__(self, ports: Sequence[int], percent: int) -> None:
-        self._table = f"kv_loss_{os.getpid()}"
+        self._table = f"kv_loss_{os.getpid()}_{id(self)}"
         self._ports = ", ".join(map(str, ports))
         chance = f"numgen random mod 100 < {percent} " if percent < 100 else ""
         self._drop = f"{chance}counter drop"
@@ -105,9 +105,10 @@ class PacketLoss:
     def start(self) -> None:
         """Start dropping packets. Raises NftFailed."""
         table = self._table
-        rules = [f"add table inet {table}", f"add chain inet {table} out {{ type filter hook output priority 0; }}"]
+        # Packets are dropped as they arrive. A drop on output is reported to the sender, so TCP would see no loss.
+        rules = [f"add table inet {table}", f"add chain inet {table} loss {{ type filter hook input priority 0; }}"]
         rules += [
-            f'add rule inet {table} out oifname "lo" tcp {side} {{ {self._ports} }} {self._drop}'
+            f'add rule inet {table} loss iifname "lo" tcp {side} {{ {self._ports} }} {self._drop}'
             for side in ("dport", "sport")
         ]
         _nft("-f", "-", rules="\n".join(rules) + "\n")
