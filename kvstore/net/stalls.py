@@ -28,13 +28,14 @@ class StallGuard:
         A timer alone could not tell: the loop reads its sockets before it runs its timers.
         """
         self._has_peers = has_peers
+        self._stall_count = 0
+        self._ticked_s = math.inf
         self._woke_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Watch the running loop until `close`."""
-        loop = asyncio.get_running_loop()
-        self._tick(loop, loop.time())
+        self._tick(asyncio.get_running_loop())
 
     def close(self) -> None:
         """Stop watching."""
@@ -46,11 +47,22 @@ class StallGuard:
         """Whether to drop input that was read from `transport` after `fresh_until_s`."""
         return self._has_peers() and is_disconnected(transport)
 
-    def _tick(self, loop: asyncio.AbstractEventLoop, previous_s: float) -> None:
+    def stall_count(self, now_s: float) -> int:
+        """The number of stalls so far, including one that the timer has yet to notice. 0 in a cluster of one."""
+        if not self._has_peers():
+            return 0
+        return self._stall_count + 1 if self._is_tick_overdue(now_s) else self._stall_count
+
+    def _is_tick_overdue(self, now_s: float) -> bool:
+        return now_s - self._ticked_s > _STALL_S_MIN
+
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now_s = loop.time()
-        self._timer = loop.call_later(_TICK_S, self._tick, loop, now_s)
-        if now_s - previous_s > _STALL_S_MIN:
+        self._timer = loop.call_later(_TICK_S, self._tick, loop)
+        if self._is_tick_overdue(now_s):
+            self._stall_count += 1
             self._woke_s = now_s
+        self._ticked_s = now_s
 
         has_just_woken = now_s - self._woke_s < _AFTER_STALL_S
         self.fresh_until_s = -math.inf if has_just_woken else now_s + _STALL_S_MIN

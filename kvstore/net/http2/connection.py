@@ -1,6 +1,12 @@
-"""One HTTP/2 connection: parses incoming frames and writes outgoing ones."""
+"""One HTTP/2 connection: parses incoming frames and writes outgoing ones.
+
+After a stall of this process (`kvstore.net.stalls`), the input may contain requests whose cancellations follow much
+later, or have not even left the client. So the connection holds its requests until the client has acknowledged two
+pings in a row. By then it has read every cancellation from the stall.
+"""
 
 import asyncio
+import struct
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, cast
 
@@ -77,6 +83,9 @@ class Connection(asyncio.Protocol):
         self.received_at = self.idle_since = loop.time()
         self.pinged_at: float | None = None
         """When an unanswered keepalive ping was sent."""
+        self.held_since: float | None = None
+        """Since when requests are held after a stall; None if they are not."""
+        self._stall_count = 0  # when the last hold began
         self._serve = serve
         self._begin_whole = begin
         self._lost = lost
@@ -112,6 +121,7 @@ class Connection(asyncio.Protocol):
         self._over = True
         for stream in list(self._streams.values()):
             stream.on_client_gone()
+        self._drop_cancelled()
         self.account.evict = None  # with `_lost`, it refers back to this connection
         lost, self._lost = self._lost, lambda: None
         lost()
@@ -127,9 +137,12 @@ class Connection(asyncio.Protocol):
         if self._over:
             return
         self.received_at, self.pinged_at = self.loop.time(), None
-        if self.received_at > self._stalls.fresh_until_s and self._stalls.is_stale(self.transport):
-            self.abort()
-            return
+        if self.received_at > self._stalls.fresh_until_s:
+            if self._stalls.is_stale(self.transport):
+                self.abort()
+                return
+            self._hold_once_per_stall()
+
         if self._rest:
             data = self._rest + data
         self._receiving = True
@@ -139,14 +152,17 @@ class Connection(asyncio.Protocol):
             self._rest = self._frames(data)
         except ConnectionFault as error:
             self.end(error.code, error.text)
-        if self._new:
+
+        if self.held_since is not None:
+            self._drop_cancelled()
+        elif self._new:
             self._answer_new()
         self._receiving = False
         if self._out:
             self._flush()
 
     def _answer_new(self) -> None:
-        """Dispatch the requests that began in the data just received; most are already complete."""
+        """Dispatch the requests that have just begun or were held; most are already complete."""
         new, self._new = self._new, []
         for stream in new:
             if stream.finished:  # given up already
@@ -168,6 +184,35 @@ class Connection(asyncio.Protocol):
             raise ConnectionFault(f.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         self._greeted = True
         return data[len(f.PREFACE) :]
+
+    # -- after a stall
+
+    def _hold_once_per_stall(self) -> None:
+        stall_count = self._stalls.stall_count(self.received_at)
+        if stall_count > self._stall_count:
+            self._stall_count = stall_count
+            self.held_since = self.received_at
+            self.write(f.frame(f.PING, 0, 0, self._ping_payload(1)))
+
+    def _ping_payload(self, round_trip: int) -> bytes:
+        """It names the stall, because an acknowledgment that has waited through another stall proves nothing."""
+        return struct.pack(">II", self._stall_count, round_trip)
+
+    def _on_ping_acknowledged(self, payload: bytes) -> None:
+        if payload == self._ping_payload(1):
+            # A client may send an acknowledgment ahead of the frames that it has queued (RFC 9113, section 6.7).
+            self.write(f.frame(f.PING, 0, 0, self._ping_payload(2)))
+        elif payload == self._ping_payload(2):
+            self.held_since = None
+            for stream in self._streams.values():
+                stream.wake_reader()
+
+    def _drop_cancelled(self) -> None:
+        """Forgets the held requests that were cancelled, so that they do not count against the limit of streams."""
+        for stream in self._new:
+            if stream.finished:
+                self.answered(stream)
+        self._new = [stream for stream in self._new if not stream.finished]
 
     # -- frames in
 
@@ -318,6 +363,8 @@ class Connection(asyncio.Protocol):
                 raise ConnectionFault(f.PROTOCOL_ERROR if number else f.FRAME_SIZE_ERROR, "a ping is malformed")
             if not flags & f.ACK:
                 self._acknowledge_ping(payload)
+            elif self.held_since is not None:
+                self._on_ping_acknowledged(payload)
             self._rates.pings.count(self.received_at)
         elif kind == f.RST_STREAM:
             self._rst_stream(number, payload)

@@ -84,8 +84,10 @@ class Http2Server:
 
 def check_liveness(connection: Connection, now: float) -> None:
     """Pings a silent connection, and ends one that is unresponsive or has long been idle."""
-    if connection.pinged_at is not None:
-        if now - connection.pinged_at > limits.HTTP2_PING_ANSWER_S_MAX:
+    # Any input answers a keepalive ping, but only an acknowledgment ends the hold after a stall.
+    pinged_at = connection.pinged_at if connection.held_since is None else connection.held_since
+    if pinged_at is not None:
+        if now - pinged_at > limits.HTTP2_PING_ANSWER_S_MAX:
             connection.abort()
     elif not connection.running and now - connection.idle_since > limits.HTTP2_IDLE_S_MAX:
         connection.drain()

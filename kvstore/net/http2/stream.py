@@ -117,7 +117,7 @@ class Stream:
     async def read(self, size: int) -> bytes:
         """The next `size` bytes of the body, less only if it ends before. Raises StreamGone."""
         body = self._body
-        while len(body) < size and not self.ended:
+        while (len(body) < size and not self.ended) or self._connection.held_since is not None:
             if self.finished:
                 raise StreamGone
             missing = size - len(body)
@@ -125,6 +125,8 @@ class Stream:
                 self._grant(missing)
             self._reads = self._connection.loop.create_future()
             await self._reads
+            if self.finished:  # even if the rest of the body came before the cancellation
+                raise StreamGone
         if len(body) <= size:
             taken = bytes(body)
             body.clear()
@@ -271,7 +273,8 @@ class Stream:
         self.receive_window -= size
         if self.receive_window < 0:
             raise ConnectionFault(FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
-        if data and (not ends or self._body):  # else it is taken in a moment
+        # A body in a single frame is taken in a moment, unless requests are held.
+        if data and (not ends or self._body or self._connection.held_since is not None):
             self._held_bytes += len(data)
             self._connection.account.add(len(data))
             self._connection.account.touch()
@@ -289,7 +292,7 @@ class Stream:
             self.on_cancel()
 
     def wake_reader(self) -> None:
-        """Wake the reader: more of the body has arrived, or the body has ended."""
+        """Wake the reader: more of the body has arrived, the body has ended, or requests are no longer held."""
         if self._reads is not None and not self._reads.done():
             self._reads.set_result(None)
 

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import re
 
 import hiredis
 from hpack import Encoder
@@ -14,6 +15,7 @@ from kvstore.net.http2 import frames
 CANCEL = frames.rst_stream(1, 8)
 """Cancels the call of an HTTP/2 connection."""
 
+_PING = re.compile(re.escape(frames.frame(frames.PING, 0, 0, bytes(8))[: frames.HEAD_BYTES]) + b"(.{8})", re.DOTALL)
 _FOR_AIOHTTP = "Connection: close\r\n"
 
 
@@ -75,6 +77,7 @@ class RawClient(asyncio.Protocol):
 
     def __init__(self, protocols, name, api):
         self.received = b""
+        self._last_ping_end = 0
         host = protocols._accepting_host(name)
         server = host.server if api == "redis" else host.apis[api]
         self.socket = protocols._open_socket(host, server.listener, (f"client{len(host.sockets)}", 1))
@@ -82,3 +85,6 @@ class RawClient(asyncio.Protocol):
 
     def data_received(self, data):
         self.received += data
+        for ping in _PING.finditer(self.received, self._last_ping_end):  # every HTTP/2 client has to answer them
+            self._last_ping_end = ping.end()
+            self.socket.write(frames.frame(frames.PING, frames.ACK, 0, ping[1]))
