@@ -3,9 +3,12 @@
 import asyncio
 import math
 import re
+import socket
 import ssl
+import struct
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final, cast
 
 import httptools
@@ -27,6 +30,7 @@ from kvstore.tls.reasons import is_rejection
 
 # A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.
 _REQUEST_ID: Final = re.compile(r"([0-9a-f]{12})-[0-9a-f]+")
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class Contact:
@@ -194,9 +198,12 @@ class Connection(asyncio.Protocol):
         return data
 
     def abort(self, reason: str = "closed on this side") -> None:
-        """Closes the connection and fails its waiter."""
+        """Closes the connection and fails its waiter. If its request has no response yet, it is reset."""
+        is_unanswered = self._failure is None and not self._done and not self._head_received
         self._end(Broken(reason))
         if self._transport is not None:
+            if is_unanswered:
+                _reset_on_close(self._transport)
             self._transport.abort()
 
     def send_copy_if_overdue(self) -> None:
@@ -355,6 +362,16 @@ class PlainConnection(Connection, asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self.data_received(self._buffer[:nbytes])
+
+
+def _reset_on_close(transport: asyncio.Transport) -> None:
+    """After an ordinary close, the kernel goes on sending. An abandoned write could then arrive at the end of a network
+    outage, and replace a newer one.
+    """
+    sock = None if transport.is_closing() else transport.get_extra_info("socket")
+    if sock is not None:
+        with suppress(OSError):  # the peer may have reset it already
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
 
 
 def _head(request: Request, authority: str) -> bytes:
