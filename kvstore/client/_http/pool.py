@@ -37,7 +37,7 @@ from kvstore.client._http.connection import Connection, Contact
 from kvstore.client._http.dialer import Dialer
 from kvstore.client._http.dials import DialQueue
 from kvstore.client._http.lineage import PREDECESSOR, LastRestore, header_ms
-from kvstore.client._http.resolver import ADDRESS_AGE_S_MAX
+from kvstore.client._http.resolver import ADDRESS_IDLE_S_MAX
 from kvstore.client.transport import (
     CANNOT_SERVE,
     SUSPICIOUS_SILENCE_S,
@@ -80,6 +80,7 @@ class HttpTransport:
         self._last_restore = last_restore or LastRestore()
         self._dialers: dict[str, Dialer] = {}  # by endpoint
         self._refresh_addresses_at = -math.inf
+        self._last_request_at = -math.inf
         self._context: ssl.SSLContext | None = None  # for new TLS connections
         self._idle: dict[str, list[Connection]] = {}  # by endpoint
         self._dial_queues: defaultdict[str, DialQueue[Connection]] = defaultdict(DialQueue)  # by endpoint
@@ -98,8 +99,7 @@ class HttpTransport:
         """See Transport.send. A connection is tried for at most `CONNECT_S_MAX`."""
         loop = self._bind().loop
         now = loop.time()
-        if now >= self._refresh_addresses_at:
-            self._refresh_addresses(now)
+        self._keep_addresses_fresh(now)
 
         ends = now + total_s
         slots = self._free_urgent if request.urgent else self._free
@@ -130,8 +130,10 @@ class HttpTransport:
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         """See Transport.open."""
         binding = self._bind()
-        loop = binding.loop
-        ends = loop.time() + begin_s
+        now = binding.loop.time()
+        self._keep_addresses_fresh(now)
+
+        ends = now + begin_s
         if request.fresh and (contact := self._contacts.get(endpoint)) and contact.last_stream:
             self.leave_node(contact.last_stream)
         await _acquire(self._free_streams, begin_s)
@@ -442,11 +444,14 @@ class HttpTransport:
         self._open[connection] = None
         return connection
 
-    def _refresh_addresses(self, now: float) -> None:
-        """Rule 11."""
-        self._refresh_addresses_at = now + ADDRESS_AGE_S_MAX / 2
-        for dialer in self._dialers.values():
-            dialer.resolver.refresh()
+    def _keep_addresses_fresh(self, now: float) -> None:
+        """Rule 11, before each request."""
+        if now >= self._refresh_addresses_at:
+            self._refresh_addresses_at = now + ADDRESS_IDLE_S_MAX / 2
+            for dialer in self._dialers.values():
+                dialer.resolver.postpone_expiry(self._last_request_at)  # it has not seen requests on open connections
+                dialer.resolver.refresh()
+        self._last_request_at = now
 
     def _refresh_context(self) -> None:
         """Updates the TLS context. If the certificates have changed, idle connections of the old one are closed now,

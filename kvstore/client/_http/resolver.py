@@ -1,9 +1,10 @@
 """Resolves the name of one endpoint, so that a slow lookup delays as little as possible.
 
 1. Concurrent dials share a lookup. Once that is overdue, as after a lost packet, the next dial starts another.
-2. While lookups are slow, or the name server fails, dials use the last known addresses, until those expire. By then the
-   name may have moved to another cluster.
-3. A lookup outlives its dial, so that its result serves later ones.
+2. While lookups are slow or fail, dials use the last answer. It stands until a newer answer or "no such name".
+3. It expires once the client has been idle for `ADDRESS_IDLE_S_MAX`, because the name may have moved to another cluster
+   unnoticed. From then on, only a successful lookup gives ordinary requests an address.
+4. A lookup outlives its dial, so that its result serves later ones.
 """
 
 import asyncio
@@ -15,11 +16,12 @@ from typing import Any, Final
 
 from kvstore.util.tasks import Tasks
 
-ADDRESS_AGE_S_MAX: Final = 30.0
+ADDRESS_IDLE_S_MAX: Final = 30.0
 
 _SLOW_S: Final = 0.05  # well below CLIENT_PROBE_S_MIN, because the time of a probe includes its dial
 _OVERDUE_S: Final = 0.25
 _LOOKUPS_MAX: Final = 3  # each occupies a thread, and cannot be interrupted
+_NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))  # FreeBSD lacks the second
 
 
 class Resolver:
@@ -34,12 +36,12 @@ class Resolver:
         self._waiters = 0
         self._dialed_at = -math.inf
         self._started_at = -math.inf  # of the latest lookup
-        self._result_started_at = -math.inf  # of the lookup that `_addresses` are from
+        self._answer_started_at = -math.inf  # of the latest lookup that the name server answered
         self._lookup_ended: asyncio.Future[Exception | None] | None = None  # its result is the error, if any
 
     @property
     def has_expired(self) -> bool:
-        """Whether the last known addresses are too old for ordinary requests."""
+        """Whether the last known addresses may no longer be used for ordinary requests."""
         return asyncio.get_running_loop().time() >= self._expires_at
 
     async def resolve(self, *, allow_expired: bool = False) -> list[Any]:
@@ -60,6 +62,11 @@ class Resolver:
             return self._addresses
         raise lookup_ended.result() or socket.gaierror(socket.EAI_NONAME, "the name has no address")
 
+    def postpone_expiry(self, active_at: float) -> None:
+        """Rule 3: the client was not idle at `active_at`."""
+        if active_at < self._expires_at:
+            self._expires_at = max(self._expires_at, active_at + ADDRESS_IDLE_S_MAX)
+
     def refresh(self) -> None:
         """Looks the name up in the background, if it has addresses that could expire."""
         if self._addresses:
@@ -73,6 +80,7 @@ class Resolver:
 
     def _ensure_lookup(self, now: float) -> asyncio.Future[Exception | None]:
         """Rule 1. Returns `_lookup_ended`."""
+        self.postpone_expiry(now)
         if self._lookup_ended is None or self._lookup_ended.done():
             self._lookup_ended = asyncio.get_running_loop().create_future()
             self._start_lookup(now)
@@ -85,23 +93,26 @@ class Resolver:
         self._lookups.start(self._look_up(now))
 
     async def _look_up(self, started_at: float) -> None:
+        addresses = []
         error = None
         try:
             addresses = await _getaddrinfo(self._host, self._port)
         except Exception as raised:
             error = raised
-            # The addresses of a name that is gone may belong to another host by now.
-            is_temporary = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
-            # A failed refresh changes nothing, or it would leave keepalives without an address.
-            is_only_refresh = self._dialed_at < started_at
-            addresses = self._addresses if is_temporary or is_only_refresh else []
-
-        if started_at < self._result_started_at:
+        if started_at < self._answer_started_at:
             return  # a later lookup has overtaken this one
-        self._result_started_at = started_at
-        self._addresses = addresses
+
         if error is None:
-            self._expires_at = asyncio.get_running_loop().time() + ADDRESS_AGE_S_MAX
+            self._answer_started_at = started_at
+            self._addresses = addresses
+            self._expires_at = asyncio.get_running_loop().time() + ADDRESS_IDLE_S_MAX
+        elif isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
+            self._answer_started_at = started_at
+            self._expires_at = -math.inf
+            # After a mere refresh, keepalives keep the addresses: the name may be back before they have to dial.
+            if self._dialed_at >= started_at:
+                self._addresses = []
+
         if self._lookup_ended is not None and not self._lookup_ended.done():
             self._lookup_ended.set_result(error)
 

@@ -8,9 +8,12 @@ from unittest import mock
 import pytest
 
 from kvstore.client._http.dialer import Dialer
-from kvstore.client._http.resolver import ADDRESS_AGE_S_MAX, Resolver
+from kvstore.client._http.resolver import ADDRESS_IDLE_S_MAX, Resolver
 from tests.support.table_store import TableStore
 from tests.support.virtual_time import now, on_virtual_time
+
+TRY_AGAIN = socket.gaierror(socket.EAI_AGAIN, "try again")
+NO_SUCH_NAME = socket.gaierror(socket.EAI_NONAME, "gone")
 
 
 def resolver_with(*lookups):
@@ -56,9 +59,7 @@ async def test_later_lookup_overtakes_one_that_hangs():
 
 @on_virtual_time
 async def test_address_outlasts_a_failed_name_server_but_not_the_removal_of_its_name():
-    resolver = resolver_with(
-        (0, "old"), (0, socket.gaierror(socket.EAI_AGAIN, "try again")), (0, socket.gaierror(socket.EAI_NONAME, "gone"))
-    )
+    resolver = resolver_with((0, "old"), (0, TRY_AGAIN), (0, NO_SUCH_NAME))
     assert await resolver.resolve() == await resolver.resolve() == ["old"]
     with pytest.raises(socket.gaierror, match="gone"):
         await resolver.resolve()
@@ -68,26 +69,51 @@ async def test_address_outlasts_a_failed_name_server_but_not_the_removal_of_its_
 async def test_expired_address_is_not_used_during_a_slow_lookup():
     resolver = resolver_with((0, "old"), (60, "new"))
     await resolver.resolve()
-    await asyncio.sleep(ADDRESS_AGE_S_MAX)
+    await asyncio.sleep(ADDRESS_IDLE_S_MAX)
+    assert await resolver.resolve() == ["new"]
+
+
+@pytest.mark.parametrize("error", [TRY_AGAIN, socket.gaierror(socket.EAI_FAIL, "refused"), OSError("no descriptor")])
+@on_virtual_time
+async def test_last_answer_stands_until_a_newer_one_while_the_client_keeps_asking(error):
+    resolver = resolver_with((0, "old"), *[(0, error)] * 4, (0, "new"))
+    for _ in range(5):
+        assert await resolver.resolve() == ["old"]
+        await asyncio.sleep(ADDRESS_IDLE_S_MAX - 1)
+
     assert await resolver.resolve() == ["new"]
 
 
 @on_virtual_time
-async def test_failed_lookups_do_not_renew_an_address():
-    failure = (0, socket.gaierror(socket.EAI_AGAIN, "try again"))
-    resolver = resolver_with((0, "old"), failure, failure, failure)
-    for _ in range(2):
-        assert await resolver.resolve() == ["old"]
-        await asyncio.sleep(0.6 * ADDRESS_AGE_S_MAX)
+async def test_failed_lookups_do_not_revive_an_expired_address():
+    resolver = resolver_with((0, "old"), *[(0, TRY_AGAIN)] * 3)
+    await resolver.resolve()
+    await asyncio.sleep(ADDRESS_IDLE_S_MAX)
 
-    with pytest.raises(socket.gaierror, match="try again"):
-        await resolver.resolve()
+    for _ in range(2):
+        with pytest.raises(socket.gaierror, match="try again"):
+            await resolver.resolve()
     assert await resolver.resolve(allow_expired=True) == ["old"]
 
 
+@pytest.mark.parametrize(("error", "has_address"), [(TRY_AGAIN, True), (NO_SUCH_NAME, False)])
 @on_virtual_time
-async def test_failed_refresh_leaves_keepalives_their_address():
-    resolver = resolver_with((0, "old"), (0, OSError("too many open files")), (60, "new"))
+async def test_slow_answer_is_overtaken_by_no_such_name_but_not_by_a_failure(error, has_address):
+    resolver = resolver_with((0, "old"), (2, "new"), (0, error), (0, TRY_AGAIN))
+    await resolver.resolve()
+    for _ in range(2):
+        await asyncio.sleep(1)
+        resolver.refresh()
+    await asyncio.sleep(2)
+
+    (result,) = await asyncio.gather(resolver.resolve(), return_exceptions=True)
+    assert result == (["new"] if has_address else TRY_AGAIN)
+
+
+@pytest.mark.parametrize("error", [OSError("too many open files"), NO_SUCH_NAME])
+@on_virtual_time
+async def test_failed_refresh_leaves_keepalives_their_address(error):
+    resolver = resolver_with((0, "old"), (0, error), (60, "new"))
     await resolver.resolve()
     await asyncio.sleep(1)
     resolver.refresh()
@@ -125,23 +151,39 @@ def cut_connections(monkeypatch):
     return cut
 
 
-def test_held_lock_survives_a_slow_lookup_for_which_a_write_waits(cut_connections):
-    lookup_s = ADDRESS_AGE_S_MAX + 10
+@pytest.mark.parametrize(("idle_s", "waits"), [(ADDRESS_IDLE_S_MAX - 1, False), (ADDRESS_IDLE_S_MAX + 1, True)])
+def test_idle_time_counts_from_the_last_request(idle_s, waits):
+    async def work(kv):
+        await kv.put("k", "v")
+        with slow_lookups(100):
+            await asyncio.sleep(10)
+            await kv.put("k", "v")  # on the open connection, and before a refresh is due
+            await asyncio.sleep(idle_s)
 
+            began_s = now()
+            await kv.put("k", "v")
+            assert (now() - began_s > 1) == waits
+
+    with TableStore() as store:
+        store.run_with_client(work, discover=False, timeout_s=200)
+
+
+@pytest.mark.parametrize(("ttl", "write_waits"), [(9, False), (4 * ADDRESS_IDLE_S_MAX, True)])
+def test_held_lock_survives_slow_lookups_and_frequent_keepalives_keep_the_address(cut_connections, ttl, write_waits):
     async def hold(kv):
-        async with kv.lock("job", ttl=3) as lock:
-            with slow_lookups(lookup_s):
-                began_s = now()
-                await asyncio.sleep(ADDRESS_AGE_S_MAX + 1)
+        async with kv.lock("job", ttl=ttl) as lock:
+            with slow_lookups(100):
+                await asyncio.sleep(ADDRESS_IDLE_S_MAX + 1)
                 cut_connections()
-                await asyncio.sleep(5.5)  # keepalives open connections meanwhile
+                await asyncio.sleep(15)  # keepalives open connections meanwhile
 
+                began_s = now()
                 await kv.put("k", "v")
-                assert now() - began_s >= lookup_s
+                assert (now() - began_s > 1) == write_waits
             assert not lock.lost
 
     with TableStore() as store:
-        store.run_with_client(hold, timeout_s=lookup_s)
+        store.run_with_client(hold, discover=False, timeout_s=200)
 
 
 def test_active_client_reconnects_without_waiting_for_a_slow_lookup(cut_connections):
@@ -149,7 +191,7 @@ def test_active_client_reconnects_without_waiting_for_a_slow_lookup(cut_connecti
         await kv.put("k", "v")
         with slow_lookups(6):
             for _ in range(10):
-                await asyncio.sleep(ADDRESS_AGE_S_MAX / 6)
+                await asyncio.sleep(ADDRESS_IDLE_S_MAX / 6)
                 await kv.put("k", "v")
 
             cut_connections()
