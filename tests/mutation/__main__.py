@@ -4,11 +4,16 @@
   python -m tests.mutation --seed 1 --skip 200 --count 60     the next 60
   python -m tests.mutation --seed 1 --retry tests/unit/node   the survivors again, after strengthening these tests
   python -m tests.mutation --seed 1 --target client           only mutants of the Python client
+  python -m tests.mutation --since main                       only lines changed since then, anywhere in the store or kv
+
+The coverage of the tests is measured first, which takes most of the time. For a quick run, name the code and its tests:
+
+  python -m tests.mutation --since HEAD --source kvstore/storage --budget-s 3 tests/sim/storage
 
 A mutant removes a statement, a branch, a negation or a keyword argument, or changes an operator or a constant.
 It meets the default in-process tests that cover its line, the quickest first, until one fails. Tests of real
-processes do not take part. Results are kept in .mutation/, so a repeated command continues where it stopped. Delete
-that folder after changing the product: a line that is newer than the measured coverage counts as not covered.
+processes do not take part. Results are kept in .mutation/, so a repeated command continues where it stopped.
+Coverage is measured again when a test file or the code to mutate changes. A survivor is tried again only with --retry.
 
 A survivor may be a false alarm: the budget can leave out the test that catches it, and coverage misses some lines of
 coroutines. For each real one, strengthen a test, delete the needless code, or explain in
@@ -19,6 +24,7 @@ import argparse
 import math
 import os
 import signal
+import subprocess
 import sys
 import time
 import tomllib
@@ -28,7 +34,8 @@ from pathlib import Path
 import pytest
 
 from tests.mutation.campaign import Campaign, Results
-from tests.mutation.mutants import Mutant, draw, mutants_of
+from tests.mutation.changes import changed_mutants
+from tests.mutation.mutants import Mutant, draw, fingerprint, mutants_of
 from tests.support.commands import ROOT
 
 # Patterns of modules in the packages kvstore and kvcli.
@@ -63,6 +70,31 @@ def modules_of(targets: Iterable[str]) -> set[Path]:
     return {path for path in paths if path.stem != "__init__"}
 
 
+def modules_in(sources: Iterable[Path]) -> set[Path]:
+    paths = (path for source in sources for path in (source.rglob("*.py") if source.is_dir() else [source]))
+    return {path for path in paths if path.stem not in {"__init__", "__main__"}}
+
+
+def source_path(text: str) -> Path:
+    path = (ROOT / text).resolve()
+    if not path.is_dir() and not (path.is_file() and path.suffix == ".py"):
+        raise argparse.ArgumentTypeError(f"{text} is neither a module nor a folder")
+    return path.relative_to(ROOT)
+
+
+def selected_mutants(options: argparse.Namespace) -> list[Mutant]:
+    if options.source or options.target:
+        modules = modules_in(options.source or ()) | modules_of(options.target or ())
+    elif options.since:
+        modules = modules_in(PACKAGES)
+    else:
+        modules = modules_of(TARGETS)
+
+    if options.since:
+        return list(changed_mutants(modules, options.since))
+    return [mutant for path in modules for mutant in mutants_of(path)]
+
+
 def report(drawn: Sequence[Mutant], verdicts: Results) -> None:
     relevant = [mutant for mutant in drawn if mutant.id not in EQUIVALENT]
     tried = [mutant for mutant in relevant if mutant.id in verdicts]
@@ -80,8 +112,12 @@ def main() -> int:
         "python -m tests.mutation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("tests", nargs="*", default=TESTS, help="test files or folders; by default those of the store")
-    parser.add_argument("--seed", type=int, required=True, help="decides the order of the mutants")
+    parser.add_argument("--seed", type=int, default=1, help="decides the order of the mutants (default: 1)")
     parser.add_argument("--target", action="append", choices=TARGETS, help="draw only from this code; repeatable")
+    parser.add_argument(
+        "--source", action="append", type=source_path, metavar="PATH", help="or from this module or folder; repeatable"
+    )
+    parser.add_argument("--since", metavar="COMMIT", help="draw only from lines changed since then, committed or not")
     parser.add_argument("--count", type=int, default=200, help="how many mutants to draw (default: 200)")
     parser.add_argument("--skip", type=int, default=0, help="how many to leave out first")
     parser.add_argument("--retry", action="store_true", help="also try the survivors again")
@@ -92,10 +128,16 @@ def main() -> int:
     deadline = time.monotonic() + 60 * options.minutes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that running tests are ended too
     os.chdir(ROOT)
-    coverage, verdicts = Results(STATE / "coverage"), Results(STATE / "verdicts")
-    mutants = [mutant for path in sorted(modules_of(TARGETS)) for mutant in mutants_of(path)]
-    chosen = modules_of(options.target or TARGETS)
-    drawn = draw((mutant for mutant in mutants if mutant.path in chosen), options.seed)[options.skip :][: options.count]
+
+    try:
+        mutants = selected_mutants(options)
+    except subprocess.CalledProcessError as error:
+        parser.error(f"--since: {error.stderr.strip()}")
+    drawn = draw(mutants, options.seed)[options.skip :][: options.count]
+    print(f"Drew {len(drawn)} of {len(mutants)} mutants.", flush=True)
+
+    coverage = Results(STATE / "coverage" / fingerprint(mutants))
+    verdicts = Results(STATE / "verdicts")
 
     def is_open(mutant: Mutant) -> bool:
         return mutant.id not in verdicts or (options.retry and not verdicts[mutant.id]["killer"])

@@ -54,6 +54,12 @@ def quickest_first(tests: Iterable[TimedTest], budget_s: float) -> list[TimedTes
     return chosen
 
 
+def _module_name(path: Path) -> str:
+    """Leaves out a top folder that is not a package, such as `cli/`."""
+    parts = path.with_suffix("").parts
+    return ".".join(parts if Path(parts[0], "__init__.py").exists() else parts[1:])
+
+
 @dataclass(eq=False)
 class Campaign:
     """Tries the mutants `to_try` in `jobs` processes, and starts nothing after the monotonic time `deadline`.
@@ -74,7 +80,7 @@ class Campaign:
         if session.testsfailed:
             raise session.Interrupted("errors during collection")
         for path in {mutant.path for mutant in self.all_mutants}:
-            importlib.import_module(".".join(path.with_suffix("").parts).removeprefix("cli."))
+            importlib.import_module(_module_name(path))
         by_path = defaultdict(list)
         for item in session.items:
             by_path[item.path].append(item)

@@ -121,6 +121,12 @@ def draw(mutants: Iterable[Mutant], seed: int) -> list[Mutant]:
     return sorted(mutants, key=lambda mutant: _digest(mutant.id, seed))
 
 
+def fingerprint(mutants: Iterable[Mutant]) -> str:
+    """A name for this set of mutants. Coverage that was measured for another set may lack their lines."""
+    ids = sorted(mutant.id for mutant in mutants)
+    return _digest(" ".join(ids), len(ids))
+
+
 def _digest(text: str, number: int) -> str:
     return hashlib.sha256(f"{text} {number}".encode()).hexdigest()[:10]
 

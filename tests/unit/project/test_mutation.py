@@ -1,12 +1,16 @@
 """The mutation tool plants the bug that it names, and its draws are reproducible."""
 
 import runpy
+import shutil
+import subprocess
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from tests.mutation import trials
-from tests.mutation.mutants import draw, mutants_of, plant
+from tests.mutation.changes import changed_mutants
+from tests.mutation.mutants import draw, fingerprint, mutants_of, plant
 
 SOURCE = """
 def bounded(limit):
@@ -54,6 +58,32 @@ def test_new_code_changes_neither_the_ids_nor_the_order_of_other_mutants(module)
     after = [mutant.id for mutant in draw(mutants_of(module), seed=1)]
     assert (len(set(before)), len(set(after))) == (3, 5)
     assert [each for each in after if each in before] == before
+
+
+def test_coverage_is_reused_only_for_the_same_mutants(module):
+    mutants = list(mutants_of(module))
+    assert fingerprint(mutants) == fingerprint(reversed(mutants))
+
+    module.write_text(SOURCE.replace("append", "extend"), encoding="utf-8")
+    assert fingerprint(mutants) != fingerprint(mutants_of(module))
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_only_changed_lines_and_new_files_are_mutated(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    source = "def run():\n  first()\n  second()\n  third(\n    2)\n  fourth()\n  fifth()\n"
+    for name in ("unchanged.py", "edited.py"):
+        Path(name).write_text(source, encoding="utf-8")
+    subprocess.run(["git", "init", "-q"], check=True)
+    subprocess.run(["git", "add", "."], check=True)
+    tree = subprocess.check_output(["git", "write-tree"], encoding="utf-8").strip()
+
+    edited = source.replace("  second()\n", "").replace("2", "3") + "  sixth()\n  seventh()\n"
+    Path("edited.py").write_text(edited, encoding="utf-8")
+    Path("new.py").write_text("def run():\n  new()\n", encoding="utf-8")
+
+    mutants = changed_mutants(sorted(Path().glob("*.py")), tree)
+    assert [mutant.original.value.func.id for mutant in mutants] == ["third", "sixth", "seventh", "new"]
 
 
 @pytest.mark.parametrize(
