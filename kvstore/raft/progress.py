@@ -41,6 +41,10 @@ class SnapshotTransfer:
         data = self.file.pread(limits.SNAPSHOT_CHUNK_BYTES, offset)
         if not data:
             raise CorruptData(self.info.path, offset, "the file is truncated", CORRUPTION_ADVICE)
+        if offset + len(data) > self.info.size:
+            # The follower would drop this chunk without a reply. An encrypted file whose first bytes are damaged also
+            # ends up here, because it is read as a plain one.
+            raise CorruptData(self.info.path, self.info.size, "the file is longer than it was", CORRUPTION_ADVICE)
         self.sent += len(data)
         return offset, data
 

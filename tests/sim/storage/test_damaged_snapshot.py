@@ -16,10 +16,18 @@ from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import NODES, QUORUM, alarms, others, value, write
 from tests.support.store.vaults import vault
 
+
+def append_byte(disk, path):
+    with closing(disk.open(path)) as file:
+        file.pwrite(b"x", file.size())
+
+
 DAMAGE = {
     "missing": SimDisk.remove,
     "empty": lambda disk, path: disk.cut(path, 0),
     "truncated": lambda disk, path: disk.cut(path, len(disk.read(path)) // 2),
+    "grown": append_byte,
+    "flipped magic": lambda disk, path: disk.flip(path, 6),  # an encrypted file then looks like a plain one
     "flipped header": lambda disk, path: disk.flip(path, 20),
     "flipped frame": lambda disk, path: disk.flip(path, len(disk.read(path)) // 2),
 }
@@ -64,7 +72,7 @@ def assert_repaired(cluster, name):
     assert value(cluster, name, b"0") == b"v" * 2_000
 
 
-@pytest.mark.parametrize("kind", long_except(DAMAGE, ["missing", "flipped frame"]))
+@pytest.mark.parametrize("kind", long_except(DAMAGE, ["missing", "flipped magic"]))
 def test_follower_catches_up_although_the_leaders_snapshot_is_damaged(cluster, kind):
     leader = cluster.leader()
     damage_snapshot(cluster, kind)
