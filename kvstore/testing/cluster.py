@@ -38,6 +38,7 @@ from kvstore.node.store import DataStore
 from kvstore.node.writes.awaited_writes import submit_future, write_answer
 from kvstore.raft.context import RaftSettings
 from kvstore.runtime.member import HAND_OVER_S_MAX, LocalMember, OnMembers
+from kvstore.runtime.monitoring import Monitor
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.disk_queue import DiskQueue
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
@@ -219,6 +220,7 @@ class SimCluster:
         self.apply_s: dict[str, float] = {}  # hosts that take this long to apply every tenth entry
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
+        self.periodic_checks = False  # nodes run those of `kv serve`, such as the poll of peers; read at each start
         self.redis: ClientServer | None = None  # set it before the nodes start
         self.feature_levels_max: dict[str, int] = {}  # `feature_level_max` by member; read at each start
         self.revisions: dict[tuple[int, int], int] = {}  # (index, term) of an applied entry -> the revision after it
@@ -379,6 +381,10 @@ class SimCluster:
         process.loop.after = process.monitor.check
         process.transport = member.start(hello, SimPeerTls() if config.tls else None, DirectConnector)
         process.tasks.start(member.connect(partial(self._fetch, process)))
+        if self.periodic_checks:
+            checks = Monitor(process.node, process.loop)
+            checks.start()
+            process.closers.append(checks.close)
         for hook in self.on_boot:
             hook(process, opened)
 

@@ -8,6 +8,9 @@ it models:
 - **reads**: a process that was blocked or paused gets all that has arrived meanwhile in one read.
 - **bandwidth**: a host in `bytes_per_s` sends no faster than that, shared evenly by its connections that have data.
   What it writes arrives in packets.
+- **packet loss**: each delivery to or from a host in `loss_chance` is lost with that chance, whatever its size. It is
+  retransmitted after a timeout that doubles with each loss, and all that follows on its connection waits. This is
+  TCP's worst case: there is no fast retransmit. A connection ends once its data has waited for SILENCE_S_MAX.
 - **block(a, b)**: nothing gets from a to b. Data in flight is not lost but stalls, and is released late when the
   block ends, as retransmissions are. A stall of SILENCE_S_MAX ends the connection at both ends with ETIMEDOUT.
   Partitions of every shape, one-way ones too, are sets of blocks.
@@ -38,6 +41,8 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 
 SILENCE_S_MAX: Final = 5.0
 RETRANSMIT_S_MAX: Final = 0.4
+RETRANSMIT_TIMEOUT_S: Final = 0.2  # Linux waits for this long, plus a round trip, before it first retransmits data
+SYN_TIMEOUT_S: Final = 1.0
 LAG_GROWTH: Final = 1.0  # seconds of delay that a host which falls behind adds for each second of traffic
 PACKET_S: Final = 0.005  # on a link with a bandwidth, a packet holds what the link carries in this time
 
@@ -100,6 +105,7 @@ class SimStream(asyncio.Transport):
         self.unread_since_s = math.inf
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.delivery_scheduled = False
+        self.retransmissions = 0  # of the first piece in flight
         self.closed = False  # this end no longer sends or receives
         self.silent_since: float | None = None
 
@@ -209,6 +215,7 @@ class SimNetwork:
         self.spike_chance = 0.0
         self.extra_s: dict[tuple[str, str], float] = {}
         self.bytes_per_s: dict[str, float] = {}
+        self.loss_chance: dict[str, float] = {}  # by host
         self.behind_since_s: dict[str, float] = {}  # the hosts that fall behind
         self.release_s_max = RETRANSMIT_S_MAX  # maximum delay of stalled data after a heal
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
@@ -318,6 +325,8 @@ class SimNetwork:
         self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, _port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connect to `host`. Raises ConnectionRefusedError if nothing listens, and hangs if the host is unreachable."""
+        while self._loses_packet(loop.name, host) or self._loses_packet(host, loop.name):
+            await asyncio.sleep(SYN_TIMEOUT_S)
         await asyncio.sleep(self._round_trip_s(loop.name, host))
         if (loop.name, host) in self._cannot_dial:
             raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
@@ -368,6 +377,11 @@ class SimNetwork:
         stream.delivery_scheduled = False
         if not stream.in_flight or (stream.host, stream.other.host) in self._blocked:
             return
+        if self._loses_packet(stream.host, stream.other.host):
+            self._retransmit_later(stream)
+            return
+
+        stream.retransmissions = 0
         now, flight, other = self.time.now, stream.in_flight, stream.other
         self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - flight[0][0])
         pieces: list[bytes] = []
@@ -390,6 +404,21 @@ class SimNetwork:
                 other.loop.call_soon(other.on_peer_closed)
             self._remove_connection(stream)
         self.arm(stream)
+
+    def _loses_packet(self, source: str, target: str) -> bool:
+        chance = max(self.loss_chance.get(source, 0.0), self.loss_chance.get(target, 0.0))
+        return chance > 0 and self._rng.random() < chance
+
+    def _retransmit_later(self, stream: SimStream) -> None:
+        due_s, _ = stream.in_flight[0]
+        if self.time.now - due_s >= SILENCE_S_MAX:
+            self._break_connection(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+            return
+
+        timeout_s = RETRANSMIT_TIMEOUT_S + self._round_trip_s(stream.host, stream.other.host)
+        self._loop.call_later(timeout_s * 2**stream.retransmissions, self._deliver_due_data, stream)
+        stream.delivery_scheduled = True
+        stream.retransmissions += 1
 
     # -- how connections end
 

@@ -126,7 +126,7 @@ class Shape(NamedTuple):
     - `origin`: FOUNDED, or else see `kvjepsen.simulator.procedures.restores`.
     - `joiners`: how many of the plan's nodes are not founders. Faults add them.
     - `keeps_log`: logs are not compacted, so a new member replays every earlier configuration.
-    - `monitored`: the nodes run the periodic checks of `kv serve`, such as that for their own removal.
+    - `monitored`: the nodes run the periodic checks of `kv serve`, such as the poll of peers.
     - `short_log`: logs are compacted so soon that a node needs a snapshot after a brief absence.
     """
 

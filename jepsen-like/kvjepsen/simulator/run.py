@@ -45,10 +45,9 @@ from kvstore.model.lineage import began_ms
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.raft import rules
-from kvstore.runtime.monitoring import Monitor
 from kvstore.storage.entry import LogEntry
 from kvstore.testing import InvariantBroken, NothingLeft, OutOfTime, SimCluster
-from kvstore.testing.cluster import SimNode, SimProcess, silence_logs
+from kvstore.testing.cluster import SimNode, silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
 
@@ -65,13 +64,6 @@ def _knobs_of(schedule: Schedule) -> dict[str, int]:
     for fault in schedule.faults:
         knobs.update(KINDS[fault.kind].knobs)
     return {**knobs, **schedule.knobs}
-
-
-def _start_monitor(process: SimProcess, _opened: object) -> None:
-    assert process.node is not None
-    monitor = Monitor(process.node, process.loop)
-    monitor.start()
-    process.closers.append(monitor.close)
 
 
 class NotRecovered(AssertionError):
@@ -125,8 +117,7 @@ class Run:
                 snapshot_log_bytes=_SHORT_LOG_BYTES, log_keep_bytes=0
             )
             self.cluster.segment_bytes = _SHORT_LOG_BYTES
-        if schedule.shape.monitored:
-            self.cluster.on_boot.append(_start_monitor)
+        self.cluster.periodic_checks = schedule.shape.monitored
         observe_processes(self.cluster)
         self.cluster.network.trace = self._on_delivery
         self.history = History()

@@ -68,3 +68,12 @@ def test_blocked_process_reads_its_backlog_at_once():
     network.listen(receiver, Reader, "b", 1)
     sender.run_until_complete(send())
     assert reads == [b"1", b"234"]
+
+
+def test_nodes_with_periodic_checks_measure_their_round_trips():
+    with closing(SimCluster(("n1", "n2"))) as cluster:
+        cluster.periodic_checks = True
+        cluster.network.delay_s = (0.01, 0.01)
+        cluster.start_all()
+        cluster.run_for(3.5)
+        assert cluster.node("n1").peer_poll.round_trips_s() == {"n2": pytest.approx(0.02, abs=0.002)}
