@@ -9,6 +9,7 @@ from tests.support.harness.histories import history, op
 
 FIRST_PUBLISH = op("publish", 1, (0, 1), shown="5-0")
 SECOND_PUBLISH = op("publish", 2, (2, 3), shown="5-1")
+UNANSWERED_PUBLISH = op("publish", 2, (2, None))
 REFUSED_ACKNOWLEDGEMENT = op("acknowledge", ["5-0"], (12, 13), fail="overloaded")
 
 
@@ -53,7 +54,6 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
     ("kind", "operations"),
     [
         ("lost", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 1)))),
-        ("twice", (FIRST_PUBLISH, read(("5-0", 1), ("5-1", 1)))),
         ("unexpected", (FIRST_PUBLISH, READ_OF_BOTH_EVENTS)),
         ("unexpected", (FIRST_PUBLISH, op("publish", 2, (2, 3), fail="overloaded"), READ_OF_BOTH_EVENTS)),
         ("order", (FIRST_PUBLISH, op("publish", 2, (2, 3), shown="4-9"))),
@@ -74,6 +74,14 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
             "given again",
             (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), acknowledge(12, "5-0"), take_op(14, ("5-0", 1, 2))),
         ),
+        ("disorder", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-1", 2), ("5-0", 1)))),
+        ("disorder", (op("publish", 1, (0, None)), UNANSWERED_PUBLISH, read(("5-0", 1), ("5-0", 2)))),
+        ("order", (FIRST_PUBLISH, UNANSWERED_PUBLISH, read(("4-0", 2), ("5-0", 1)))),
+        ("another id", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 2), ("5-1", 1)))),
+        ("another id", (UNANSWERED_PUBLISH, take_op(10, ("5-0", 2, 1)), read(("5-1", 2)))),
+        ("another id", (UNANSWERED_PUBLISH, receive_op(("5-0", 2)), read(("5-1", 2)))),
+        ("another id", (FIRST_PUBLISH, take_op(10, ("5-7", 1, 1)))),
+        ("unexpected", (take_op(10, ("5-0", 1, 1)),)),
         ("never sent", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2)))),
         ("disorder", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2), ("5-0", 1)))),
         ("another id", (FIRST_PUBLISH, receive_op(("5-0", 1), ("5-7", 1)))),
@@ -85,12 +93,17 @@ def test_each_violation_is_reported(kind: str, operations: tuple[Operation, ...]
     assert finding_kinds(*operations) == {kind}
 
 
+def test_event_that_is_stored_twice_is_reported() -> None:
+    assert finding_kinds(FIRST_PUBLISH, read(("5-0", 1), ("5-1", 1))) == {"twice", "another id"}
+
+
 @pytest.mark.parametrize(
     "operations",
     [
         (op("publish", 1, (0, None)), read()),  # the outcome of the publish is unknown
         (op("publish", 1, (0, None)), read(("5-0", 1))),
         (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")),  # concurrent publishes
+        (UNANSWERED_PUBLISH, op("publish", 3, (8, 9), shown="5-9"), read(("5-9", 3), ("5-10", 2))),  # it arrived late
         (FIRST_PUBLISH, take_op(10)),  # an empty take before the final phase proves nothing
         (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take_op(14, ("5-0", 1, 2))),
         (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take_op(80, client=FINAL)),
