@@ -166,7 +166,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     set of operations that cannot be ordered goes to standard error. Files may be compressed with gzip or lz4.
 
     Model register has read, write, compare-and-set and delete; model kv adds append. Keys with other
-    operations are left out and counted: the verdict says nothing about them.
+    operations are left out: the verdict says nothing about them, and a second line counts them.
     """
     from kvcli.display.windows import WORDS, explain, to_json
     from kvjepsen import checker
@@ -184,10 +184,6 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     with Progress("checked", keys - len(left_out)) as progress:
         result = checker.check(covered, model, bounds, each=progress.advance)
 
-    if left_out:
-        functions = ", ".join(sorted({repr(op.f) for op in checker.operations_outside_models(recorded)}))
-        counts = f"checked {result.keys:,} of {keys:,} keys; left out {len(left_out):,}"
-        output.message(f"{counts} that no model covers ({functions})")
     if result.verdict is Verdict.VALID and not any(op.outcome == "ok" and op.linearizable for op in covered.operations):
         result = replace(result, verdict=Verdict.UNKNOWN)
         output.message("no operation that the model covers succeeded, so there is nothing to check")
@@ -196,9 +192,16 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     mode = output_mode()
     if mode is Mode.JSON:
         output.write_json({**to_json(result), "keys_left_out": len(left_out)})
-        return code
-    output.write_line(word)
-    if mode is not Mode.RAW:
+    else:
+        output.write_line(word)
+
+    is_for_people = mode not in (Mode.JSON, Mode.RAW)
+    if left_out:
+        functions = ", ".join(sorted({repr(op.f) for op in checker.operations_outside_models(recorded)}))
+        counts = f"checked {result.keys:,} of {keys:,} keys; left out {len(left_out):,}"
+        write_note = output.write_line if is_for_people else output.message
+        write_note(f"{counts} that no model covers ({functions})")
+    if is_for_people:
         window = explain(recorded, result)
         if mode is Mode.TABLE and window.rows:
             output.write_rows(window.columns, window.rows, mode)
@@ -239,7 +242,7 @@ def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | Non
 
     first = min(totals.failures, key=lambda result: result.seed)
     path = write_report(first.seed, directory, members=members, mutant=mutant)
-    output.message(f"a minimal failing plan and its trace are in {path}")
+    output.message(f"a shortened failing plan and its trace are in {path}")
     _print_replay_commands(totals, members, mutant)
 
 

@@ -222,6 +222,16 @@ def history_with_a_second_key(path, function):
     return str(path)
 
 
+@pytest.mark.parametrize("mode", ["simple", "table", "raw"])
+def test_verdict_is_followed_by_the_count_of_keys_left_out(tmp_path, mode):
+    path = history_with_a_second_key(tmp_path / "history.jsonl", "add")
+    done = CliRunner().invoke(cli, ["chaos", "check", path, "-o", mode], standalone_mode=False)
+
+    note = "checked 1 of 2 keys; left out 1 that no model covers ('add')\n"
+    expected = ("linearizable\n", f"kv: {note}") if mode == "raw" else (f"linearizable\n{note}", "")
+    assert (done.stdout, done.stderr) == expected
+
+
 def test_wrong_model_is_refused_even_if_it_covers_some_keys(tmp_path):
     path = history_with_a_second_key(tmp_path / "history.jsonl", "append")
     done = CliRunner().invoke(cli, ["chaos", "check", path, "--model", "register"], standalone_mode=False)
@@ -242,4 +252,4 @@ def test_every_other_operation_of_the_format_is_left_out_and_named(tmp_path):
     for function in functions - {"read", "write", "cas", "delete", "append"}:
         path = history_with_a_second_key(tmp_path / "history.jsonl", function)
         done = CliRunner().invoke(cli, ["chaos", "check", path], standalone_mode=False)
-        assert f"left out 1 that no model covers ({function!r})" in done.stderr
+        assert f"left out 1 that no model covers ({function!r})" in done.stdout
