@@ -5,12 +5,15 @@ fault list, then whole clients, then pieces of each client's operations, and kee
 rule.
 """
 
+import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvjepsen.simulator.plan import AimedFault, Operation, PlannedFault, Schedule
 
 _T = TypeVar("_T")
+
+SHRINK_S_MAX: Final = 60.0
 
 # Runs a plan and returns its `Result.problem`, or None if it passes.
 PlanRunner = Callable[[Schedule], str | None]
@@ -21,8 +24,14 @@ def problem_kind(problem: str | None) -> str | None:
     return None if problem is None else " ".join(problem.split()[:3])
 
 
-def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Schedule:
-    """The smallest plan found in `runs_max` runs that fails in the same way as `schedule`."""
+def shrink(
+    schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200, seconds_max: float = SHRINK_S_MAX
+) -> Schedule:
+    """The smallest plan found in `runs_max` runs that fails in the same way as `schedule`.
+
+    No run begins after `seconds_max` of real time.
+    """
+    deadline_s = time.monotonic() + seconds_max
     wanted = problem_kind(run_plan(schedule))
     if wanted is None:
         return schedule
@@ -31,7 +40,7 @@ def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Sch
     def fails(candidate: Schedule) -> bool:
         nonlocal left
         left -= 1
-        return left >= 0 and problem_kind(run_plan(candidate)) == wanted
+        return left >= 0 and time.monotonic() < deadline_s and problem_kind(run_plan(candidate)) == wanted
 
     before = None
     while before != schedule and left > 0:

@@ -282,7 +282,7 @@ def test_fault_settings_of_a_mutant_break_nothing_without_the_mutant(trigger):
 @pytest.mark.long
 def test_failing_plan_shrinks_and_still_fails():
     schedule = HELD_PLAN
-    shorter = shrink(schedule, lambda each: run(each, "hold-ignored").problem, runs_max=60)
+    shorter = shrink(schedule, lambda each: run(each, "hold-ignored").problem, runs_max=60, seconds_max=float("inf"))
     assert len(shorter.faults) < len(schedule.faults)
     assert sum(map(len, shorter.clients)) < sum(map(len, schedule.clients)) / 4
     assert "the held level has risen" in str(run(shorter, "hold-ignored").problem)
