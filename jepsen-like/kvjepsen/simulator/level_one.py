@@ -81,6 +81,11 @@ class Evidence:
         is_held = self.faults.lowest_feature_level < REPLACED_WRITES_COUNT
         return is_held and self.may_have_applied_late_copy(key, after, before)
 
+    def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:
+        """Whether `rival` may have been superseded before `write` reached the log. Both are writes at level ONE."""
+        outcome = self.outcomes.get(rival)
+        return rival.outcome != "not_applied" if outcome is None else outcome.revision is None
+
     def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
         """Whether, at `revision`, `write` may have counted with the stamp of a copy other than the acknowledged one."""
         return len(write.sent) > 1
@@ -175,11 +180,9 @@ def _excuse_by_undone_write(evidence: Evidence, write: RecordedOperation, outcom
     for other in evidence.history.all_writes():
         if other is write or (other.key, other.level) != (write.key, "one") or _must_precede(other, write):
             continue
-        result = evidence.outcomes.get(other)
-        may_be_superseded = other.outcome != "not_applied" if result is None else result.revision is None
         # A node hands off in order, so only a write at another node can have arrived first.
         was_elsewhere = other.node != write.node or len(other.sent) > 1
-        if Excuse.LATE_COPY.covers(may_be_superseded and was_elsewhere, write):
+        if Excuse.LATE_COPY.covers(was_elsewhere and evidence.may_have_lost_before(other, write), write):
             return True
     return False
 

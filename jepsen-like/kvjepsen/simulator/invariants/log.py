@@ -39,7 +39,8 @@ _EARLIEST_COPY_COUNTS: Final = 12
 class _Hint(NamedTuple):
     """A write at level ONE in the log, with fields of `Outcome`. `value` is None for a delete.
 
-    After the revision `backdates_after`, its stamp counts instead of that of a later copy.
+    After the revision `backdates_after`, its stamp counts instead of that of a later copy. `position` is the number
+    of hints in the log before its first copy.
     """
 
     key: bytes
@@ -48,6 +49,7 @@ class _Hint(NamedTuple):
     decided_by: int
     by_copy: bool
     backdates_after: float
+    position: int
 
 
 class LogInvariants(Evidence):
@@ -66,6 +68,7 @@ class LogInvariants(Evidence):
         self._drops_tombstones_from = math.inf  # a revision
         self._old_rule_changes: list[tuple[int, bytes]] = []
         self._old_rules_until = 0
+        self._old_backdating_until = 0  # the last revision below the level REPLACED_WRITES_COUNT
         self._ignored_deletes: set[bytes] = set()
         self._clock_steps: list[int] = []
 
@@ -94,7 +97,7 @@ class LogInvariants(Evidence):
             each.revision: each for each in self.history.completed() if each.is_write and each.revision
         }
         for write in self.history.acknowledged_at_level_one():
-            hint = self._hints.get(write.receipt or "") or self._renumbered_hint(write)
+            hint = self._hint_of(write)
             if hint is None:
                 self.outcomes[write] = None
             elif write.kind == "put" or write.receipt in self._hints:  # a renumbered delete cannot be identified
@@ -121,6 +124,8 @@ class LogInvariants(Evidence):
             self._clock_steps.append(entry.revision_before)
         if entry.feature_level_before < ONLY_WRITES_SUPERSEDE:
             self._old_rules_until = self.machine.revision
+        if entry.feature_level_before < REPLACED_WRITES_COUNT:
+            self._old_backdating_until = self.machine.revision
         for revision, key, record, previous in entry.changes:
             # Clients never write one value twice, so a change that keeps the value is a renewal.
             has_new_value = record is not None and (previous is None or previous.value != record.value)
@@ -158,10 +163,15 @@ class LogInvariants(Evidence):
             value = op.value if isinstance(op, HintedPut) else None
             revision = result.revision if result.status == APPLIED else None
             backdates_after = entry.revision_before if entry.feature_level_before >= _EARLIEST_COPY_COUNTS else math.inf
-            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt, backdates_after)
+            by_copy = first != receipt
+            log_position = self._hints[first].position if by_copy else len(self._hints)
+            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, by_copy, backdates_after, log_position)
             if revision is not None and op.idempotency_key is not None:
                 stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
                 self._copy_stamps[op.key, revision].append(stamp)
+
+    def _hint_of(self, write: RecordedOperation) -> _Hint | None:
+        return self._hints.get(write.receipt or "") or self._renumbered_hint(write)
 
     def _renumbered_hint(self, write: RecordedOperation) -> _Hint | None:
         """Find `write` in the log under another receipt than its client got.
@@ -186,12 +196,26 @@ class LogInvariants(Evidence):
             for (written, revision), stamps in self._copy_stamps.items()
         )
 
+    def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
+        return self.may_have_applied_late_copy(key, after, min(before, self._old_backdating_until + 1))
+
+    def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:
+        own_hint = self._hint_of(write)
+        if own_hint is None or not super().may_have_lost_before(rival, write):
+            return False
+
+        if rival.receipt is not None and rival.receipt in self._hints:
+            candidates = [self._hints[rival.receipt]]
+        else:  # only its key and value identify it
+            candidates = [hint for hint in self._hints.values() if (hint.key, hint.value) == rival.effect]
+        return any(hint.revision is None and hint.position < own_hint.position for hint in candidates)
+
     def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
-        hint = self._hints.get(write.receipt or "") or self._renumbered_hint(write)
+        hint = self._hint_of(write)
         if hint is None or hint.revision is None or not hint.by_copy:
             return False
         # At a low feature level, a delete is backdated only through its tombstone.
-        needs_tombstone = self.faults.lowest_feature_level < REPLACED_WRITES_COUNT
+        needs_tombstone = hint.revision <= self._old_backdating_until
         has_lost_tombstone = self._deletions.dropped_tombstones.include(hint.key, hint.revision, hint.backdates_after)
         return revision <= hint.backdates_after or (needs_tombstone and has_lost_tombstone)
 

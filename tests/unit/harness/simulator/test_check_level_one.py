@@ -14,7 +14,7 @@ from kvstore.model.commands import Op, Origin, delete, encode, encode_hints, set
 from kvstore.model.features import DELETE_MARKS, FEATURE_LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import Receipt, Record
-from kvstore.state.effects import changes
+from kvstore.state.effects import changes, hint_order
 from tests.support.store.machines import hint_delete, hint_put
 
 KEY = b"k"
@@ -47,8 +47,8 @@ def read(history: History, shown: Record | None, began_s: float, at_s: float, re
     return operation
 
 
-def check_log(history, entries):
-    invariants = LogInvariants(history, InjectedFaults())
+def check_log(history, entries, **faults):
+    invariants = LogInvariants(history, InjectedFaults(**faults))
     invariants.check_responses(CommittedLog(entries))
     invariants.check_hints()
     return invariants
@@ -182,6 +182,59 @@ def test_stamps_must_not_decrease_across_a_deletion() -> None:
         pytest.raises(Violation, match="went back"),
     ):
         check_log(history, log)
+
+
+def level_entry(index, level):
+    return b"\0" + encode([set_setting(FEATURE_LEVEL, level)], Stamp(1, 0, "n3", 0)), index, 1
+
+
+@pytest.mark.parametrize("rival_receipt", ["n3.1.1", None])
+@pytest.mark.parametrize("rival_is_first", [True, False])
+def test_late_copy_is_an_excuse_only_if_the_rival_is_earlier_in_the_log(monkeypatch, rival_is_first, rival_receipt):
+    history = History()
+    write(history, "put", 1.0, "n2", "n1", receipt="n2.1.1").value = b"repeated"
+    write(history, "put", 5.0, "n2", receipt="n2.1.2")
+    rival = write(history, "put", 6.0, "n3", receipt=rival_receipt)
+    rival.value = b"rival"
+    rival.began_s = 1.0
+
+    handoffs = [("n3", hint_put(KEY, b"rival", 20)), ("n2", hint_put(KEY, b"repeated", 5, idempotency_key=b"o"), PUT)]
+    if not rival_is_first:
+        handoffs.reverse()
+        monkeypatch.setattr(hint_order, "apply_copy", lambda *_: None)  # the bug: the late stamp stays
+    log = [
+        level_entry(2, 13),
+        entry(3, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
+        entry(4, *handoffs[0]),
+        entry(5, *handoffs[1]),
+    ]
+
+    with nullcontext() if rival_is_first else pytest.raises(Violation, match="superseded by a write"):
+        with counting_excuses(used := {}):
+            check_log(history, log)
+        assert used == {"late_copy": 1}
+
+
+@pytest.mark.parametrize("level_of_late_copy", [12, 13])
+def test_held_level_is_no_excuse_for_an_entry_after_the_level_has_risen(monkeypatch, level_of_late_copy):
+    history = History()
+    write(history, "put", 1.0, "n2", receipt="n2.1.2")
+    log = [
+        level_entry(2, 12),
+        entry(3, "n3", hint_put(KEY, b"newer", 20)),
+        level_entry(4, level_of_late_copy),
+        entry(5, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
+        level_entry(6, 13),
+        entry(7, "n2", hint_put(KEY, b"repeated", 5, idempotency_key=b"o"), PUT),
+    ]
+    newer = write(history, "put", 5.0, "n3", receipt="n3.1.1")
+    newer.value = b"newer"
+    monkeypatch.setattr("kvstore.state.effects.operations.HINT_STAMPS", 99)  # the bug: level 13 corrects nothing
+
+    with nullcontext() if level_of_late_copy == 12 else pytest.raises(Violation, match="undone the later write"):
+        with counting_excuses(used := {}):
+            check_log(history, log, lowest_feature_level=12)
+        assert used == {"held_level": 1}
 
 
 # -- without the log
