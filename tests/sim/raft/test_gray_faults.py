@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from kvjepsen.simulator.faults.gray import GRAY_FAULTS, GRAY_S
+from kvjepsen.simulator.faults.gray import GRAY_FAULTS, GRAY_S, with_gray_faults
 from kvjepsen.simulator.faults.nemesis import SimNemesis
 from kvjepsen.simulator.plan import PlannedFault, Schedule
 from kvjepsen.simulator.run import run
@@ -34,6 +34,16 @@ def test_healthy_majority_serves_and_every_node_knows_its_health(faults, size):
     assert result.problem is None
     assert result.counts["faults"] == len(faults)
     assert result.counts["probes"] > 30 * size
+
+
+@pytest.mark.parametrize("kind", ["outage", "blackout"])
+def test_gray_faults_outlast_a_long_downtime(kind):
+    downtime = PlannedFault(5.0, 10.0, kind, NODES)
+    plans = (with_gray_faults(Schedule(seed, False, NODES, (), (downtime,), ())) for seed in range(100))
+    plan = next(plan for plan in plans if plan.has_gray_faults)
+
+    assert downtime in plan.faults
+    assert all(fault.until_s >= downtime.until_s + GRAY_S for fault in plan.faults if fault.is_gray)
 
 
 def test_gray_fault_is_left_out_only_until_a_late_founder_can_vote():

@@ -6,7 +6,9 @@ from typing import Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.faults.copies import DISK_COPIES
 from kvjepsen.simulator.faults.disks import DiskStaysFull, HungDisk
+from kvjepsen.simulator.faults.leadership import Outage
 from kvjepsen.simulator.faults.network import CannotDial, CutLink, FallsBehind, OneWay, SlowLink
+from kvjepsen.simulator.faults.processes import Blackout
 from kvjepsen.simulator.plan import (
     FAULT_PHASE_S,
     FOLLOWER,
@@ -47,6 +49,9 @@ def with_gray_faults(plan: Schedule) -> Schedule:
         return plan
 
     others_end_s = FAULT_PHASE_S + rng.choice((0.0, 0.5, 1.0, 2.5))
+    # These last for so long that few of them would remain.
+    downtimes = [fault for fault in plan.faults if fault.kind in (Outage.name, Blackout.name)]
+    others_end_s = max([others_end_s, *(fault.until_s for fault in downtimes)])
     plan = plan._replace(faults=tuple(fault for fault in plan.faults if fault.until_s <= others_end_s))
     gray = _draw(rng, plan, others_end_s)
 
