@@ -71,6 +71,7 @@ def run_combination(combination: Combination, seed: int) -> Result:
     silence_logs()
     names, cluster_seed = node_names(combination.n), f"{seed} {combination.id}"
     with closing(SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=SEGMENT_BYTES)) as cluster:
+        cluster.periodic_checks = True
         trial = _Trial(cluster, combination)
         try:
             cluster.run(trial.run())

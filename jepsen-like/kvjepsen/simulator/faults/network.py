@@ -1,4 +1,4 @@
-"""Links that are cut, reset or slow."""
+"""Links that are cut, reset, slow or lossy."""
 
 import random
 from abc import abstractmethod
@@ -214,6 +214,22 @@ class SlowLink(TimingFault):
         self.cluster.network.bytes_per_s.clear()
 
 
+class PacketLoss(TimingFault):
+    """The links of each node lose `amount` percent of their packets."""
+
+    name = "packet-loss"
+    chance = 0.15
+    counts = (1,)
+    nodes_min = 2
+    amounts = (1, 5, 10, 20)
+
+    def inject(self, fault: PlannedFault) -> None:
+        self.cluster.network.loss_chance.update(dict.fromkeys(fault.nodes, fault.amount / 100))
+
+    def heal(self, fault: PlannedFault) -> None:
+        self.cluster.network.loss_chance.clear()
+
+
 class FallsBehind(FaultKind):
     """A node receives its messages with a growing delay."""
 
@@ -226,5 +242,18 @@ class FallsBehind(FaultKind):
         self.cluster.network.catch_up(fault.nodes[0])
 
 
-KINDS: Final = (Isolate, OneWay, CutLink, Halves, Bridge, Ring, Reset, CannotDial, LatencySpikes, SlowLink, FallsBehind)
+KINDS: Final = (
+    Isolate,
+    OneWay,
+    CutLink,
+    Halves,
+    Bridge,
+    Ring,
+    Reset,
+    CannotDial,
+    LatencySpikes,
+    SlowLink,
+    PacketLoss,
+    FallsBehind,
+)
 PARTITIONS_OF_ALL: Final[dict[str, type[Partition]]] = {kind.name: kind for kind in (Halves, Bridge, Ring)}
