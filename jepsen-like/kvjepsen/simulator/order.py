@@ -19,7 +19,7 @@ from kvjepsen.records import ABSENT, UNMET, Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.faults.disks import FULL_DISKS, BulkWrites
 from kvjepsen.simulator.faults.leadership import Transfer
-from kvjepsen.simulator.faults.network import PARTITIONS_OF_ALL
+from kvjepsen.simulator.faults.network import PARTITIONS_OF_ALL, PacketLoss
 from kvjepsen.simulator.faults.upgrades import Hold
 from kvjepsen.simulator.faults.wall_clocks import WRONG_CLOCKS
 from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
@@ -264,10 +264,11 @@ class OrderClient(SimWorkload):
         return False
 
     def _was_cut_off(self, holder: str, op: Operation, sequence: RequestSequence, since_s: float) -> bool:
-        """Whether a partition has separated `holder` from the node of `op`, from a leader, or from its followers."""
+        """Whether a partition or packet loss has cut `holder` off from the node of `op`, a leader, or its followers."""
         partitions = self._recent_faults(since_s, PARTITIONS_OF_ALL)
         links = (link for each in partitions for link in PARTITIONS_OF_ALL[each.kind].links(each, self._cluster.names))
-        lost = lost_peers(holder, links)
+        lossy = {name for fault in self._recent_faults(since_s, [PacketLoss.name]) for name in fault.nodes}
+        lost = lost_peers(holder, links) | lossy
         terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
         leaders = set(map(self._cluster.invariants.leader_of, terms))
         return bool(lost if holder in leaders else lost & {op.node, *leaders})

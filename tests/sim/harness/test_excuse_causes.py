@@ -151,6 +151,13 @@ def test_partition_must_cut_a_link_that_the_holder_needs(new_scene, alone, is_ex
     assert bool(scene.put_and("read").excuses) == is_excused
 
 
+@pytest.mark.parametrize(("lossy", "is_excused"), [("leader", True), ("bystander", False)])
+def test_packet_loss_must_hit_a_link_that_the_holder_needs(new_scene, lossy, is_excused):
+    scene = new_scene()
+    scene.faults.append(PlannedFault(0, 99, "packet-loss", (getattr(scene, lossy),), 20))
+    assert bool(scene.put_and("read").excuses) == is_excused
+
+
 def test_unreachable_holder_does_not_excuse_the_loss_of_a_later_write(new_scene):
     scene = new_scene()
     scene.faults.append(PlannedFault(0, 99, "isolate", (scene.holder,)))
