@@ -85,6 +85,8 @@ class ClockMonitor:
         self.offsets_ms: dict[str, float] = {}
         self._agreeing: set[str] = set()
         """The voters whose clocks are certainly within the drift of this leader's."""
+        self.suspects: set[str] = set()
+        """The voters whose clocks might prove wrong if all clocks were known, as of the last comparison."""
 
         context.calls.serve(peer_api.CLOCK, self._serve_clock_call)
 
@@ -158,6 +160,7 @@ class ClockMonitor:
             self._release_writes_if_clock_confirmed()  # a single voter is a majority by itself
 
             await self._measure_offsets()
+            self.suspects = self._find_suspects()
             self._act_on_offsets()
         finally:
             if self._task is task:  # otherwise the leadership has changed
@@ -234,6 +237,13 @@ class ClockMonitor:
         median_ms = median(self.offsets_ms.values())
         drift_ms = self._state.machine.clock_drift_ms_max
         return {name: ms - median_ms for name, ms in self.offsets_ms.items() if abs(ms - median_ms) > drift_ms}
+
+    def _find_suspects(self) -> set[str]:
+        """The voters whose clocks are too far from this leader's, unless the median of all clocks is known."""
+        if self.offsets_ms.keys() >= set(self._context.engine.configuration.voters):
+            return set()
+        drift_ms = self._state.machine.clock_drift_ms_max
+        return {name for name, ms in self.offsets_ms.items() if abs(ms) > drift_ms}
 
     def _update_alarms(self, outliers: Mapping[str, float]) -> None:
         """Raise or clear the alarm of each measured voter. One that was not measured keeps its alarm."""

@@ -4,14 +4,14 @@ import pytest
 
 from kvcli.commands.status import _columns, _rows
 from kvstore.http.answer import cluster_body
-from kvstore.node.membership.priority import PRIORITY_SETTLE_S
+from kvstore.node.membership.handover import SETTLE_S
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.long_cases import long_after, long_except
 from tests.support.store.sim_levels import NODES, run_until, running, write
 
-SETTLE_WAIT_S = PRIORITY_SETTLE_S + 2.0
+SETTLE_WAIT_S = SETTLE_S + 2.0
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_an_unhealthy_member_gets_no_leadership(start, fault):
             cluster.kill("n2")
             cluster.run_for(0.6)
             cluster.start("n2")
-        cluster.run_for(PRIORITY_SETTLE_S - 1.0)
+        cluster.run_for(SETTLE_S - 1.0)
     assert running(cluster, "n1").trace.counts["handover"] <= 1  # at most the one before the test's own transfer
     assert cluster.leader() == "n1"
 
@@ -114,7 +114,7 @@ def test_failed_leadership_transfers_back_off(start, monkeypatch):
     monkeypatch.setattr(running(cluster, "n2").engine._elections, "campaign_for_transfer", lambda: None)
     counts = running(cluster, "n1").trace.counts
     before = counts["handover"]
-    cluster.run_for(7 * PRIORITY_SETTLE_S)
+    cluster.run_for(7 * SETTLE_S)
     assert counts["handover"] - before == 3  # after 1, 2 and 4 times the settling time
 
 

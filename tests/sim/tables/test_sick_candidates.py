@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from kvjepsen.odds.combinations import plan
-from kvstore.node.membership import priority
+from kvstore.node.membership import handover
 from tests.support.long_cases import long_except
 from tests.support.store.sick_nodes import Site
 from tests.support.store.sim_levels import write
@@ -24,8 +24,8 @@ def remove(site, _monkeypatch):
 
 
 def yield_to_priority(site, monkeypatch):
-    monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 0.0)
-    site.cluster.run_for(2 * priority.CHECK_EVERY_S)
+    monkeypatch.setattr(handover, "SETTLE_S", 0.0)
+    site.cluster.run_for(2 * handover.CHECK_EVERY_S)
 
 
 def raise_priority(cluster, name, amount):
@@ -42,7 +42,7 @@ FAULTS = long_except(plan.NODE_FAULTS, [plan.BEHIND, plan.SLOW, plan.HUNG, plan.
 @pytest.mark.parametrize("idle_s", long_except([0.0, 3.0], [3.0]))
 @pytest.mark.parametrize("hand_over", long_except([stop, transfer, remove, yield_to_priority], [stop]))
 def test_leadership_goes_to_the_best_healthy_voter(hand_over, idle_s, fault, monkeypatch):
-    monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 1_000.0)
+    monkeypatch.setattr(handover, "SETTLE_S", 1_000.0)
     with closing(Site(5)) as site:
         cluster = site.cluster
         leader, sick, second_choice, *_ = site.names
@@ -68,7 +68,7 @@ def test_an_idle_leader_yields_to_a_priority_only_when_its_slow_disk_has_recover
         write(cluster, leader, b"k", b"v")
         cluster.run_for(12.0)
         assert cluster.leader() == leader
-        cluster.run_for(2 * priority.PRIORITY_SETTLE_S + 1.0)
+        cluster.run_for(2 * handover.SETTLE_S + 1.0)
         assert cluster.leader() == preferred
 
 

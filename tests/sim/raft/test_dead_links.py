@@ -1,0 +1,211 @@
+"""If links are down but one voter reaches all of a live majority, they all serve again within 10 s."""
+
+from contextlib import ExitStack, closing
+from itertools import combinations, permutations
+
+import pytest
+
+from tests.support.long_cases import long_after
+from tests.support.store.linked_cluster import LinkedCluster
+
+RECOVERY_S = 10.0
+BOTH_WAYS = "-"
+ONE_WAY = ">"
+NO_DIALING = "!"
+
+
+@pytest.fixture
+def start():
+    with ExitStack() as clusters:
+        yield lambda size, **options: clusters.enter_context(closing(LinkedCluster(size, **options)))
+
+
+def graphs(size, fault):
+    """Every set of dead links, up to the numbering of the followers. Voter 0 leads."""
+    is_directed = fault != BOTH_WAYS
+    links = list(permutations(range(size), 2) if is_directed else combinations(range(size), 2))
+    numberings = [(0, *followers) for followers in permutations(range(1, size))]
+    link_type = tuple if is_directed else frozenset
+
+    seen = set()
+    for count in range(len(links) + 1):
+        for dead in combinations(links, count):
+            if frozenset(map(link_type, dead)) in seen:
+                continue
+            seen.update(frozenset(link_type((new[a], new[b])) for a, b in dead) for new in numberings)
+            if not is_directed or any((b, a) not in dead for a, b in dead):
+                yield dead
+
+
+def graph_cases():
+    for size, fault in [(3, BOTH_WAYS), (3, ONE_WAY), (3, NO_DIALING), (4, BOTH_WAYS), (5, BOTH_WAYS)]:
+        for dead in graphs(size, fault):
+            is_small = size == 3 and (fault == BOTH_WAYS or len(dead) == 1)
+            label = f"{size}:" + ",".join(f"{a}{fault}{b}" for a, b in dead)
+            yield pytest.param(size, fault, dead, id=label, marks=() if is_small else pytest.mark.long)
+
+
+def reach_by_voter(voters, dead):
+    """For each voter, itself and those to which its link has no fault."""
+    return [
+        {peer for b, peer in enumerate(voters) if (a, b) not in dead and (b, a) not in dead} for a in range(len(voters))
+    ]
+
+
+@pytest.mark.parametrize(("size", "fault", "dead"), list(graph_cases()))
+def test_every_graph_of_dead_links(start, size, fault, dead):
+    cluster = start(size, seed=f"{fault} {dead}")
+    voters = cluster.voters
+    break_link = {BOTH_WAYS: cluster.cut, ONE_WAY: cluster.network.block, NO_DIALING: cluster.network.block_dialing}
+    for a, b in dead:
+        break_link[fault](voters[a], voters[b])
+
+    cluster.serving()  # its writes make the logs differ
+    cluster.run_for(RECOVERY_S - 2.0)
+    serving = cluster.serving()
+    cluster.run_for(1.0)
+    elections = cluster.elections
+    cluster.run_for(3.0)
+    serving &= cluster.serving()
+    assert cluster.elections == elections <= 3
+
+    reach = reach_by_voter(voters, dead)
+    majorities = [reached for reached in reach if 2 * len(reached) > size]
+    live = {name for name, reached in zip(voters, reach, strict=True) if len(reached) > 1}
+    if live in majorities:
+        assert serving == live
+    elif reach[0] in majorities:
+        assert len(serving) >= len(reach[0])
+    else:  # chance picks the next leader
+        assert len(serving) >= min(map(len, majorities), default=0)
+
+    if reach[0] == live:
+        assert elections == 0
+
+
+def test_leadership_goes_straight_to_the_voter_that_reaches_most(start):
+    cluster = start(5)
+    leader, better, best, *unreached = cluster.voters
+    cluster.cut(leader, *unreached)
+    cluster.cut(better, unreached[0])
+    cluster.run_for(RECOVERY_S)
+    assert (cluster.leader(), cluster.elections) == (best, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize(("round_trip_s", "sync_s"), [(0.0004, 0.005), (0.02, 0.005), (0.1, 0.005), (0.002, 0.1)])
+def test_handover_under_load_fails_no_write(start, size, round_trip_s, sync_s):
+    cluster = start(size, round_trip_s=round_trip_s)
+    cluster.sync_s = dict.fromkeys(cluster.voters, sync_s)
+    cluster.sync_jitter = 0.5
+    leader, unreached, *_ = cluster.voters
+    errors = cluster.keep_writing(leader, every_s=0.007)
+    cluster.cut(leader, unreached)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.serving() == set(cluster.voters)
+    assert (errors, cluster.elections) == ([], 1)
+
+
+# -- no other rule hands leadership back
+
+
+@pytest.mark.parametrize("offset_ms", long_after(1, [-1_500, 1_500, 600_000]))
+def test_voter_with_another_clock_leads_only_once_that_is_repaired(start, offset_ms):
+    cluster = start(3)
+    leader, unreached, hub = cluster.voters
+    cluster.cut(leader, unreached)
+    cluster.jump_clock(hub, offset_ms)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.elections == 0
+
+    cluster.jump_clock(hub, -offset_ms)
+    cluster.run_for(RECOVERY_S)
+    assert (cluster.leader(), cluster.elections) == (hub, 1)
+
+
+def set_priority(cluster, name, priority):
+    cluster.priorities[name] = priority
+    cluster.kill(name)
+    cluster.start(name)
+    cluster.run_for(0.5)
+
+
+def test_clocks_on_both_sides_of_the_median_do_not_prevent_a_handover(start):
+    cluster = start(3)
+    leader, middle, preferred = cluster.voters
+    for name, offset_ms in [(leader, -700), (preferred, 700)]:
+        skew_ms = cluster.node(name).host_clock.wall_ms() - cluster.node(middle).host_clock.wall_ms()
+        cluster.jump_clock(name, offset_ms - skew_ms)
+    set_priority(cluster, preferred, 90)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.leader() == preferred
+
+
+def test_priority_outranks_reach(start):
+    cluster = start(3)
+    leader, unreached, hub = cluster.voters
+    set_priority(cluster, hub, 0)
+    cluster.cut(leader, unreached)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.elections == 0
+
+
+@pytest.mark.long
+def test_voter_with_a_slow_disk_is_passed_over(start):
+    cluster = start(5)
+    leader, slow, healthy, other, unreached = cluster.voters
+    cluster.slow_disk(slow, 60.0, delay_s=1.0)
+    cluster.keep_writing(leader, every_s=0.2)
+    cluster.cut(unreached, leader, other)
+    cluster.run_for(3 * RECOVERY_S)
+    assert (cluster.leader(), cluster.elections) == (healthy, 1)
+
+
+# -- no election where it would gain nothing
+
+
+def test_voter_that_answers_calls_but_ignores_the_log_causes_no_election(start, monkeypatch):
+    cluster = start(3)
+    monkeypatch.setattr(cluster.node(cluster.voters[1]).engine._stepper, "on_message", lambda *_: None)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.elections == 0
+
+
+def test_short_outages_of_a_link_cause_no_election(start):
+    cluster = start(3)
+    for _ in range(2):
+        cluster.cut(*cluster.voters[:2])
+        cluster.run_for(5.5)
+        cluster.network.heal_all()
+        cluster.run_for(3.0)
+    assert cluster.elections == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("size", "round_trip_s"), [(3, 0.002), (3, 0.1), (5, 0.02)])
+@pytest.mark.parametrize("fault", ["stop", "kill", "power_off", "pause"])
+def test_followers_that_restart_in_turn_cause_no_election(start, size, round_trip_s, fault):
+    cluster = start(size, round_trip_s=round_trip_s)
+    leader, *followers = cluster.voters
+    errors = cluster.keep_writing(leader, every_s=0.1)
+    for name, down_s in zip(2 * followers, [0.5, 3.0, 6.5, 12.0], strict=False):
+        getattr(cluster, fault)(name)
+        cluster.run_for(down_s)
+        (cluster.resume if fault == "pause" else cluster.start)(name)
+        cluster.run_for(3.0)
+    assert (errors, cluster.elections) == ([], 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_one_down", [False, True])
+@pytest.mark.parametrize(("sync_s", "apply_s"), [(0.005, 0.0), (0.5, 0.0), (0.005, 0.15)])
+def test_busy_cluster_has_no_election(start, is_one_down, sync_s, apply_s):
+    cluster = start(5)
+    cluster.sync_s.update(dict.fromkeys(cluster.voters, sync_s))
+    cluster.apply_s.update(dict.fromkeys(cluster.voters, apply_s))
+    if is_one_down:
+        cluster.kill(cluster.voters[-1])
+    cluster.keep_writing(cluster.voters[1], every_s=0.03)
+    cluster.run_for(2 * RECOVERY_S)
+    assert cluster.elections == 0
