@@ -132,6 +132,7 @@ class Elections:
         self._first_election = first_election
         self.leader_message_s = float("-inf")
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
+        self._leader_disconnected_s: float | None = None  # if that has happened since its last message
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
@@ -145,6 +146,7 @@ class Elections:
     def on_leader_message(self) -> None:
         """Record contact with the current leader, and abandon any pre-vote (R7, R8)."""
         self._leader_contact_s = self.leader_message_s = self._context.now_s
+        self._leader_disconnected_s = None
         self._pre_votes.clear()
         self._pre_vote_won = self._deferred = False
 
@@ -154,9 +156,20 @@ class Elections:
         self._context.core.postpone_election()
 
     def on_leader_disconnected(self) -> None:
-        """Handle the leader closing its connection: campaign soon, without waiting for the election timeout."""
+        """Grant votes from now on. Do not campaign yet: the leader's connection may only have been reset."""
         self._leader_contact_s = self.leader_message_s = float("-inf")
-        self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
+        self._leader_disconnected_s = self._context.now_s
+
+    def on_leader_dial_failed(self) -> None:
+        """Campaign soon if the leader's own connection has ended too, because then its process has probably ended."""
+        if self._leader_disconnected_s is None:
+            return
+
+        # The redial counts towards the random delay, of which enough must remain to keep the candidates apart.
+        heartbeat_s = self._context.settings.heartbeat_s
+        redial_s = self._context.now_s - self._leader_disconnected_s
+        self._context.core.hasten_election(max(2 * heartbeat_s - redial_s, heartbeat_s))
+        self._leader_disconnected_s = None
 
     def on_founders_connected(self) -> None:
         """Start the first election early, because all initial members of the new cluster are now connected (M6)."""

@@ -413,8 +413,14 @@ class RaftNode:
         if name == self._core.leader:
             self._read_clock()
             self._elections.on_leader_disconnected()
-            self._stepper.schedule()
         self._host.peer_gone(name)
+
+    def peer_dial_failed(self, name: str) -> None:
+        """Called by the transport when an attempt to connect to `name` has failed."""
+        if name == self._core.leader:
+            self._read_clock()
+            self._elections.on_leader_dial_failed()
+            self._stepper.schedule()
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
         """Handle a validated message from the peer `name`. `more` is true if other messages arrived with it.

@@ -86,8 +86,11 @@ class TransportEvents(Protocol):
     def peer_disconnected(self, name: str) -> None:
         """The outgoing connection has ended; messages in flight are lost."""
 
+    def peer_dial_failed(self, name: str) -> None:
+        """An attempt to connect to `name` has failed, before or during the handshake."""
+
     def peer_lost(self, name: str) -> None:
-        """The incoming connection was closed by the other side: its process has probably ended."""
+        """The incoming connection was closed by the other side, or reset: its process may have ended."""
 
     def peer_refuses_start(self, name: str, reason: str) -> None:
         """`name` is connected to a later start of this node's directory, and refuses this one."""

@@ -381,8 +381,8 @@ class _Dialer:
             try:
                 await self._connect()
             except Exception as error:  # no failure may end the dialing
-                self._on_failure(error)
-                self._next_address()
+                self._record_error(error)
+                self._on_dial_failed()
             else:
                 await self._wait_until_closed()
             self._link = None
@@ -404,7 +404,7 @@ class _Dialer:
         self._link = Outgoing(self._registry, self)
         return self._link
 
-    def _on_failure(self, error: Exception) -> None:
+    def _record_error(self, error: Exception) -> None:
         problem = "timed out" if isinstance(error, TimeoutError) else str(error)
         refused = {}
         if isinstance(error, ssl.SSLError):
@@ -417,13 +417,16 @@ class _Dialer:
         assert self._link is not None
         await self._link.closed.wait()
         if self._link.peer is None or self._connected_at is None:
-            self._next_address()
+            self._on_dial_failed()
         elif asyncio.get_running_loop().time() - self._connected_at > limits.PEER_REDIAL_S_MAX:
             # Only a connection that has lasted resets the backoff, or one that ends at once would cause a tight loop.
             self._pause_s = limits.PEER_REDIAL_S_MIN
 
-    def _next_address(self) -> None:
-        """Move on to the peer's next address."""
+    def _on_dial_failed(self) -> None:
+        """Report the failure, and move on to the peer's next address."""
+        if not self._registry.closing:
+            self._registry.events.peer_dial_failed(self.name)
+
         at = self._addresses.index(self.address) if self.address in self._addresses else -1
         self.address = self._addresses[(at + 1) % len(self._addresses)]
 

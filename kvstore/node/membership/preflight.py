@@ -30,6 +30,7 @@ class Preflight:
     def __init__(self, context: NodeContext, query_health: Callable[[str], Awaitable[str | None]]) -> None:
         self._loop = context.loop
         self._engine = context.engine
+        self._leaders = context.leaders
         self._query_health = query_health
 
     async def check(
@@ -68,7 +69,7 @@ class Preflight:
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
             failed, now_s = failures(), self._loop.time()
-            if now_s >= deadline or failed.keys() <= set(self._engine.unreachable()):
+            if now_s >= deadline or failed.keys() <= set(self._leaders.unreachable()):
                 return failed
             if len(failed) <= tolerated:
                 deadline = min(deadline, now_s + _GRACE_S)

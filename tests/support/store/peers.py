@@ -84,6 +84,9 @@ class EventRecorder:
     def peer_disconnected(self, name: str) -> None:
         self._add("disconnected", name)
 
+    def peer_dial_failed(self, name: str) -> None:
+        pass  # how often it happens depends on the machine's speed
+
     def peer_lost(self, name: str) -> None:
         self._add("lost", name)
 

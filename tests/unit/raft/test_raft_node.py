@@ -97,6 +97,7 @@ def test_repeated_votes_of_one_voter_count_once(lab: Lab) -> None:
     candidate = followers(lab, leader)[0]
     alone = [node.name for node in lab.nodes.values() if node is not candidate]
     candidate.member.peer_lost(leader.name)
+    candidate.member.peer_dial_failed(leader.name)
     lab.advance(0.3, *alone)
     term = candidate.member.term + 1
     for _ in range(3):

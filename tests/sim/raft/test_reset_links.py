@@ -1,0 +1,135 @@
+"""A reset of connections between members fails no request. A majority that is really gone is still reported at once."""
+
+from contextlib import closing
+from itertools import product
+
+import pytest
+
+from kvstore.errors import MembersUnreachable, NoQuorum
+from tests.support.long_cases import long_after, long_except
+from tests.support.store.linked_cluster import LinkedCluster
+from tests.support.store.sim_levels import ALL, ONE, QUORUM, run_until
+
+
+def reset_links(cluster, *names):
+    for name, peer in product(names, cluster.voters):
+        cluster.network.reset(name, peer)
+
+
+@pytest.mark.parametrize(
+    ("size", "down", "round_trip_s", "whose"),
+    long_except(
+        product([3, 5], [0, 1], [0.002, 0.02, 0.05, 0.1], ["follower", "leader", "all"]),
+        [(3, 0, 0.1, "follower"), (3, 1, 0.02, "follower"), (5, 0, 0.02, "leader")],
+    ),
+)
+def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s, whose):
+    # A leader must regain its majority within an election timeout. At 100 ms, that takes the timeouts of the manual.
+    leader_keeps_majority = whose == "follower" and size - down > 2
+    timeouts = {} if round_trip_s < 0.1 or leader_keeps_majority else {"election_s_min": 0.5, "election_s_max": 0.8}
+
+    with closing(LinkedCluster(size, round_trip_s=round_trip_s, **timeouts)) as cluster:
+        leader, follower, *_ = cluster.voters
+        if down:
+            cluster.kill(cluster.voters[-1])
+            cluster.run_for(0.5)
+
+        kinds = list(product([leader, follower], ["put", "get"], [ONE, QUORUM] if down else [ONE, QUORUM, ALL]))
+        requests = []
+        for step in range(12):
+            if step == 4:
+                reset_links(cluster, *{"follower": [follower], "leader": [leader], "all": cluster.voters}[whose])
+            requests += [(kind, cluster.tasks.start(cluster.try_request(*kind, timeout_s=5.0))) for kind in kinds]
+            cluster.run_for(max(0.7 * round_trip_s, 0.01))
+            assert cluster.node(follower).ready() is None
+
+        failures = {(*kind, error.outcome) for kind, request in requests if (error := cluster.run(request))}
+        assert failures <= {(follower, "put", ALL, "committed")}  # only the lost response could confirm the level
+        assert cluster.elections == 0
+
+
+@pytest.fixture
+def cluster():
+    with closing(LinkedCluster(3)) as cluster:
+        yield cluster
+
+
+def timed_error(cluster, name, verb, level):
+    began_s = cluster.time.now
+    error = cluster.run(cluster.try_request(name, verb, level, timeout_s=5.0))
+    return type(error), cluster.time.now - began_s
+
+
+def test_killed_majority_is_reported_at_once(cluster):
+    leader, follower, survivor = cluster.voters
+    cluster.kill(leader)
+    cluster.kill(follower)
+    error_type, took_s = timed_error(cluster, survivor, "get", QUORUM)
+    assert error_type is NoQuorum
+    assert took_s < 0.15
+
+
+def test_killed_voter_is_reported_at_once_at_level_all(cluster):
+    cluster.kill(cluster.voters[1])
+    error_type, took_s = timed_error(cluster, cluster.voters[0], "put", ALL)
+    assert error_type is MembersUnreachable
+    assert took_s < 0.1
+
+
+def test_comparison_of_replicas_does_not_wait_for_a_killed_voter(cluster):
+    cluster.kill(cluster.voters[1])
+    comparison = cluster.call(
+        cluster.voters[0], lambda node: node.reads._all_reads.compare_key(b"k", node._context.deadline_in(5.0))
+    )
+    cluster.run_for(0.1)
+    assert comparison.exception().missing == (cluster.voters[1],)
+
+
+def test_majority_is_lost_after_an_election_timeout_if_the_redials_hang(cluster):
+    *others, follower = cluster.voters
+    reset_links(cluster, follower)  # the time starts again with the second reset
+    cluster.run_for(0.2)
+
+    reset_links(cluster, follower)
+    cluster.cut(follower, *others)
+    error_type, took_s = timed_error(cluster, follower, "get", QUORUM)
+    assert error_type is NoQuorum
+    assert took_s == pytest.approx(cluster.settings.election_s_max, abs=0.02)
+
+
+def test_silent_voter_stays_unreachable_when_its_connection_ends(cluster):
+    leader, follower, _ = cluster.voters
+    cluster.cut(leader, follower)
+    cluster.run_for(1.0)
+    reset_links(cluster, follower)
+    cluster.run_for(0.01)
+    assert cluster.node(leader).unreachable() == [follower]
+
+
+def test_voter_is_unreachable_once_a_redial_fails_in_the_handshake(cluster):
+    leader, follower, _ = cluster.voters
+    cluster.pause(follower)  # its kernel still accepts connections, as a proxy would
+    reset_links(cluster, follower)
+    cluster.run_for(0.05)
+    assert cluster.node(leader).unreachable() == []
+
+    reset_links(cluster, follower)
+    cluster.run_for(0.01)
+    assert cluster.node(leader).unreachable() == [follower]
+
+
+def test_transfer_waits_for_the_redial_of_its_target(cluster):
+    leader, follower, _ = cluster.voters
+    reset_links(cluster, follower)
+    cluster.run(cluster.call(leader, lambda node: node.transfer_leader(follower, timeout_s=2.0)))
+    assert cluster.leader() == follower
+
+
+@pytest.mark.parametrize("seed", long_after(2, range(10)))
+def test_followers_give_up_a_killed_leader_within_two_heartbeats(seed):
+    with closing(LinkedCluster(3, seed=seed)) as cluster:
+        leader, *followers = cluster.voters
+        killed_s = cluster.time.now
+        cluster.kill(leader)
+        run_until(cluster, lambda: all(cluster.node(name).engine.leader != leader for name in followers))
+        assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.01
