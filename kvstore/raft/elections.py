@@ -133,6 +133,7 @@ class Elections:
         self.leader_message_s = float("-inf")
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
         self._leader_disconnected_s: float | None = None  # if that has happened since its last message
+        self._incarnations: dict[str, int] = {}  # from each peer's last handshake
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
@@ -160,9 +161,15 @@ class Elections:
         self._leader_contact_s = self.leader_message_s = float("-inf")
         self._leader_disconnected_s = self._context.now_s
 
-    def on_leader_dial_failed(self) -> None:
-        """Campaign soon if the leader's own connection has ended too, because then its process has probably ended."""
-        if self._leader_disconnected_s is None:
+    def on_connected(self, peer: Peer) -> None:
+        """Notice a peer that has restarted so fast that no redial failed."""
+        if self._incarnations.get(peer.name) != peer.incarnation:
+            self._incarnations[peer.name] = peer.incarnation
+            self.on_process_missing(peer.name)
+
+    def on_process_missing(self, name: str) -> None:
+        """A dial has not found the process of `name`. Campaign soon if that is the leader, and it has disconnected."""
+        if name != self._context.core.leader or self._leader_disconnected_s is None:
             return
 
         # The redial counts towards the random delay, of which enough must remain to keep the candidates apart.

@@ -390,6 +390,7 @@ class RaftNode:
         self._read_clock()
         if self._first_election.on_handshake(peer):
             self._elections.on_founders_connected()
+        self._elections.on_connected(peer)
         if self._roles.leadership is not None:
             self._roles.leadership.connected(peer.name)
         self._stepper.schedule()
@@ -419,7 +420,7 @@ class RaftNode:
         """Called by the transport when an attempt to connect to `name` has failed."""
         if name == self._core.leader:
             self._read_clock()
-            self._elections.on_leader_dial_failed()
+            self._elections.on_process_missing(name)
             self._stepper.schedule()
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:

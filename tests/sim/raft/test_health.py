@@ -282,13 +282,13 @@ def test_leader_with_a_full_disk_hands_over_and_no_write_fails(cluster):
     assert running(cluster, cluster.leader()).machine.get(b"k").version == 60
 
 
-def test_leader_with_a_slow_disk_and_a_failed_link_stays(cluster):
+def test_leader_with_a_slow_disk_and_a_failed_link_commits_until_it_hands_over(cluster):
     leader, _, far = leader_and_followers(cluster)
     cluster.sync_s[leader] = 2.0
     cut_link(cluster, leader, far)
     readiness(cluster, (), 10.0, writing_at=leader)
     trace = running(cluster, leader).trace
-    assert (trace.reasons, trace.counts["commit_stalled"]) == ({}, 0)
+    assert (trace.reasons, trace.counts["commit_stalled"]) == ({"handed_over": 1}, 0)
 
 
 @pytest.fixture

@@ -249,6 +249,7 @@ def test_error_comes_at_once_if_no_majority_is_left(trio):
     trio.hold_requests()
     put = trio.start_put()
     trio.cluster.kill(trio.leader)
+    trio.network.heal_all()  # so that the redial is refused
 
     assert trio.outcome(put, within_s=0.2) == "unknown"
 
