@@ -15,6 +15,7 @@ class LinkedCluster(SimCluster):
         super().__init__(names, seed=seed, settings=RaftSettings(**settings), segment_bytes=1 << 18)
         self.network.delay_s = (0.5 * round_trip_s, 0.55 * round_trip_s)
         self.sync_s = dict.fromkeys(names, 0.005)
+        self.periodic_checks = True
 
         self.start_all()
         self.run_for(1.0 + 30 * round_trip_s)
