@@ -14,7 +14,6 @@ have repeated the call at another node, with the same lease and so the same key.
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -165,12 +164,12 @@ class Locks(KeyValues, Leases):
         """Join the queue for `name`, and return the waiter's key once it is the oldest. A lock has no `value`."""
         own_lease = 0
         if not lease:
-            lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
+            lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), call.step())).ID
         prefix = name + b"/"
         key = prefix + b"%x" % lease
 
         has_failed = False
-        step = replace(call, deadline=None, disconnected=lambda: has_failed or call.cancelled)
+        step = call.step(disconnected=lambda: has_failed or call.cancelled)
         enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
         enqueuing = self.tasks.start(self.retry_until_leader(step, enqueue), awaited=True)
         try:
@@ -207,7 +206,7 @@ class Locks(KeyValues, Leases):
         while True:
             # In this order: the key may be deleted for as long as it has a predecessor (rule 2).
             before = await self._predecessor(prefix, own_key, call)
-            if not (await self.range(same_key, _with_default_deadline(call))).kvs:
+            if not (await self.range(same_key, call.step())).kvs:
                 raise EtcdError(*LEASE_NOT_FOUND)
             if before is None:
                 return
@@ -229,7 +228,7 @@ class Locks(KeyValues, Leases):
                 max_create_revision=own_key.create_revision - 1,
                 serializable=True,
             ),
-            _with_default_deadline(call),
+            call.step(),
         )
         return found if found.kvs else None
 
@@ -243,7 +242,7 @@ class Locks(KeyValues, Leases):
             revision=revision,
             serializable=revision > 0,
         )
-        return await self.range(request, _with_default_deadline(call))
+        return await self.range(request, call.step())
 
     async def _wait(self, key: bytes, after_revision: int, call: Call) -> None:
         """Wait until `key` changes, or the credentials become invalid. Wakeups may be spurious."""
@@ -258,7 +257,7 @@ class Locks(KeyValues, Leases):
         numbering, until the store ends the watch. Raises Compacted, and EtcdError if this node cannot serve.
         """
         loop = asyncio.get_running_loop()
-        timeout_s = _with_default_deadline(call).left_s
+        timeout_s = call.step().left_s
         watch = await store.watch(key, prefix=prefix, start=after_revision, timeout_s=timeout_s)
         try:
             with store.on_unavailable(lambda _reason: watch.close()):
@@ -283,10 +282,10 @@ class Locks(KeyValues, Leases):
         """
         detach_from_client()
         with suppress(EtcdError, KvError):
-            await self._delete_own_key(prefix, await enqueuing, _with_default_deadline(call))
+            await self._delete_own_key(prefix, await enqueuing, call.step())
         if own_lease:
             with suppress(KvError):
-                await self._clean_up(commands.revoke(lease_of(own_lease)), _with_default_deadline(call))
+                await self._clean_up(commands.revoke(lease_of(own_lease)), call.step())
 
     async def _delete_own_key(self, prefix: bytes, own_key: KeyValue, call: Call) -> None:
         """Leave the queue after a failed call, unless another call may rely on the same key (rules 1 and 2 above)."""
@@ -344,8 +343,3 @@ def _leader_key(name: bytes, waiter: KeyValue) -> LeaderKey:
 def _if_created_at(key: bytes, revision: int, then: RequestOp) -> TxnRequest:
     """A transaction that does nothing if `key` has been deleted since, even if it exists again."""
     return TxnRequest(compare=[Compare(key=key, target=Compare.CREATE, create_revision=revision)], success=[then])
-
-
-def _with_default_deadline(call: Call) -> Call:
-    """A copy of `call` with the default deadline, for one step of it, including cleanup after a disconnect."""
-    return replace(call, deadline=None, disconnected=None)

@@ -114,6 +114,12 @@ class Call:
     """Receives a large response, except for its last part; None if the response must be in one piece."""
     lasting_caller: Caller | None = None
     """Takes the place of the credentials; see `Service.lasting`."""
+    parent: "Call | None" = None
+    """The client's call, if this is one step of it. Its audit entry names the caller that a step has authenticated."""
+
+    def step(self, disconnected: Callable[[], bool] | None = None) -> "Call":
+        """A copy with the default deadline, for one step of this call. By default it outlives a disconnect."""
+        return replace(self, deadline=None, disconnected=disconnected, parent=self.parent or self)
 
     @property
     def cancelled(self) -> bool:
@@ -195,6 +201,8 @@ class Service:
             if not call.token and user_of(call.certificate) is None:
                 raise EtcdError(*USER_EMPTY) from None
             raise
+        if call.parent is not None:
+            call.parent.caller = call.caller
         return call.caller
 
     def store(self, call: Call) -> Store:
@@ -261,15 +269,21 @@ class Service:
             raise EtcdError(*USER_EMPTY)
 
     def audit(
-        self, what: str, kind: str | None, call: Call, *, keys: Sequence[bytes] = (), failed: EtcdError | None = None
+        self,
+        what: str,
+        kind: str | None,
+        call: Call,
+        *,
+        keys: Sequence[bytes] = (),
+        failed: EtcdError | None = None,
+        **details: str | None,
     ) -> None:
         """Writes the call to the audit log, if that records its kind."""
         refusals = (USER_EMPTY, INVALID_TOKEN, PERMISSION_DENIED, OUTDATED)
         refused = failed is not None and (failed.code, failed.text) in refusals
         if self.layer.audits(kind, refused=refused):
-            self.layer.audit(
-                call.caller, call.address, kind, what, keys, {"code": None if failed is None else failed.code.name}
-            )
+            details["code"] = None if failed is None else failed.code.name
+            self.layer.audit(call.caller, call.address, kind, what, keys, details)
 
     async def retry_until_leader(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Run `attempt`, retrying with backoff while there is no leader; see `retry_without_leader`."""

@@ -3,12 +3,13 @@
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Any, Final
+from typing import Any
 
 import structlog
 from google.protobuf.message import Message
 
 from kvstore.errors import KvError
+from kvstore.etcd.audit import AUDIT_KINDS, AUDITED_ELSEWHERE, audited_keys, audited_range
 from kvstore.etcd.auth import AuthService
 from kvstore.etcd.errors import CANCELLED, INTERNAL, NO_LEADER, TIMED_OUT, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
@@ -16,24 +17,12 @@ from kvstore.etcd.locks import Locks
 from kvstore.etcd.maintenance import Maintenance
 from kvstore.etcd.members import Members
 from kvstore.etcd.methods import Method
-from kvstore.etcd.proto.rpc_pb2 import TxnRequest
 from kvstore.etcd.service import Call
 from kvstore.etcd.watch import Watches
 from kvstore.service import Service
 from kvstore.telemetry.meters import EtcdMeter
 
 _log = structlog.get_logger("kvstore.etcd")
-
-AUDIT_KINDS: Final = {
-    "Range": "read",
-    "Put": "write",
-    "DeleteRange": "delete",
-    "Txn": "write",
-    "Compact": "admin",
-    "MemberRemove": "admin",
-    "MoveLeader": "admin",
-}
-"""The audit log's category of each method, except those of leases, users and roles."""
 
 
 class Services(AuthService, Maintenance, Watches, Locks):
@@ -83,17 +72,14 @@ class Services(AuthService, Maintenance, Watches, Locks):
                 self.meter.done(method.short, code, time.perf_counter() - began)
             else:
                 self.measure(method.short, code, began)
-            if self.layer.audited:
-                service = method.path.split("/")[1].rpartition(".")[2]
-                kind = AUDIT_KINDS.get(method.short, {"Lease": "lease", "Auth": "auth"}.get(service))
-                if method.short != "Authenticate":  # the authenticator audits logins itself
-                    self.audit(method.short, kind, call, keys=audited_keys(request), failed=failed)
+            self._audit_call(method, request, call, failed)
 
     async def stream(
         self, method: Method, requests: AsyncIterator[Any], call: Call
     ) -> AsyncGenerator[Message | EventsResponse, None]:
         """The answers of a method that gives many, whether it takes one message or many. Raises EtcdError."""
         began = time.perf_counter()
+        has_answered = False
         failed: EtcdError | None = None
         try:
             if call.has_leader:
@@ -104,6 +90,9 @@ class Services(AuthService, Maintenance, Watches, Locks):
             try:
                 with self.renewing_token(call):
                     async for answer in answers:
+                        if not has_answered:  # a stream may never end, so it is audited as it begins
+                            has_answered = True
+                            self._audit_call(method, requests, call, None)
                         yield answer
             finally:
                 await answers.aclose()
@@ -112,6 +101,13 @@ class Services(AuthService, Maintenance, Watches, Locks):
             raise failed from None
         finally:
             self.meter.done(method.short, failed.code.name if failed else "OK", time.perf_counter() - began)
+            if not has_answered:
+                self._audit_call(method, requests, call, failed)
+
+    def _audit_call(self, method: Method, request: object, call: Call, failed: EtcdError | None) -> None:
+        if self.layer.audited and method.short not in AUDITED_ELSEWHERE:
+            kind = AUDIT_KINDS.get(method.short)
+            self.audit(method.short, kind, call, keys=audited_keys(request), failed=failed, **audited_range(request))
 
     def _handler_for(self, method: Method) -> Any:
         handler = getattr(self, method.name, None)
@@ -129,14 +125,3 @@ def status_for_exception(method: str, error: Exception) -> EtcdError:
         return of_error(error)
     _log.error("call_failed", method=method, exc_info=error)
     return EtcdError(*INTERNAL)
-
-
-def audited_keys(request: Any) -> list[bytes]:
-    """The keys that a request names, for the audit log."""
-    if isinstance(request, TxnRequest):
-        steps = [
-            getattr(each, kind) for each in (*request.success, *request.failure) if (kind := each.WhichOneof("request"))
-        ]
-        return [each.key for each in request.compare] + [key for step in steps for key in audited_keys(step)]
-    key = getattr(request, "key", b"")
-    return [key] if isinstance(key, bytes) and key else []

@@ -75,7 +75,7 @@ class AuditLog(AuditSink):
         now_ms = time.time_ns() // 1_000_000
         record = {"time": _time_text(now_ms), "node": self._node, **entry}
         if keys:
-            record["keys"] = list(map(_shown, keys[: limits.AUDIT_KEYS_MAX]))
+            record["keys"] = list(map(key_text, keys[: limits.AUDIT_KEYS_MAX]))
             if len(keys) > limits.AUDIT_KEYS_MAX:
                 record["keys_total"] = len(keys)
         self._waiting.append(_line(record))
@@ -172,7 +172,8 @@ def _line(record: dict[str, Any]) -> bytes:
     return json.dumps(record).encode() + b"\n"
 
 
-def _shown(key: bytes) -> str:
+def key_text(key: bytes) -> str:
+    """A key as the log shows it. A long one is truncated."""
     if len(key) > limits.AUDIT_KEY_BYTES_MAX:
         key = key[: limits.AUDIT_KEY_BYTES_MAX] + b"..."
     return key.decode("utf-8", "backslashreplace")

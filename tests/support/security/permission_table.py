@@ -1,4 +1,4 @@
-"""The permissions that each operation needs, and its requests in every protocol, for test_permissions.py."""
+"""The permissions that each operation needs, and its requests in every protocol, for tests of auth and audit."""
 
 import json
 from hashlib import sha1
