@@ -132,7 +132,7 @@ class Elections:
         self._first_election = first_election
         self.leader_message_s = float("-inf")
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
-        self._leader_disconnected_s: float | None = None  # if that has happened since its last message
+        self._has_leader_disconnected = False  # since its last message
         self._incarnations: dict[str, int] = {}  # from each peer's last handshake
         self._pre_votes: set[str] = set()
         self._pre_term = 0
@@ -147,7 +147,7 @@ class Elections:
     def on_leader_message(self) -> None:
         """Record contact with the current leader, and abandon any pre-vote (R7, R8)."""
         self._leader_contact_s = self.leader_message_s = self._context.now_s
-        self._leader_disconnected_s = None
+        self._has_leader_disconnected = False
         self._pre_votes.clear()
         self._pre_vote_won = self._deferred = False
 
@@ -159,7 +159,7 @@ class Elections:
     def on_leader_disconnected(self) -> None:
         """Grant votes from now on. Do not campaign yet: the leader's connection may only have been reset."""
         self._leader_contact_s = self.leader_message_s = float("-inf")
-        self._leader_disconnected_s = self._context.now_s
+        self._has_leader_disconnected = True
 
     def on_connected(self, peer: Peer) -> None:
         """Notice a peer that has restarted so fast that no redial failed."""
@@ -169,14 +169,9 @@ class Elections:
 
     def on_process_missing(self, name: str) -> None:
         """A dial has not found the process of `name`. Campaign soon if that is the leader, and it has disconnected."""
-        if name != self._context.core.leader or self._leader_disconnected_s is None:
-            return
-
-        # The redial counts towards the random delay, of which enough must remain to keep the candidates apart.
-        heartbeat_s = self._context.settings.heartbeat_s
-        redial_s = self._context.now_s - self._leader_disconnected_s
-        self._context.core.hasten_election(max(2 * heartbeat_s - redial_s, heartbeat_s))
-        self._leader_disconnected_s = None
+        if name == self._context.core.leader and self._has_leader_disconnected:
+            self._has_leader_disconnected = False  # another draw would only bring the candidates closer together
+            self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def on_founders_connected(self) -> None:
         """Start the first election early, because all initial members of the new cluster are now connected (M6)."""

@@ -412,7 +412,6 @@ class RaftNode:
     def peer_lost(self, name: str) -> None:
         """Called by the transport when the peer `name` has closed its connection to this node."""
         if name == self._core.leader:
-            self._read_clock()
             self._elections.on_leader_disconnected()
         self._host.peer_gone(name)
 

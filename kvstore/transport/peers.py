@@ -420,7 +420,8 @@ class _Dialer:
             self._on_dial_failed()
         elif asyncio.get_running_loop().time() - self._connected_at > limits.PEER_REDIAL_S_MAX:
             # Only a connection that has lasted resets the backoff, or one that ends at once would cause a tight loop.
-            self._pause_s = limits.PEER_REDIAL_S_MIN
+            # There is no pause, because a failover waits for the result of this redial.
+            self._pause_s = 0.0
 
     def _on_dial_failed(self) -> None:
         """Report the failure, and move on to the peer's next address."""
@@ -432,7 +433,7 @@ class _Dialer:
 
     async def _pause(self) -> None:
         pause_s = self._pause_s * self._rng.uniform(0.5, 1.0)
-        self._pause_s = min(self._pause_s * 2, limits.PEER_REDIAL_S_MAX)
+        self._pause_s = min(max(self._pause_s * 2, limits.PEER_REDIAL_S_MIN), limits.PEER_REDIAL_S_MAX)
         self._pause_over = asyncio.Event()
         timer = self._registry.call_later(pause_s, self._pause_over.set)
         try:

@@ -20,7 +20,7 @@ def reset_links(cluster, *names):
     ("size", "down", "round_trip_s", "whose"),
     long_except(
         product([3, 5], [0, 1], [0.002, 0.02, 0.05, 0.1], ["follower", "leader", "all"]),
-        [(3, 0, 0.1, "follower"), (3, 1, 0.02, "follower"), (5, 0, 0.02, "leader")],
+        [(3, 0, 0.1, "follower"), (3, 1, 0.05, "follower"), (5, 0, 0.02, "leader")],
     ),
 )
 def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s, whose):
@@ -135,4 +135,4 @@ def test_followers_give_up_a_killed_leader_within_two_heartbeats(seed, restarts)
         if restarts:
             cluster.start(leader)
         run_until(cluster, lambda: all(cluster.node(name).engine.leader != leader for name in followers))
-        assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.01
+        assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.01  # with the redial
