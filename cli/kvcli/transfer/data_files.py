@@ -17,10 +17,19 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvcli import limits, output
 from kvcli.output import printable
-from kvcli.transfer.records import ETCD, OURS, Record, likely_format, looks_encoded, parse_record, plain_value
-from kvcli.transfer.scanner import InputSyntaxError, Scanner, TooLong
+from kvcli.transfer.records import (
+    ETCD,
+    OURS,
+    Record,
+    is_etcd_key_without_value,
+    likely_format,
+    looks_encoded,
+    parse_record,
+    plain_value,
+)
+from kvcli.transfer.scanner import InputSyntaxError, Number, Scanner, TooLong
 from kvstore import limits as store_limits
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, is_own_problem
 from kvstore.model.dumps import KeyPart, size_problem, split
 from kvstore.model.primitives import database_prefix
 from kvstore.util import env_files, foreign_files
@@ -31,6 +40,7 @@ ENV: Final = "env"
 
 _PIECE_BYTES: Final = 1 << 16
 _HELD_BACK_MAX: Final = 64
+_KEYS_WITHOUT_VALUE_MAX: Final = 100_000  # they wait in memory for the first value
 # The start of a list: bare, or inside the output of etcdctl, `kv get --prefix -o json` or GET /v1/kv.
 _LIST: Final = re.compile(
     r'\[|\{(?:\s*"\w+"\s*:\s*(?:-?\d+|"[^"\\]{0,9999}"|null|true|false|\{[^{}]{0,999}\})\s*,)*'
@@ -208,7 +218,11 @@ class _PageOrder:
     def check_complete(self) -> None:
         """Checks that the last response has ended its list, and that no earlier page is missing."""
         if self._previous.get("more") or self._previous.get("cursor"):
-            raise InputSyntaxError(self._line, "this is only one page of a longer list")
+            if "kvs" in self._previous:
+                remedy = "Export it without a limit, or pass this page through 'jq .kvs'"
+            else:
+                remedy = "Append the other pages, use 'kv export', or pass this page through 'jq .records'"
+            raise InputSyntaxError(self._line, f"this is only one page of a longer list. {remedy} to import it alone")
 
         try:
             count = int(str(self._previous.get("count")))
@@ -307,9 +321,13 @@ async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -
 
 async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Records:
     """Raises InputSyntaxError, also if the first item is invalid: the others are likely to be too."""
+    values = _values(scanner, form, pages)
+    if form is None:
+        values = _refuse_keys_only(values)
+
     held: list[tuple[int, Any]] = []
     undecided, first = form is None, True
-    async for line, value in _values(scanner, form, pages):
+    async for line, value in values:
         held.append((line, value))
         undecided = undecided and looks_encoded(value)
         if undecided and len(held) < _HELD_BACK_MAX:
@@ -327,6 +345,42 @@ async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Reco
     _refuse_encoded(held)
     for number, each in held:
         yield number, _record(each, form)
+
+
+async def _refuse_keys_only(values: AsyncIterator[tuple[int, Any]]) -> AsyncIterator[tuple[int, Any]]:
+    """Pass `values` on, but raise InputSyntaxError for the output of `etcdctl get --keys-only`.
+
+    etcd also omits empty values, so its records are held back until one has a value.
+    """
+    held: list[tuple[int, Any]] = []
+    has_values = False
+    async for line, value in values:
+        held.append((line, value))
+        has_values = has_values or not (is_etcd_key_without_value(value) or isinstance(value, InputSyntaxError))
+        if has_values:
+            for item in held:
+                yield item
+            held.clear()
+        elif len(held) >= _KEYS_WITHOUT_VALUE_MAX:
+            break
+
+    if held:
+        raise InputSyntaxError(
+            held[0][0],
+            "these keys have no values. Export them without --keys-only; if the values are empty, use --format etcd",
+        )
+
+
+def _refuse_error_response(value: Any, form: str | None, line: int) -> None:
+    """Raises InputSyntaxError for an error of this store or of etcd's gateway, which curl saves like any response."""
+    if not isinstance(value, dict):
+        return
+
+    if is_own_problem(value):
+        raise InputSyntaxError(line, f"this is an error response ({value.get('detail')!r}). Repeat the request")
+    if form is None and isinstance(value.get("code"), Number) and value.keys() - {"error"} == {"code", "message"}:
+        problem = f"this looks like an error response ({value['message']!r}). If it is data, use --format json"
+        raise InputSyntaxError(line, problem)
 
 
 def _refuse_encoded(held: Sequence[tuple[int, Any]]) -> None:
@@ -355,6 +409,8 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
                 raise
             value = error
             await scanner.text_line()
+        _refuse_error_response(value, form, line)
+
         if isinstance(value, re.Match):
             size = 0
             async for found in _elements(scanner):

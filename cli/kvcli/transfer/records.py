@@ -171,6 +171,11 @@ def format_of(item: dict[str, Any]) -> str:
     return OURS
 
 
+def is_etcd_key_without_value(item: Any) -> bool:
+    """Whether this is a record of etcd whose value is either empty or left out, which look alike."""
+    return isinstance(item, dict) and not item.get("value") and format_of(item) == ETCD
+
+
 def looks_encoded(item: Any) -> bool:
     """Whether an item with only key and value may come from another program's export: the value is base64 of text, or
     of anything if the key is base64 of text too.

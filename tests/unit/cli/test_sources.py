@@ -20,6 +20,7 @@ from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, from_file, 
 from kvcli.transfer.records import decode_item, encode_line
 from kvstore import limits
 from kvstore.client.results import record_json
+from kvstore.errors import NoQuorum
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
 from kvstore.util import env_files
@@ -194,6 +195,61 @@ async def test_one_plain_value_among_the_first_64_shows_that_all_are_text(encode
     values = [b64(b"green apple")] * encoded + ["plain text"]
     keys, problems = await read(ndjson([{"key": f"k{number}", "value": value} for number, value in enumerate(values)]))
     assert (len(keys), len(problems)) == ((0, 1) if is_refused else (len(values), 0))
+
+
+KEY_WITHOUT_VALUE = {"key": b64(b"empty"), "create_revision": 2, "mod_revision": 2, "version": 1}
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        json.dumps(etcd_export(kvs=[KEY_WITHOUT_VALUE] * 3)),
+        ndjson([KEY_WITHOUT_VALUE]),
+        ndjson([KEY_WITHOUT_VALUE]) + '{"key',
+    ],
+    ids=["list", "lines", "truncated lines"],
+)
+async def test_etcd_keys_without_values_need_an_explicit_format(data: str) -> None:
+    keys, (problem,) = await read(data)
+    assert keys == {}
+    assert "without --keys-only" in problem
+    assert (await read(data, "etcd"))[0] == {b"empty": b""}
+
+
+@pytest.mark.parametrize(("empty", "expected"), [(99, KEYS | {b"empty": b""}), (100, {})])
+async def test_one_etcd_value_shows_that_the_others_are_empty(
+    empty: int, expected: dict[bytes, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvcli.transfer.data_files._KEYS_WITHOUT_VALUE_MAX", 100)
+    keys, problems = await read(ndjson([KEY_WITHOUT_VALUE] * empty + etcd_export()["kvs"] + [KEY_WITHOUT_VALUE]))
+    assert (keys, len(problems)) == (expected, 0 if expected else 1)
+
+
+@pytest.mark.parametrize("before", ["", json.dumps(RECORDS)], ids=["alone", "after a page"])
+@pytest.mark.parametrize(
+    "error",
+    [
+        NoQuorum("no leader").to_problem(),
+        {"error": "no leader", "code": 14, "message": "no leader"},
+        {"code": 14, "message": "no leader"},
+    ],
+)
+async def test_error_response_is_not_imported(error: dict[str, Any], before: str) -> None:
+    keys, (problem,) = await read(before + json.dumps(error))
+    assert keys == (KEYS if before else {})
+    assert "an error response ('no leader')" in problem
+
+
+async def test_data_that_resembles_an_error_response_is_imported() -> None:
+    assert await read('{"code": "a", "message": "b"}') == ({b"code": b"a", b"message": b"b"}, [])
+    assert await read('{"code": 1, "message": "b"}', "json") == ({b"code": b"1", b"message": b"b"}, [])
+
+
+@pytest.mark.parametrize("page", [etcd_export(more=True), RECORDS | {"cursor": "x"}])
+async def test_refusal_of_one_page_says_how_to_import_it(page: dict[str, Any]) -> None:
+    _, (problem,) = await read(json.dumps(page))
+    (member,) = re.findall(r"'jq \.(\w+)'", problem)
+    assert await read(json.dumps(page[member])) == (KEYS, [])
 
 
 async def test_explicit_format_is_honoured() -> None:
