@@ -185,6 +185,11 @@ def message(text: str) -> None:
     write_stderr(f"kv: {text}")
 
 
+def shows_progress() -> bool:
+    """Whether standard error is a terminal. Elsewhere progress is noise: cron would mail it after a successful run."""
+    return sys.stderr.isatty()
+
+
 def warn(text: str) -> None:
     """A warning, on standard error."""
     message(f"warning: {text}")

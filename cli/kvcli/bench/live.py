@@ -1,7 +1,6 @@
-"""Progress on standard error: a bar on a terminal, otherwise a line every few seconds."""
+"""A benchmark's progress bar, on standard error if that is a terminal."""
 
 import asyncio
-import sys
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -13,7 +12,6 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 _REFRESH_S: Final = 0.25
-_LINE_S: Final = 5.0
 
 
 class Live:
@@ -26,14 +24,9 @@ class Live:
         self._counted = 0
 
     async def __call__(self, tally: Tally) -> None:
-        if sys.stderr.isatty():
-            await self._show_bar(tally)
-        else:
-            while True:
-                await asyncio.sleep(_LINE_S)
-                output.message(f"{self._plan.workload}: {self.progress_line(tally)}")
+        if not output.shows_progress():
+            return
 
-    async def _show_bar(self, tally: Tally) -> None:
         with _bar() as bar:
             total = self._plan.seconds if self._plan.count is None else self._plan.count
             task = bar.add_task(self._plan.workload, total=total, news="")

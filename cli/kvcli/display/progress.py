@@ -1,16 +1,13 @@
-"""Progress of long work, on standard error: a bar on a terminal, else a plain line now and then."""
+"""A progress bar for long work, on standard error if that is a terminal."""
 
-import sys
 import time
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Self
 
 from kvcli import output
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar
-
-_LINE_S: Final = 5.0
 
 
 class Progress:
@@ -22,13 +19,13 @@ class Progress:
         self.bytes = 0
         self._verb = verb
         self._total = total
-        self._started = self._spoken = time.monotonic()
+        self._started = time.monotonic()
         self._bar: Bar | None = None
 
     def __enter__(self) -> Self:
-        if sys.stderr.isatty():
+        if output.shows_progress():
             self._bar = _bar()
-            self._task = self._bar.add_task(self._verb, total=self._total, size="")
+            self._task = self._bar.add_task(self._verb, total=self._total, unit=self._unit, size="")
             self._bar.start()
         return self
 
@@ -56,13 +53,6 @@ class Progress:
         self.bytes += size
         if self._bar is not None:
             self._bar.update(self._task, advance=units, size=human_bytes(self.bytes) if self.bytes else "")
-            return
-        now = time.monotonic()
-        if now - self._spoken >= _LINE_S:
-            self._spoken = now
-            of = "" if self._total is None else f" of {self._total:,}"
-            size_text = f", {human_bytes(self.bytes)}" if self.bytes else ""
-            output.message(f"{self._verb} {self.keys:,}{of} {self._unit}{size_text}, {self.seconds:.0f} s")
 
 
 def human_bytes(size: int) -> str:
@@ -84,6 +74,7 @@ def _bar() -> "Bar":
         TextColumn("{task.description}"),
         BarColumn(),
         MofNCompleteColumn(),
+        TextColumn("{task.fields[unit]}"),
         TextColumn("{task.fields[size]}"),
         TimeElapsedColumn(),
         console=Console(stderr=True),

@@ -1,4 +1,4 @@
-"""Downloads a backup for `kv snapshot save`, and reports its progress on standard error."""
+"""Downloads a backup for `kv snapshot save`, and reports its progress on a terminal."""
 
 import asyncio
 import itertools
@@ -39,7 +39,8 @@ class BackupDownload:
     async def run(self, client: "AsyncClient", level: "LevelName") -> None:
         """Download the backup. A quick one prints nothing."""
         async with Tasks("backup progress") as tasks:
-            tasks.start(self._report_progress())
+            if output.shows_progress():
+                tasks.start(self._report_progress())
             await client.backup(self, level=level)
         self._file.flush()
 

@@ -11,8 +11,11 @@ from kvcli.transfer.output_files import in_place
 from tests.support.virtual_time import on_virtual_time
 
 
+@pytest.mark.parametrize("is_terminal", [True, False])
 @on_virtual_time
-async def test_long_download_reports_its_progress(tmp_path, capsys):
+async def test_long_download_reports_its_progress_only_to_a_terminal(tmp_path, capsys, monkeypatch, is_terminal):
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+
     async def backup(file, level):
         await asyncio.sleep(6)
         file.write(bytes(2_048))
@@ -20,11 +23,12 @@ async def test_long_download_reports_its_progress(tmp_path, capsys):
 
     with in_place(str(tmp_path / "backup")) as target:
         await BackupDownload(target).run(SimpleNamespace(backup=backup), "quorum")
-    assert capsys.readouterr().err.splitlines() == [
+    reports = [
         "kv: waiting for a node's snapshot, 5 s",
         "kv: received 2.0 KiB, 10 s",
         "kv: verifying 2.0 KiB",
     ]
+    assert capsys.readouterr().err.splitlines() == (reports if is_terminal else [])
 
 
 @pytest.mark.parametrize(

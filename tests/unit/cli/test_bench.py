@@ -20,6 +20,7 @@ from kvcli.output import Mode, write_rows
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NoQuorum
 from tests.support.cli.golden_output import check_golden
 from tests.support.commands import ROOT
+from tests.support.virtual_time import on_virtual_time
 
 ENDPOINT = ("http://127.0.0.1:8480",)
 
@@ -154,6 +155,11 @@ class TestOutput:
         assert report["client"]["bottleneck"] is limit
         assert (document.bottleneck(report) is not None) is limit
         assert document.rows(report)[-1][1].endswith("(the bottleneck)") is limit
+
+    @on_virtual_time
+    async def test_progress_is_not_shown_without_a_terminal(self, capsys: pytest.CaptureFixture[str]) -> None:
+        await asyncio.wait_for(Live(Plan("put", ENDPOINT))(Tally(["put"])), 6)
+        assert capsys.readouterr().err == ""
 
     def test_progress_covers_only_the_time_since_the_last_update(self, monkeypatch: pytest.MonkeyPatch) -> None:
         now = 100.0

@@ -406,7 +406,7 @@ class TestValues:
             "3.0 GiB",
         ]
 
-    def test_progress_without_a_terminal_prints_periodic_lines(
+    def test_progress_without_a_terminal_prints_only_messages(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
         now = 0.0
@@ -415,4 +415,14 @@ class TestValues:
             for _ in range(600):
                 now += 1 / 64
                 progress.advance(10)
-        assert capsys.readouterr().err == "kv: imported 320 of 1,000 keys, 3.1 KiB, 5 s\n"
+            progress.message("retrying")
+        assert capsys.readouterr().err == "kv: retrying\n"
+
+    def test_progress_on_a_terminal_is_a_bar(
+        self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+        monkeypatch.setenv("COLUMNS", "120")
+        with Progress("imported", 1_000) as progress:
+            progress.advance(2_048, 600)
+        assert "600/1000 keys 2.0 KiB" in click.unstyle(capsys.readouterr().err)
