@@ -90,8 +90,8 @@ export function memberDetails(cluster, sample) {
     facts([
       ["Term", count(cluster.term)],
       ["Commit index", count(cluster.commit_index)],
-      [`Leader changes seen by ${cluster.node}`, count(sample?.total("kv_raft_leader_changes_total"))],
-      [`Staleness of ${cluster.node}`, seconds(sample?.total("kv_staleness_seconds"))],
+      [`Leader changes seen by ${sample?.node || cluster.node}`, count(sample?.total("kv_raft_leader_changes_total"))],
+      [`Staleness of ${sample?.node || cluster.node}`, seconds(sample?.total("kv_staleness_seconds"))],
       ["Feature level", count(cluster.feature_level)],
       ["Cluster ID", cluster.cluster_id],
     ]),

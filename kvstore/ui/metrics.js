@@ -8,7 +8,8 @@ function number(text) {
 }
 
 export class Sample {
-  constructor(time, text) {
+  constructor(node, time, text) {
+    this.node = node;
     this.time = time;
     this.families = new Map();
     for (const line of text.split("\n")) {

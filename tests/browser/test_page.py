@@ -1,6 +1,7 @@
 """Every view of the web page, driven as a user would."""
 
 import time
+from collections import deque
 from typing import Any
 
 import pytest
@@ -405,7 +406,9 @@ def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredP
         {"time": 1000.0 + 10 * at, "text": f'kv_requests_total{{kind="read",outcome="ok"}} {70 * at}.0'}
         for at in range(7)
     ]
-    page.page.route("**/v1/metrics/recent", lambda route: route.fulfill(json={"samples": minute}))
+    page.page.route(
+        "**/v1/metrics/recent", lambda route: route.fulfill(json={"samples": minute}, headers={"KV-Node": "n1"})
+    )
     tab = page.go("activity")
     figure = tab.get_by_role("figure", name="Requests by outcome")
     figure.locator("canvas").wait_for()
@@ -413,6 +416,36 @@ def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredP
     plot.hover(position={"x": 3 * plot.bounding_box()["width"] / 4, "y": 20})
     figure.get_by_text("7/s").wait_for()
     assert sum(url.endswith("/v1/metrics/recent") for url in urls) == 1
+
+
+@pytest.mark.long
+def test_charts_show_one_node_behind_a_load_balancer(page: MonitoredPage) -> None:
+    requests = {"n1": 10, "n2": 5_000}
+    nodes = deque(requests)
+
+    def serve_metrics(route: Any) -> None:
+        node = nodes[0]
+        nodes.rotate()
+        route.fulfill(body=f"kv_requests_total {requests[node]}", headers={"KV-Node": f"{node};process=1"})
+
+    def counters_after_ten_polls() -> set[int]:
+        script = """async () => {
+            const { follow, live, refreshLive } = await import("/ui/live.js");
+            for (let poll = 0; poll < 10; poll++) await new Promise((resolve) => { follow(resolve); refreshLive(); });
+            return live.samples.map((sample) => sample.total("kv_requests_total"));
+        }"""
+        return set(tab.evaluate(script))
+
+    recent = {"samples": [{"time": time, "text": "kv_requests_total 4000"} for time in (0, 10)]}
+    page.page.route("**/v1/metrics/recent", lambda route: route.fulfill(json=recent, headers={"KV-Node": "n2"}))
+    page.page.route("**/metrics", serve_metrics)
+    tab = page.go("activity")
+    assert counters_after_ten_polls() == {10}
+    tab.get_by_text("The charts show n1.").wait_for()
+
+    nodes.remove("n1")
+    assert counters_after_ten_polls() == {4_000, 5_000}
+    tab.get_by_text("The charts show n2.").wait_for()
 
 
 @pytest.mark.long

@@ -89,29 +89,31 @@ def _width() -> int:
 
 
 class _Frames:
-    """Computes each frame from two consecutive rounds of scrapes."""
+    """Computes each frame from a round of scrapes, and the previous scrape of each node.
+
+    That may be several rounds old: a load balancer leads to only one node in each round.
+    """
 
     def __init__(self, scraper: "Scraper") -> None:
         self._scraper = scraper
-        self._before: list[Scrape] = []
+        self._previous: dict[str | None, Scrape] = {}  # by node
 
     async def start(self) -> None:
         """Scrape the first round. Raises an error if no node responds."""
-        self._before = await self._scraper.round()
-        _require_response(self._before)
+        await self._scrape()
 
     async def next(self) -> "Frame":
         """The next frame. Raises an error if no node responds."""
         from kvcli.top.frame import frame
 
-        now = await self._scraper.round()
-        _require_response(now)
-        current = frame(now, self._before)
-        self._before = now
-        return current
+        before = list(self._previous.values())
+        return frame(await self._scrape(), before)
 
+    async def _scrape(self) -> "list[Scrape]":
+        scrapes = await self._scraper.round()
+        failures = [scrape.view for scrape in scrapes if isinstance(scrape.view, Exception)]
+        if len(failures) == len(scrapes):
+            raise failures[0]
 
-def _require_response(scrapes: "list[Scrape]") -> None:
-    failures = [each.view for each in scrapes if isinstance(each.view, Exception)]
-    if len(failures) == len(scrapes):
-        raise failures[0]
+        self._previous |= {scrape.name: scrape for scrape in scrapes}
+        return scrapes

@@ -22,8 +22,8 @@ _SCRAPE_S_MAX: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Scrape:
-    """The responses of one endpoint. `name` is its node, if known; `at` is the monotonic time of the response; `given`
-    is false for an endpoint that was discovered.
+    """The responses of one endpoint. `name` is the node that sent the metrics, or without them the view, if any; `at`
+    is the monotonic time of the response; `given` is false for an endpoint that was discovered.
     """
 
     endpoint: str
@@ -75,4 +75,7 @@ class Scraper:
             at, samples = time.monotonic(), read(text)
         except (KvError, LocalError, ValueError) as error:
             return Scrape(endpoint, view.node, view, error)
-        return Scrape(endpoint, view.node, view, samples, at)
+
+        # Behind a load balancer, the view and the metrics may come from different nodes.
+        name = next((labels["node"] for labels, _ in samples.rows("kv_node_info")), view.node)
+        return Scrape(endpoint, name, view, samples, at)

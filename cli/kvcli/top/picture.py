@@ -33,7 +33,7 @@ def picture(shown: Frame, width: int = 80) -> "Group":
     parts += (
         [_loads(shown, width)]
         if shown.loads
-        else [Text("no requests" if shown.seconds else "rates appear in the next frame")]
+        else [Text("no requests" if shown.seconds else "rates appear once a node has responded twice")]
     )
     if shown.statuses:
         parts.append(

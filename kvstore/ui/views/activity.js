@@ -1,4 +1,4 @@
-// Live charts of the metrics of the node that serves the page.
+// Live charts of the metrics of one node.
 import { Chart } from "../charts.js";
 import { el, update } from "../dom.js";
 import { bytes, rate, seconds } from "../format.js";
@@ -121,13 +121,14 @@ export const mount = (host) => mountCharts(host, CHARTS);
 // Appends the charts to `host` and keeps them current. Returns a function that closes them.
 export function mountCharts(host, definitions) {
   const problems = el("div");
+  const source = el("div");
   const charts = definitions.map(([title, about, format, series]) => {
     const chart = new Chart(title, about, series.map(([label, name]) => ({ label, colour: name })), format);
     return { chart, series };
   });
   // Each point is computed once, because its pair of samples does not change.
   const points = new WeakMap();
-  host.append(problems, el("div", { class: "charts" }, charts.map(({ chart }) => chart.figure)));
+  host.append(problems, source, el("div", { class: "charts" }, charts.map(({ chart }) => chart.figure)));
 
   function pointsOf(before, now) {
     if (!points.has(now)) points.set(now, charts.map(({ series }) => series.map(([, , compute]) => compute(before, now))));
@@ -138,6 +139,7 @@ export function mountCharts(host, definitions) {
     const { samples, metricsError, clusterError } = live;
     // If the whole node fails, the header says so.
     update(problems, metricsError && !clusterError && loadNotice(metricsError));
+    update(source, live.hasSeveralNodes && el("p", { class: "soft" }, `This address leads to several nodes. The charts show ${samples[0].node}.`));
     const times = samples.slice(1).map((sample) => sample.time);
     const values = samples.slice(1).map((sample, at) => pointsOf(samples[at], sample));
     charts.forEach(({ chart, series }, which) => {

@@ -1,11 +1,15 @@
 """`kv top`: figures computed from two rounds of metrics, and their display."""
 
 import io
+import itertools
+import json
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from rich.console import Console
 
+from kvcli import main
 from kvcli.metrics.metrics_text import Buckets, Samples, read
 from kvcli.metrics.scraping import Scrape
 from kvcli.top.frame import Frame, frame
@@ -206,3 +210,21 @@ class TestBuckets:
         monkeypatch.setattr("kvcli.limits.METRICS_SAMPLES_MAX", 2)
         with pytest.raises(ValueError, match="more than 2 samples"):
             read('# TYPE a gauge\na{x="1"} 1\na{x="2"} 1\na{x="3"} 1\n')
+
+
+def test_idle_nodes_behind_a_load_balancer_show_no_load(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    balancer = AsyncMock()
+    balancer.cluster.return_value = view("n1", up="")
+    balancer.metrics.side_effect = itertools.cycle(
+        f'kv_node_info{{node="{node}"}} 1\nkv_http_requests_total{{route="/v1/kv",status="200"}} {requests}\n'
+        for node, requests in (("n1", 10), ("n2", 5_000))
+    )
+    monkeypatch.setattr("kvcli.connection.settings.Settings.client", lambda *_, **__: balancer)
+    monkeypatch.setattr("asyncio.sleep", AsyncMock())
+
+    assert main.run(["top", "--endpoints", "http://balancer:1", "--count", "3", "-o", "json"]) == 0
+    frames = map(json.loads, capfd.readouterr().out.splitlines())
+    rates = [[node["requests_hz"] for node in shown["nodes"]] for shown in frames]
+    assert rates == [[None, None, None], [0, None, None], [None, 0, None]]
