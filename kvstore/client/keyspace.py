@@ -2,20 +2,23 @@
 
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from heapq import nlargest
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.results import bytes_field, decode_json, foreign
-from kvstore.client.transport import Request
-from kvstore.errors import RouteNotFound
+from kvstore.client.transport import Reply, Request
+from kvstore.errors import Compacted, RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json, part_json
 
 T = TypeVar("T")
+
+# A random choice among five nodes misses one of them this often for less than one page in a million.
+_PAGE_ATTEMPTS_MAX: Final = 64
 
 _Parameters = Sequence[tuple[str, str | bytes | float | None]]
 
@@ -182,11 +185,20 @@ class KeyspaceCalls(Calls):
         while True:
             request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, None, write=False)
             with _naming_version():
-                page = decode_json((await self._send(request, timeout_s)).body, read=True)
+                page = decode_json((await self._request_page(request, timeout_s)).body, read=True)
             yield page
             cursor = page.get("cursor")
             if cursor is None:
                 return
+
+    async def _request_page(self, request: Request, timeout_s: Duration | None) -> Reply:
+        """Once a large key has changed, only the node that sent its first part has the rest. A load balancer may choose
+        another node for each request, so a refused request is repeated.
+        """
+        for _ in range(_PAGE_ATTEMPTS_MAX - 1):
+            with suppress(Compacted):
+                return await self._send(request, timeout_s)
+        return await self._send(request, timeout_s)
 
 
 @contextmanager

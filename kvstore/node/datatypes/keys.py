@@ -135,7 +135,10 @@ def dump(
             return dumps.page(_state_with_pending_writes(state), cursor, end, limit, copies, state.clock_ms)
         except dumps.KeyChanged:
             name = permissions.key_for_message(cursor.position.name)
-            detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
+            detail = (
+                f"{name} has changed since its first part was read, and this node has no copy of it; start again. "
+                "If a load balancer spreads the requests over several nodes, connect to one node instead"
+            )
             raise Compacted(detail, read=True) from None
 
     return Query(

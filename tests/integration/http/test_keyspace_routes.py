@@ -1,5 +1,6 @@
 """The HTTP routes for keys of all types, through the Python client: bounded pages, large keys, and bad input."""
 
+import itertools
 import json
 from collections.abc import AsyncIterator
 
@@ -66,6 +67,30 @@ async def test_another_node_continues_dumping_a_large_key_only_if_it_is_unchange
     async with serving(store) as other:
         with pytest.raises(Compacted, match="'q' has changed"):
             await fetch_page(other, "/v1/dump", cursor=cursor)
+
+
+async def test_dump_behind_a_load_balancer_finds_its_node_or_names_the_cause(
+    store: MemoryStore, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def dump_while_the_key_changes() -> list[bytes]:
+        fill(store, KeyPart(b"q", "list", jobs))
+        dumped: list[bytes] = []
+        async for part in client.dump():
+            dumped += part.elements
+            fill(store, KeyPart(b"q", "list", [b"new"]))
+        return dumped
+
+    jobs = ELEMENTS * 50
+    async with serving(store) as other:
+        send_to_first = client._send
+        monkeypatch.setattr(client, "_send", lambda *arguments: next(turns)(*arguments))
+
+        turns = itertools.cycle([send_to_first, other._send, other._send])
+        assert await dump_while_the_key_changes() == jobs
+
+        turns = itertools.chain([send_to_first], itertools.repeat(other._send))
+        with pytest.raises(Compacted, match="load balancer"):
+            await dump_while_the_key_changes()
 
 
 async def test_a_page_of_a_dump_is_bounded_in_bytes(store: MemoryStore, client: AsyncClient) -> None:
