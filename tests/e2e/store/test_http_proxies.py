@@ -1,5 +1,7 @@
-"""The shipped HAProxy file and the manual's nginx example never send a write to a second node."""
+"""The shipped HAProxy file and the manual's nginx example: where requests go, and `kv` behind them."""
 
+import io
+import json
 import os
 import re
 import shutil
@@ -10,11 +12,13 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from queue import Queue
-from threading import Thread
+from threading import Event, Thread
 
 import pytest
 
 from kvcluster.topology import HOST, free_ports
+from kvstore.client import Client, KeyPart
+from tests.support.cli.kv_command import Kv
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -160,6 +164,139 @@ def test_haproxy_takes_writes_at_level_one_without_a_majority(steady_cluster, co
     assert request("PUT", f"/v1/kv/k?level=all&timeout_ms={PATIENCE_S * 1000}").status == 200
     cluster.kill(nodes[0].name)
     cluster.kill(nodes[1].name)
-    wait_for(lambda: request("GET", "/readyz").headers["Ready"] == "0")
+    wait_until_ready(connection, 0)
 
     wait_for(lambda: request("PUT", "/v1/kv/k?level=one").status == 202)
+
+
+class NumberedNode(BaseHTTPRequestHandler):
+    """Answers with its port. A backup takes three requests. A PUT freezes the node until its server's `thaw` is set."""
+
+    protocol_version = "HTTP/1.1"
+
+    def handle(self):
+        with suppress(ConnectionError):  # HAProxy ends its checks with a reset
+            super().handle()
+
+    def do_GET(self):
+        self.server.thaw.wait()
+        status = 200
+        if self.path == "/readyz" and not self.server.is_ready:
+            status = 503
+        elif self.path.startswith("/v1/snapshot"):
+            self.server.backup_requests += 1
+            status = 202 if self.server.backup_requests < 3 else 200
+
+        self.send_response(status)
+        self.send_header("Port", self.server.server_port)
+        self.send_header("KV-Applied-Index", 1 << 40)
+        self.send_header("Content-Length", 0)
+        self.end_headers()
+
+    def do_PUT(self):
+        self.server.thaw.clear()
+        self.server.thaw.wait()
+
+
+@pytest.fixture(params=["ready", "running"])
+def numbered_nodes(request, connect_through):
+    """The servers of three such nodes, and a connection to HAProxy. There is a case for each of its backends."""
+    is_ready = request.param == "ready"
+    with ExitStack() as stack:
+        servers = [stack.enter_context(ThreadingHTTPServer((HOST, 0), NumberedNode)) for _ in range(3)]
+        for server in servers:
+            server.is_ready = is_ready
+            server.backup_requests = 0
+            server.thaw = Event()
+            server.thaw.set()
+            Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+            stack.callback(server.shutdown)
+            stack.callback(server.thaw.set)
+
+        connection = connect_through("haproxy", [f"{HOST}:{server.server_port}" for server in servers])
+        wait_until_ready(connection, 3 if is_ready else 0)
+        yield servers, connection
+
+
+def response_header(connection, name):
+    connection.request("GET", "/livez")
+    with connection.getresponse() as response:
+        response.read()
+        return response.headers[name]
+
+
+def wait_until_ready(connection, count):
+    """Wait until HAProxy takes `count` nodes for ready."""
+
+    def has_count():
+        with closing(connection), suppress(ConnectionError):  # HAProxy ends the requests at a node that it marks down
+            return response_header(connection, "Ready") == str(count)
+
+    wait_for(has_count)
+
+
+def test_haproxy_spreads_connections_and_keeps_each_at_its_node(numbered_nodes):
+    servers, connection = numbered_nodes
+    reached = set()
+    for _ in servers:
+        ports = {response_header(connection, "Port") for _ in range(6)}
+        assert len(ports) == 1
+        reached |= ports
+        connection.close()
+    assert len(reached) == len(servers)
+
+
+def test_haproxy_ends_the_requests_at_a_frozen_node(numbered_nodes):
+    _, connection = numbered_nodes
+    connection.request("PUT", "/v1/kv/k")
+    with suppress(ConnectionError), connection.getresponse() as response:
+        assert response.status in (502, 503)
+
+
+def test_haproxy_sends_all_requests_of_a_backup_to_one_node(numbered_nodes):
+    servers, connection = numbered_nodes
+    with Client(f"http://{HOST}:{connection.port}", discover=False) as client:
+        client.backup(io.BytesIO())
+    assert sorted(server.backup_requests for server in servers) == [0, 0, 3]
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_main_commands(proxy, steady_cluster, connect_through, tmp_path, monkeypatch, capfdbinary):
+    cluster = steady_cluster(3)
+    connection = connect_through(proxy, [node.http.removeprefix("http://") for node in cluster.topology.nodes])
+    if proxy == "haproxy":
+        wait_until_ready(connection, 3)
+    endpoint = f"http://{HOST}:{connection.port}"
+    kv = Kv([endpoint], monkeypatch, capfdbinary)
+
+    kv("put", "app/a", "1", "--level", "all")
+    receipt = kv.json("put", "app/b", "2", "--level", "one")["receipt"]
+    wait_for(lambda: kv.exit_code("receipt", receipt) == 0)
+    kv("import", "-", stdin="app/c=3")
+    kv("delete", "app/a")
+    assert kv("get", "app/b").strip() == "2"
+    assert kv("export", "--format", "env", "--strip-prefix", "app/") == "b=2\nc=3\n"
+    assert "app/a" in kv("watch", "app/a", "--from", "1", "--limit", "1")
+    assert "app/" in kv("du")
+
+    with kv.start("lock", "job", "--", "echo", "held") as holder:
+        assert holder.communicate(timeout=PATIENCE_S)[0] == "held\n"
+
+    backup = str(tmp_path / "backup")
+    kv("snapshot", "save", backup)
+    assert kv("snapshot", "get", backup, "app/c").strip() == "3"
+
+    assert len(kv.json("status")["members"]) == 3
+    assert "n3" in kv("member", "list")
+    for line in kv("top", "--count", "4", "--interval", "0.5", "-o", "json").splitlines():
+        assert [load for load in json.loads(line)["loads"] if load["kind"] != "other"] == []
+
+    # An export of a large key that changes after its first part.
+    jobs = [b"%d" % number for number in range(4_000)]
+    kv("import", "-", stdin=json.dumps({"key": "jobs", "type": "list", "value": [job.decode() for job in jobs]}))
+    with Client(endpoint, discover=False, timeout_s=PATIENCE_S) as client:
+        exported = []
+        for part in client.dump(key="jobs"):
+            exported += part.elements
+            client.restore([KeyPart(b"jobs", "list", [b"new"])])
+    assert exported == jobs
