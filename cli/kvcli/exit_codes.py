@@ -89,13 +89,13 @@ def has_unknown_outcome(error: KvError | LocalError) -> bool:
 
 @contextmanager
 def advising_on_unknown_outcome(path: str) -> Iterator[None]:
-    """If the command `path` ends with an unknown outcome and has no advice of its own, add how to find out."""
+    """If the command `path` ends with an unknown outcome and has no advice of its own, add what shows its effect."""
     try:
         yield
     except (KvError, LocalError) as error:
         check = _CHECKS.get(path) or _CHECKS.get(path.partition(" ")[0])
         if check and has_unknown_outcome(error) and not notes(error):
-            error.add_note(f"To find out: {check}.")
+            error.add_note(f"Once it has, this shows it: {check}.")
         raise
 
 
@@ -142,7 +142,7 @@ def _outcome(error: KvError) -> str:
 
 
 def _unknown(error: KvError | LocalError) -> str:
-    return _UNKNOWN + ("." if notes(error) else ": check before you repeat it.")
+    return _UNKNOWN + ("." if notes(error) else ", even if a read does not show it yet.")
 
 
 def _sentence(text: str) -> str:

@@ -60,7 +60,8 @@ class AsyncClient(
     taken effect raises ConnectionLost, or a KvError whose `outcome` is "unknown".
 
     Writes are retried after failures and still applied once: at levels quorum and all in a replicated session, at level
-    one under a random idempotency key. With your own `idempotency_key`, another process may repeat the write, too.
+    one under a random idempotency key. To repeat a write yourself, pass the same `idempotency_key` to every attempt,
+    including the first. A read cannot show that a write with an unknown outcome has failed.
     """
 
     def __init__(

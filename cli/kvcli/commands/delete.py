@@ -120,7 +120,7 @@ def _delete_string(
                 return None
             raise
 
-    with idempotent(key, level, idempotency_key) as name:
+    with idempotent(idempotency_key) as name:
         removed = run_with_client(lambda client: remove(client, name))
     if removed is None:
         _show(0, None, dry_run=False)

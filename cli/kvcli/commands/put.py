@@ -71,7 +71,7 @@ def put(
         )
     data = _standard_input() if value == "-" else key_bytes(value)
     target = key_bytes(key)
-    with idempotent(target, level, idempotency_key) as name:
+    with idempotent(idempotency_key) as name:
         written = run_with_client(
             lambda client: client.put(
                 target,

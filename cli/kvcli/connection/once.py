@@ -9,7 +9,6 @@ import click
 
 from kvcli.exit_codes import has_unknown_outcome, of_write
 from kvcli.help.pages import Choice
-from kvcli.options import key_text
 from kvstore.errors import CannotConnect, KvError, LocalError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -36,7 +35,7 @@ def write_options(command: F) -> F:
 
 
 @contextmanager
-def idempotent(key: bytes, level: str, given: str | None) -> Iterator[str]:
+def idempotent(given: str | None) -> Iterator[str]:
     """Yield the given idempotency key, or a random one. Errors with an unknown outcome get a note on how to retry."""
     import secrets
 
@@ -48,20 +47,18 @@ def idempotent(key: bytes, level: str, given: str | None) -> Iterator[str]:
         raise
     except (KvError, LocalError) as error:
         if has_unknown_outcome(error):
-            error.add_note(_unknown_outcome_hint(key, level, name))
+            error.add_note(_unknown_outcome_hint(name))
         elif isinstance(error, KvError) and error.outcome == "committed":
             error.add_note(_wait_hint(name))
         raise
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note(_unknown_outcome_hint(key, level, name))
+        interrupt.add_note(_unknown_outcome_hint(name))
         raise
 
 
-def _unknown_outcome_hint(key: bytes, level: str, name: str) -> str:
-    # Only a read at level all is certain to see a write at level one.
-    reading = f"kv get {shlex.quote(key_text(key))}" + (" --level all" if level == "one" else "")
+def _unknown_outcome_hint(name: str) -> str:
     return (
-        f"To find out: {reading}; or repeat the command with --idempotency-key {shlex.quote(name)}: "
+        f"To retry safely, repeat the command with --idempotency-key {shlex.quote(name)}: "
         "it is applied only once and returns the original result."
     )
 

@@ -106,7 +106,7 @@ PREFIXES: Final[dict[type[KvError], str]] = {
 # What each prefix tells a client, in the order of the page (docs/reference/redis-commands.md).
 MEANINGS: Final = {
     "ERR": "the command is unknown, not supported, malformed or out of bounds; nothing was applied",
-    UNKNOWN_OUTCOME: "the write may or may not have taken effect, or may yet: read before you write again",
+    UNKNOWN_OUTCOME: "the write may or may not have taken effect, or may yet, even if a read does not show it",
     LEVEL_NOT_MET: "at level `all`: the write is committed and stays, but is not known to be on every voter",
     "NOQUORUM": "a majority of the voters cannot be reached; nothing was applied",
     "NOLEADER": "there is no leader at the moment; nothing was applied",

@@ -151,7 +151,7 @@ def check_each_lost_response(row, fault, **options):
 def test_advice_after_a_lost_response_fits_the_command(command, check):
     with TableStore() as store:
         lose_response(store, 0, node_freezes)
-        assert f"To find out: {check}" in store.run(with_timeout(command)).messages
+        assert f"Once it has, this shows it: {check}" in store.run(with_timeout(command)).messages
 
 
 long = partial(pytest.param, marks=pytest.mark.long)

@@ -245,14 +245,14 @@ def test_every_listed_mutating_command_exists() -> None:
 E = TypeVar("E", errors.KvError, errors.LocalError)
 
 
-def as_write_error(error: E, level: str = "quorum") -> E:
+def as_write_error(error: E) -> E:
     """`error` as a writing command raises it."""
-    with pytest.raises(type(error)), idempotent(b"a key", level, "order-66"):
+    with pytest.raises(type(error)), idempotent("order-66"):
         raise error
     return error
 
 
-def test_interrupted_write_explains_how_to_check_its_outcome(
+def test_interrupted_write_explains_how_to_repeat_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def interrupted(*_: object) -> None:
@@ -261,11 +261,11 @@ def test_interrupted_write_explains_how_to_check_its_outcome(
     monkeypatch.setattr("kvcli.commands.put.run_with_client", interrupted)
     assert main.run(["put", "k", "v", "--idempotency-key", "order 66"]) == Exit.INTERRUPTED
     stderr = capsys.readouterr().err
-    assert "To find out: kv get k; or repeat the command with --idempotency-key 'order 66'" in stderr
+    assert "To retry safely, repeat the command with --idempotency-key 'order 66'" in stderr
 
 
 def test_each_call_has_an_idempotency_key_of_its_own() -> None:
-    with idempotent(b"k", "quorum", None) as first, idempotent(b"k", "quorum", None) as second:
+    with idempotent(None) as first, idempotent(None) as second:
         assert len(first) == len(second) == 32
         assert first != second
 
@@ -293,10 +293,8 @@ def test_error_messages_match_the_golden_file() -> None:
         errors.NotAVoter("n4 is no voter: its disk alone would promise nothing"),
         errors.Divergence("n1 and n2 hold different values", read=True),
         as_write_error(errors.DeadlineExceeded("the write was not committed in time")),
-        as_write_error(errors.ConnectionLost("http://127.0.0.1:8480: connection reset by peer"), level="one"),
-        as_write_error(
-            errors.DeadlineExceeded("not known to be on n3", outcome="committed", missing=("n3",)), level="all"
-        ),
+        as_write_error(errors.ConnectionLost("http://127.0.0.1:8480: connection reset by peer")),
+        as_write_error(errors.DeadlineExceeded("not known to be on n3", outcome="committed", missing=("n3",))),
         as_write_error(errors.NoQuorum("1 of 3 voters is reachable")),
         as_write_error(errors.CannotConnect("http://127.0.0.1:8480: connection refused")),
         errors.CorruptData("n1/journal/1.log", 4096, "a checksum is wrong", "Restore the node from the others."),
