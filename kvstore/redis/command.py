@@ -71,6 +71,9 @@ class Client(Protocol):
         script, where popped elements are not handed out. `deadline`: that of the transaction.
         """
 
+    def on_script_command(self, command: Command, arguments: list[bytes]) -> None:
+        """Note a command that a script calls, which decides how a failure of the script is reported."""
+
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client may do it (NOAUTH, NOPERM)."""
 
@@ -257,8 +260,6 @@ class Session:
         self.database = 0
         self.prefix = b""
         """What the keys of the selected database begin with."""
-        self.command_uses_collections = False
-        """Whether the current command, transaction or script uses collections or channels (`connections.retries`)."""
 
     @property
     def mode(self) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.model.features import PENDING_GUARDS
 from kvstore.redis import lua
-from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, Session, integer, upper
+from kvstore.redis.command import Client, Command, Session, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.groups import ScriptAcks
 from kvstore.redis.commands.idioms import Idiom
@@ -190,6 +190,7 @@ class _ScriptCommands:
             if self._read_only and command.writes:
                 raise CommandError("Write commands are not allowed from read-only scripts.")
             command.add_key_prefix(words, self._prefix)
+            self._client.on_script_command(command, words)
             reply = await self._run(self._call_of(command, words))
         except CommandError as error:
             return error.reply
@@ -297,8 +298,6 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
         raise CommandError(f"This Redis command is not allowed from script: '{command.name}'")
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
         raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
-    if command.group in COLLECTION_GROUPS:
-        client.session.command_uses_collections = True
     return command
 
 

@@ -7,6 +7,7 @@ pipeline.py             consecutive writes that share an atomic batch
 pipelined_reads.py      consecutive reads that share a wait for the cluster
 input.py, output.py     the bounded queues between the socket and the commands
 retries.py              which errors invite the client to retry
+destructive_reads.py    the writes that lose data if a library repeats them
 refused_pipeline.py     the errors for a pipeline that does not fit into memory
 access.py               what a command needs of `kvstore.service`: its permission check and its audit record
 subscription_guard.py   ends the subscriptions of users who have lost their permission

@@ -6,18 +6,19 @@ Client libraries retry only after LOADING or a closed connection, and many then 
 2. A refused subscription closes the connection instead: libraries subscribe again only when they reconnect.
    The same holds for SELECT, MULTI and KV.LEVEL, without which later commands would run with another meaning.
 3. An unknown outcome on a collection or channel closes it too. Job libraries would stop at that error, and they
-   deliver at least once anyway.
+   deliver at least once anyway. But a write that may have taken data for good gets the error (`destructive_reads`).
 4. None of this applies once a write of the pipeline may have been applied. The error is then sent as it is. A write
    that is known to have changed nothing, such as a pop from an empty queue, does not count.
 
 The protocol does not mark the end of a pipeline: `Input.is_within_pipeline` estimates it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.model.primitives import Level
-from kvstore.redis.command import Command, Session
+from kvstore.redis.command import COLLECTION_GROUPS, Command, Session
+from kvstore.redis.connections.destructive_reads import is_destructive, returns_data
 from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUTCOME, code_of, is_transient
 from kvstore.redis.wire.replies import NIL_ARRAY, Error, Reply
 
@@ -45,13 +46,27 @@ def _may_follow_write(error: Error, command: Command) -> bool:
 class RetryPolicy:
     """Tracks the current pipeline of one connection. `clock` returns the loop's time."""
 
-    __slots__ = ("_clock", "_has_submitted", "_refused_at_s", "_session", "has_written", "refusal")
+    __slots__ = (
+        "_clock",
+        "_has_submitted",
+        "_is_destructive",
+        "_refused_at_s",
+        "_session",
+        "_uses_collections",
+        "has_read",
+        "has_written",
+        "refusal",
+    )
 
     def __init__(self, session: Session, clock: Callable[[], float]) -> None:
         self._session = session
         self._clock = clock
         self._refused_at_s = 0.0
         self._has_submitted = False
+        self._uses_collections = False  # or channels; of the current command, transaction or script
+        self._is_destructive = False
+        self.has_read = False
+        """Whether the pipeline has a command that returns data."""
         self.has_written = False
         """Whether a write of the pipeline may have been applied."""
         self.refusal: Error | None = None
@@ -61,6 +76,29 @@ class RetryPolicy:
         """The client has the replies to all earlier commands, so it will not repeat them."""
         self.has_written = False
         self.refusal = None
+        if self._session.queue is None:  # a transaction can span several pipelines
+            self.has_read = False
+
+    def on_command(self, command: Command, arguments: Sequence[bytes], *, in_script: bool = False) -> None:
+        """A command begins, or is queued in a transaction."""
+        is_nested = in_script or self._session.queue is not None
+        if not is_nested:
+            self._uses_collections = False
+            self._is_destructive = False
+
+        if command.group in COLLECTION_GROUPS or (command.name == "PUBLISH" and not in_script):
+            self._uses_collections = True
+        if not command.writes:
+            self.has_read |= returns_data(command)
+        elif is_destructive(self._session, command, arguments, is_nested=is_nested, follows_read=self.has_read):
+            self._is_destructive = True
+
+    def on_batch_failed(self, commands: Sequence[tuple[Command, list[bytes]]]) -> None:
+        """The current command has shared its write with `commands`, so a closed connection would repeat them all."""
+        self._is_destructive = any(
+            is_destructive(self._session, command, arguments, is_nested=False, follows_read=self.has_read)
+            for command, arguments in commands
+        )
 
     def on_write(self) -> None:
         """The executor submits changes of the current command."""
@@ -96,6 +134,6 @@ class RetryPolicy:
                 self.refusal = error
                 self._refused_at_s = self._clock()
             return Error(b"%b %b" % (LOADING.encode(), error))
-        if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._session.command_uses_collections:
-            return None
+        if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._uses_collections:
+            return error if self._is_destructive else None
         return error

@@ -9,6 +9,7 @@ from kvstore import limits
 from kvstore.auth import Authenticator
 from kvstore.errors import DeadlineExceeded, NoLeader, NoQuorum, Overloaded, TooManyTries, Unavailable
 from kvstore.redis.connections import execution
+from kvstore.redis.transactions.executor import Executor
 from kvstore.redis.wire.error_replies import parse_error
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -147,7 +148,7 @@ async def test_error_of_a_script_is_never_made_retryable(redis):
     [
         ("SUBSCRIBE news", NoQuorum("why"), "-NOQUORUM why"),
         ("PSUBSCRIBE n*", NoQuorum("why"), "-NOQUORUM why"),
-        ("SPOP jobs", DeadlineExceeded("why"), "-UNKNOWNOUTCOME why"),
+        ("LPOP jobs", DeadlineExceeded("why"), "-UNKNOWNOUTCOME why"),
     ],
 )
 async def test_connection_closes_in_place_of_an_error_only_before_a_write(redis, failures, command, error, reply):
@@ -162,6 +163,73 @@ async def test_unknown_outcome_of_a_push_closes_the_connection(server, redis):
     server.store.fail = DeadlineExceeded("the leader is gone")
     redis.write("RPUSH q a")
     assert await redis.read_until_closed() == []
+
+
+async def last_reply_after_a_timeout(redis, monkeypatch, pipelines):
+    """Send `pipelines`, separated by "|", while every atomic batch times out. None if the connection closes."""
+    if "EVAL" in pipelines:
+        pytest.importorskip("lupa")
+    await redis.pipeline("RPUSH q a; SADD s a; ZADD z 0 a; HSET h f a; SET k a; XADD x 1 f a; XGROUP CREATE x g 0")
+
+    async def time_out(*_):
+        raise DeadlineExceeded("why")
+
+    monkeypatch.setattr(Executor, "write_steps", time_out)
+    *earlier, last = pipelines.split(" | ")
+    for pipeline in earlier:
+        await redis.pipeline(pipeline)
+    commands = [*last.split("; "), "QUIT"]
+    redis.writer.write("".join(f"{command}\r\n" for command in commands).encode())
+    replies = await redis.read_until_closed()
+    return replies[-2] if len(replies) == len(commands) else None
+
+
+@pytest.mark.parametrize(
+    "pipelines",
+    [
+        "SPOP s",
+        "LTRIM q 1 -1",
+        "ZREMRANGEBYRANK z 0 0",
+        "RPUSH log a; LTRIM q 1 -1",
+        "HGETALL h; HDEL h f",
+        "ZRANGE z 0 -1; PING; RPUSH log a; ZREMRANGEBYSCORE z 0 1",
+        "MULTI; LPOP q; RPUSH log a; EXEC",
+        "MULTI | BZPOPMIN z 0 | EXEC",
+        "MULTI; LRANGE q 0 0; LTRIM q 1 -1; EXEC",
+        "MULTI | SMEMBERS s | DEL s | EXEC",
+        "MULTI; HGET h f; HSET h f 0; EXEC",
+        "MULTI; GETDEL k; SREM s a; EXEC",
+        "MULTI; SET k 0 get; SADD s b; EXEC",
+        "MULTI; XREADGROUP GROUP g c NOACK STREAMS x >; SADD s b; EXEC",
+        "WATCH z | ZRANGE z 0 0 | MULTI; ZREM z a; EXEC",
+        "EVAL return(redis.call([[LPOP]],[[q]])) 0",
+        "EVAL return{redis.call([[HVALS]],[[h]]),redis.call([[DEL]],[[h]])} 0",
+        "LLEN q | INCR n",
+    ],
+)
+async def test_write_that_a_library_must_not_repeat_reports_its_unknown_outcome(redis, monkeypatch, pipelines):
+    assert await last_reply_after_a_timeout(redis, monkeypatch, pipelines) == "-UNKNOWNOUTCOME why"
+
+
+@pytest.mark.parametrize(
+    "pipelines",
+    [
+        "BRPOP q 0",
+        "BLMOVE q working LEFT RIGHT 0",
+        "RPUSH q b; HDEL h f",
+        "MULTI; ZREM z a; HDEL h f; EXEC",
+        "MULTI; SET k get; PUBLISH done k; EXEC",
+        "MULTI; HGET h f; RPUSH q b; EXEC",
+        "MULTI; LLEN q; DEL q; EXEC",
+        "HGETALL h | HDEL h f",
+        "SPOP s | RPUSH q b",
+        "MULTI; LPOP q; DISCARD; RPUSH q b",
+        "WATCH s | SMEMBERS s | MULTI; ZREM z a; EXEC",
+        "EVAL return(redis.call([[RPUSH]],[[q]],1)) 0",
+    ],
+)
+async def test_write_that_takes_nothing_for_good_closes_the_connection(redis, monkeypatch, pipelines):
+    assert await last_reply_after_a_timeout(redis, monkeypatch, pipelines) is None
 
 
 async def test_info_reports_loading_while_the_node_cannot_serve(server):
