@@ -74,7 +74,7 @@ BOUNDS: Final = {
         auth_users_max auth_roles_max auth_user_roles_max auth_role_ranges_max
     """,
     (500, 2_000): """
-        RESERVE_BYTES_MIN RESULTS_BYTES_MAX LARGE_ANSWER_BYTES_MAX
+        RESERVE_BYTES_MIN RESULTS_BYTES_MAX LARGE_ANSWER_BYTES_MAX LARGE_RESULTS_BYTES_MAX
         ATOMIC_BATCH_WORK_UNITS_MAX SUBSCRIBERS_TABLE_BYTES_MAX
         answer_bytes_max kept_answer_bytes_max kept_answers_bytes_max streams_bytes_max session_window_ms
     """,

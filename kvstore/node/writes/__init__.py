@@ -12,7 +12,8 @@ The modules, in the order in which a follower's write meets them:
 These decide what the client is told when that fails:
 
     tickets.py            the leader's response is lost
-    repetitions.py        the write is refused, but an earlier attempt was applied
+    repetitions.py        the write has failed, but an earlier attempt was applied
+    large_results.py      the result of that attempt was too large to store
     refusals.py           the state machine refuses it
 
 May import the parts that `kvstore.node` lists below it, and the layers below that package.

@@ -3,6 +3,9 @@
 The leader makes one attempt for each call. Whether a write is attempted again is the follower's decision.
 """
 
+from operator import attrgetter
+from typing import Final
+
 from kvstore import limits, write_failures
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock, Stamp
@@ -20,22 +23,33 @@ from kvstore.node.peer_api import (
 from kvstore.node.store import Written
 from kvstore.node.writes import waiting_limit
 from kvstore.node.writes.awaited_writes import without_traceback
+from kvstore.node.writes.large_results import LargeResults
 from kvstore.node.writes.leader_writes import LeaderWrites
 from kvstore.node.writes.repetitions import with_first_outcomes
 from kvstore.node.writes.tickets import AcceptedTickets
+
+# The results in one response. The rest of its frame is for their other fields, and for errors.
+_RESPONSE_BYTES_MAX: Final = limits.FRAME_BYTES_MAX * 3 // 4
+_DETAIL: Final = attrgetter("result.detail")
 
 
 class ForwardedWrites:
     """Proposes the writes that followers forward, and responds with their outcomes."""
 
     def __init__(
-        self, context: NodeContext, proposals: Proposals, clock: HybridClock, leader_writes: LeaderWrites
+        self,
+        context: NodeContext,
+        proposals: Proposals,
+        clock: HybridClock,
+        leader_writes: LeaderWrites,
+        large_results: LargeResults,
     ) -> None:
         self._context = context
         self._engine = context.engine
         self._proposals = proposals
         self._clock = clock
         self._leader_writes = leader_writes
+        self._large_results = large_results
         self._accepted_tickets = AcceptedTickets(context)
 
         # Reserve a quarter of the call slots for peers' reads, drains and other calls.
@@ -88,7 +102,27 @@ class ForwardedWrites:
         finally:
             waiting_limit.release(self._proposals, waiting)
 
-        if {*map(type, attempts)} == {Written}:
-            return attempts
+        if {*map(type, attempts)} == {Written} and sum(map(len, map(_DETAIL, attempts))) <= _RESPONSE_BYTES_MAX:
+            return attempts  # the usual case, found without a call for each write
+
         # A refused write may be a repetition. The follower checks that too, but may not have applied the first attempt.
-        return with_first_outcomes(self._context, request.ops, request.level, attempts)
+        attempts = with_first_outcomes(self._context, self._large_results, request.ops, request.level, attempts)
+        return _within_one_response(attempts)
+
+
+def _within_one_response(attempts: list[Attempt]) -> list[Attempt]:
+    """`attempts`, in which the results that do not fit into one response are reported as unknown.
+
+    The follower recovers those as it does after a lost response: by their ticket, or by their names.
+    """
+    omitted = write_failures.error(write_failures.LEADER_SILENT, "the result did not fit into the leader's response")
+    room = _RESPONSE_BYTES_MAX
+    response: list[Attempt] = []
+    for attempt in attempts:
+        size = len(attempt.result.detail) if isinstance(attempt, Written) else 0
+        if size <= room:
+            response.append(attempt)
+            room -= size
+        else:
+            response.append(omitted)
+    return response

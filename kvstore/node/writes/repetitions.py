@@ -1,6 +1,7 @@
-"""The response to a named write that is refused before the log, although an earlier attempt has been applied.
+"""The response to a named write that has failed, although this node has applied an earlier attempt.
 
-"Not applied" would be true of this attempt only, and its client might send the write again under a new name.
+"Not applied" would be true of this attempt only, and its client might send the write again under a new name. "Unknown"
+would withhold a result that this node has.
 """
 
 from collections.abc import Sequence
@@ -14,34 +15,44 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.node.base.context import NodeContext
 from kvstore.node.store import Written
+from kvstore.node.writes.large_results import EXPIRED_RESULT, LargeResults
 from kvstore.node.writes.leader_writes import took_effect
 
 T = TypeVar("T")
 
 
 def with_first_outcomes(
-    context: NodeContext, ops: Sequence[Op], level: Level, attempts: Sequence[T]
+    context: NodeContext, results: LargeResults, ops: Sequence[Op], level: Level, attempts: Sequence[T]
 ) -> list[T | Written | KvError]:
-    """`attempts`, in which the refusal of each repetition is replaced by the outcome of its first attempt."""
-    return [
-        first_outcome(context, op, level, attempt) if isinstance(attempt, KvError) else attempt
-        for op, attempt in zip(ops, attempts, strict=True)
-    ]
+    """`attempts`, in which the failure of each repetition is replaced by the outcome of its first attempt."""
+    return [first_outcome(context, results, op, level, attempt) for op, attempt in zip(ops, attempts, strict=True)]
 
 
-def first_outcome(context: NodeContext, op: Op, level: Level, error: KvError) -> Written | KvError:
-    """The outcome of an earlier attempt of `op` if this node has applied one; otherwise `error`."""
-    if error.outcome != "not_applied" or isinstance(error, BadRequest):
-        return error
+def first_outcome(
+    context: NodeContext, results: LargeResults, op: Op, level: Level, attempt: T
+) -> T | Written | KvError:
+    """The outcome of an earlier attempt of `op`, if `attempt` has failed and this node knows one; else `attempt`."""
+    if not _lacks_result(attempt):
+        return attempt
     if context.fence.reason is not None:
-        return error  # this node's state may be wrong
+        return attempt  # this node's state may be wrong
     try:
-        result = context.state.machine.kept_result(op)
+        result = results.first_result(op)
     except ENCODE_ERRORS:
-        return error  # it was refused before the gate, and is too malformed to have a digest
+        return attempt  # it was refused before the gate, and is too malformed to have a digest
     if result is None:
-        return error
-    return committed_outcome(context, op, level, result, error.missing)
+        return attempt
+
+    missing = attempt.missing if isinstance(attempt, KvError) else ()
+    return committed_outcome(context, op, level, result, missing)
+
+
+def _lacks_result(attempt: object) -> bool:
+    if isinstance(attempt, Written):
+        return attempt.result == EXPIRED_RESULT  # the leader has not cached it, but this node may have
+    if isinstance(attempt, KvError):
+        return attempt.outcome in ("not_applied", "unknown") and not isinstance(attempt, BadRequest)
+    return False
 
 
 def committed_outcome(
@@ -50,9 +61,16 @@ def committed_outcome(
     """The outcome of `op`, which this node has applied with `result`. That proves only that a majority has it."""
     voters = len(context.engine.configuration.voters)
     if level is Level.ALL and took_effect(op, result):
-        # Unless a refusal has named them, any other voter may lack it: only the leader saw who confirmed it.
-        missing = missing or tuple(sorted({*context.engine.configuration.voters} - {context.engine.name}))
+        missing = missing or _unconfirmed_voters(context)
         return write_failures.error(
             write_failures.LEVEL_NOT_MET, required=voters, acked=majority(voters), missing=missing
         )
     return Written(result, majority(voters), majority(voters))
+
+
+def _unconfirmed_voters(context: NodeContext) -> tuple[str, ...]:
+    """The voters that may lack a write that this node has applied. Only the leader saw who confirmed it."""
+    engine = context.engine
+    others = sorted({*engine.configuration.voters} - {engine.name})
+    followers = [name for name in others if name != engine.leader]  # a leader has every committed write
+    return tuple(followers or others)

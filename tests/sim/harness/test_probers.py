@@ -185,7 +185,7 @@ def test_write_that_runs_again_below_its_floor_is_noticed():
 
 
 def test_refused_repetition_of_an_applied_write_is_noticed():
-    bug = patch.object(repetitions, "first_outcome", lambda _context, _op, _level, error: error)
+    bug = patch.object(repetitions, "first_outcome", lambda _context, _results, _op, _level, error: error)
     check_detection("repetitions", ISOLATION, bug, "an applied write is called not applied")
 
 

@@ -279,8 +279,22 @@ def test_write_at_all_that_is_found_in_the_log_does_not_claim_its_level(trio):
     trio.cluster.power_off(trio.leader)
 
     assert trio.outcome(put) == "committed"
-    assert set(put.exception().missing) == {trio.leader, trio.other}
+    assert set(put.exception().missing) == {trio.leader, trio.other} - {put.exception().leader}
     assert trio.times_applied() == 1
+
+
+@pytest.mark.parametrize(("voters", "round_trip_s", "name"), [(5, 0.02, None), (3, 0.002, b"name"), (3, 0.2, None)])
+def test_write_at_all_that_times_out_names_only_the_missing_voter(voters, round_trip_s, name):
+    with closing(new_cluster(voters, round_trip_s)) as cluster:
+        cluster.start_all()
+        cluster.run_for(5.0)
+        follower, stalled, *_ = (node for node in cluster.names if node != cluster.leader())
+        cluster.hang_disk(stalled, 60)
+
+        with pytest.raises(KvError) as failure:
+            cluster.run(start_write(cluster, follower, b"k", b"v", ALL, timeout_s=1.0, idempotency_token=name))
+
+    assert (failure.value.outcome, failure.value.missing) == ("committed", (stalled,))
 
 
 @pytest.mark.long
