@@ -149,7 +149,8 @@ async def test_state_is_built_over_several_turns(monkeypatch):
         turns += 1
 
     info, _ = transfer.receiver.commit()
-    assert turns >= transfer.jobs + len(list(transfer.snapshots.frames(info)))
+    frames = len(list(transfer.snapshots.frames(info)))
+    assert frames <= turns - transfer.jobs <= 2 * frames
 
 
 @pytest.mark.parametrize("turns", range(2), ids=["queued", "writing"])
