@@ -38,7 +38,7 @@ def fake_context(*, leads: bool) -> NodeContext:
         engine=engine,
         calls=SimpleNamespace(call=AsyncMock(), serve=Mock()),
         leaders=SimpleNamespace(attempts=attempts, election_wait_s=1.0, wait_for_running_election=AsyncMock()),
-        fence=SimpleNamespace(reason=None),
+        fence=SimpleNamespace(reason=None, check=Mock()),
         state=SimpleNamespace(machine=new_machine()),
     )
 

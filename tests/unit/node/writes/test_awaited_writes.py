@@ -1,0 +1,74 @@
+"""How the result of a write becomes a client's answer or error."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.errors import BadRequest, KvError, NotFound, StorageFull
+from kvstore.model import commands, results
+from kvstore.model.primitives import Level
+from kvstore.model.results import OpResult, WriteAnswer
+from kvstore.node.store import Acks, Written
+from kvstore.node.writes.awaited_writes import write_answer, write_through_log
+
+DELETE = commands.delete(b"k")
+DONE = OpResult(results.APPLIED, 7, 0)
+ABSENT = OpResult(results.NOT_FOUND, 7, 0)
+ACKS = Acks(10, required=2, acked=3, leader="n2")
+
+
+async def write(op, result, level=Level.QUORUM):
+    def submit(pending, ops, _level, _deadline):
+        pending.count = len(ops)
+        pending.on_result(["of an earlier write", result, "of a later write"], 1, ACKS)
+
+    return await write_through_log(Mock(submit=submit), op, level, timeout_s=1.0)
+
+
+async def test_write_returns_its_own_result_or_raises_its_error():
+    assert await write(DELETE, DONE) == Written(DONE, 2, 3)
+    with pytest.raises(StorageFull):
+        await write(DELETE, StorageFull("full"))
+
+
+async def test_write_through_the_log_cannot_have_level_one():
+    with pytest.raises(BadRequest, match="use quorum"):
+        await write(DELETE, DONE, Level.ONE)
+
+
+async def test_absent_key_is_an_error_only_for_a_delete():
+    assert (await write(commands.revoke(1), ABSENT)).result == ABSENT
+
+
+@pytest.mark.parametrize(
+    ("op", "result", "message", "fields"),
+    [
+        (DELETE, ABSENT, "absent", {}),
+        (DELETE, OpResult(results.PRECONDITION_FAILED, 7, 1), "mod_revision is 7", {"revision": 7}),
+        (DELETE, OpResult(results.PRECONDITION_FAILED, 0, 0), "absent", {"revision": 0}),
+        (commands.Compact(8), OpResult(results.COMPACTED, 7, 0), "not been reached", {}),
+        (commands.Compact(7), OpResult(results.COMPACTED, 7, 0), "already compacted", {}),
+        (commands.Compact(8), OpResult(results.FULL, 0, 0), "too many", {"retry_after_s": 5.0}),
+        (DELETE, OpResult(results.STREAM_FULL, 0, 0, results.STREAM_BOUNDS.encode()), "its oldest event", {}),
+    ],
+)
+async def test_refusal_has_its_reason_level_and_leader(op, result, message, fields):
+    with pytest.raises(KvError, match=message) as raised:
+        await write(op, result)
+
+    assert (raised.value.level, raised.value.leader) == (Level.QUORUM, "n2")
+    assert {name: getattr(raised.value, name) for name in fields} == fields
+
+
+def test_answer_claims_the_copies_that_its_write_has():
+    assert write_answer(DELETE, Level.ONE, "id", ACKS) == WriteAnswer(
+        b"k", None, None, Level.ONE, 1, 1, "pending", "id"
+    )
+    assert write_answer(DELETE, Level.QUORUM, DONE, ACKS) == WriteAnswer(
+        b"k", 7, 0, Level.QUORUM, 2, 3, "committed", None
+    )
+
+
+@pytest.mark.parametrize(("result", "error"), [(ABSENT, NotFound), (StorageFull("full"), StorageFull)])
+def test_answer_to_a_failed_write_is_its_error(result, error):
+    assert isinstance(write_answer(DELETE, Level.QUORUM, result, ACKS), error)

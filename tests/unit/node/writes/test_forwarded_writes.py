@@ -1,0 +1,112 @@
+"""What the leader responds to a follower's writes, and what it holds meanwhile."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvstore import limits, write_failures
+from kvstore.errors import BadRequest, NoLeader, Overloaded, StorageFull
+from kvstore.model import commands
+from kvstore.model.operations import op_bytes
+from kvstore.model.primitives import Level, Stamp
+from kvstore.model.results import APPLIED, OpResult
+from kvstore.node import peer_api
+from kvstore.node.store import Written
+from kvstore.node.writes.forwarded_writes import ForwardedWrites
+from kvstore.node.writes.repetitions import first_outcome
+from tests.support.store.fake_context import TERM, fake_context, started
+
+PUT = commands.put(b"k", b"v")
+WRITTEN = Written(OpResult(APPLIED, 7, 1), 2, 2)
+
+
+class Leader:
+    def __init__(self):
+        self.context = fake_context(leads=True)
+        self.context.engine.send_commit = Mock()
+        self.context.engine.status = lambda: SimpleNamespace(last_index=20)
+        self.waiting = SimpleNamespace(open=0, open_bytes=0)
+        self.clock = Mock(highest=lambda: Stamp(50, 0, "n1", 0))
+        self.propose = AsyncMock(return_value=[WRITTEN])
+        self.results = Mock(first_result=Mock(return_value=None))
+        ForwardedWrites(self.context, self.waiting, self.clock, Mock(propose=self.propose), self.results)
+
+    async def serve(self, method, request):
+        (handler,) = [call.args[1] for call in self.context.calls.serve.mock_calls if call.args[0] is method]
+        return (await started(handler("n2", request))).result()
+
+    async def write(self, method=peer_api.WRITES, **fields):
+        return await self.serve(method, method.request([PUT], Level.QUORUM, 1_000, **fields))
+
+
+@pytest.fixture
+async def leader():
+    return Leader()
+
+
+async def test_finished_call_holds_neither_room_nor_its_ticket(leader):
+    ticket = peer_api.TicketId(TERM, 7, 1)
+    assert (await leader.write(ticket=ticket)).outcomes == [peer_api.WriteResult.of(WRITTEN)]
+    leader.context.engine.send_commit.assert_called_once_with("n2")
+
+    assert (leader.waiting.open, leader.waiting.open_bytes) == (0, 0)
+    assert (await leader.serve(peer_api.CLOSE_TICKET, ticket)).index == 20
+
+
+async def test_leader_adopts_a_followers_clock_that_is_ahead(leader):
+    for ms in (49, 51):
+        await leader.write(stamp_time=(ms, 3))
+    leader.clock.observe.assert_called_once_with(Stamp(51, 3, "", 0))
+
+
+async def test_follower_refuses_forwarded_writes(leader):
+    leader.context.engine.leads = False
+    with pytest.raises(NoLeader):
+        await leader.write()
+
+
+@pytest.mark.parametrize(("total", "message"), [("open", r"\d writes are"), ("open_bytes", "bytes of writes are")])
+async def test_waiting_writes_may_reach_their_limits_but_not_exceed_them(leader, total, message):
+    leader.waiting.open = limits.PROPOSALS_PENDING_MAX - 1
+    leader.waiting.open_bytes = limits.PROPOSALS_PENDING_BYTES_MAX - op_bytes(PUT)
+    await leader.write()
+
+    vars(leader.waiting)[total] += 1
+    with pytest.raises(Overloaded, match=message):
+        await leader.write()
+
+
+async def test_single_write_of_the_earliest_releases_fails_as_a_whole_call(leader):
+    leader.propose.side_effect = [[WRITTEN], [None], [StorageFull("full")]]
+    expected = peer_api.SingleWriteResponse(peer_api.WriteResult.of(WRITTEN), 50, 0)
+    assert await leader.write(peer_api.SINGLE_WRITE) == expected
+
+    for error in (NoLeader, StorageFull):
+        with pytest.raises(error):
+            await leader.write(peer_api.SINGLE_WRITE)
+
+
+@pytest.mark.parametrize(
+    ("error", "fence", "is_replaced"),
+    [
+        (StorageFull("full"), None, True),
+        (StorageFull("full"), "its state has diverged", False),
+        (BadRequest("invalid"), None, False),
+        (write_failures.error(write_failures.LEVEL_NOT_MET), None, False),
+    ],
+)
+async def test_refused_repetition_gets_its_first_result(leader, error, fence, is_replaced):
+    leader.propose.return_value = [error]
+    leader.results.first_result.return_value = WRITTEN.result
+    leader.context.fence.reason = fence
+
+    assert (await leader.write()).outcomes == [peer_api.WriteResult.of(WRITTEN) if is_replaced else error.to_problem()]
+
+
+@pytest.mark.parametrize(("named", "missing"), [((), ("n2", "n3")), (("n3",), ("n3",))])
+async def test_first_result_proves_only_a_majority(leader, named, missing):
+    leader.results.first_result.return_value = WRITTEN.result
+    error = first_outcome(leader.context, leader.results, PUT, Level.ALL, StorageFull("full", missing=named))
+
+    assert (error.outcome, error.required, error.acked, error.missing) == ("committed", 3, 2, missing)
