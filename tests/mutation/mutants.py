@@ -84,6 +84,8 @@ def _is_exempt(node: ast.AST, function: str) -> bool:
     match node:
         case ast.Assert() | ast.JoinedStr() | ast.arguments():
             return True
+        case ast.keyword(arg="strict", value=ast.Constant()):  # an assertion of `zip`
+            return True
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=ast.Name(id="log" | "_log")))):
             return True
     return isinstance(node, ast.Assign) and function.endswith("__init__")
