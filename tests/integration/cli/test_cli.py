@@ -137,7 +137,7 @@ async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: Me
     assert (refused.code, refused.out) == (4, b"")
     assert "Nothing was applied." in refused.err
     assert (unknown.code, unknown.out) == (5, b"")
-    assert "kv get k; or repeat the command with --idempotency-key " in unknown.err
+    assert "To retry safely, repeat the command with --idempotency-key " in unknown.err
 
 
 async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: Kv, store: MemoryStore) -> None:
