@@ -15,6 +15,7 @@ _MOUNT_OPTIONS: Final = "loop,noatime,commit=600"
 
 _UNMOUNT_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.05
+_LOSS_MARK_BASE: Final = 0x6B76_0000  # "kv"
 
 
 class MountFailed(LocalError):
@@ -99,18 +100,23 @@ class PacketLoss:
     def __init__(self, ports: Sequence[int], percent: int) -> None:
         self._table = f"kv_loss_{os.getpid()}_{id(self)}"
         self._ports = ", ".join(map(str, ports))
-        chance = f"numgen random mod 100 < {percent} " if percent < 100 else ""
-        self._drop = f"{chance}counter drop"
+        self._chance = f"numgen random mod 100 < {percent}" if percent < 100 else ""
+        self._mark = _LOSS_MARK_BASE + ports[0]
 
     def start(self) -> None:
         """Start dropping packets. Raises NftFailed."""
         table = self._table
-        # Packets are dropped as they arrive. A drop on output is reported to the sender, so TCP would see no loss.
-        rules = [f"add table inet {table}", f"add chain inet {table} loss {{ type filter hook input priority 0; }}"]
-        rules += [
-            f'add rule inet {table} loss iifname "lo" tcp {side} {{ {self._ports} }} {self._drop}'
-            for side in ("dport", "sport")
+        # Packets are chosen on output, before any NAT changes their source port. They are dropped on input, because
+        # a drop on output is reported to the sender, and TCP would see no loss.
+        rules = [
+            f"add table inet {table}",
+            f"add chain inet {table} choose {{ type filter hook output priority 0; }}",
+            f"add chain inet {table} lose {{ type filter hook input priority 0; }}",
+            f"add rule inet {table} lose meta mark {self._mark} counter drop",
         ]
+        for side in ("dport", "sport"):
+            match = f'oifname "lo" tcp {side} {{ {self._ports} }} {self._chance}'
+            rules.append(f"add rule inet {table} choose {match} meta mark set {self._mark}")
         _nft("-f", "-", rules="\n".join(rules) + "\n")
 
     def stop(self) -> int:

@@ -9,29 +9,23 @@ and none is retried. A frozen process stands for a host that has died: its conne
 
 import argparse
 import asyncio
-import itertools
 import os
 import signal
 import sys
 import tempfile
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import aiohttp
-
-from tests.bench.clusters.rented import System, running_etcd, running_kvstore
+from tests.bench.clusters.rented import System, running, start_etcd, start_kvstore
 from tests.bench.support import markdown
-from tests.bench.support.processes import NotAvailable
+from tests.bench.support.scheduled_load import new_session, send_on_schedule, wait_until_healthy
 
 SYNC_MS: Final = 5
 ROUND_TRIP_MS: Final = 2
 REQUESTS_PER_S: Final = 200
 REQUESTS_BEFORE_EVENT: Final = 100
 CLIENT_TIMEOUT_S: Final = 10  # above those of both systems
-RECOVERY_S_MAX: Final = 60
-SETTLE_S: Final = 1.5
 
 
 class Event(NamedTuple):
@@ -50,13 +44,6 @@ EVENTS: Final = {
 }
 
 
-class Response(NamedTuple):
-    """`failure` is empty after a success."""
-
-    wait_s: float
-    failure: str
-
-
 class Cost(NamedTuple):
     """What one event has cost all clients."""
 
@@ -64,46 +51,17 @@ class Cost(NamedTuple):
     failures: Counter[str]
 
 
-async def _send(session: aiohttp.ClientSession, system: System, address: str, operation: str) -> Response:
-    method, path, body = system.request(operation, "quorum", "key")
-    began_s = time.monotonic()
-    try:
-        async with session.request(method, f"http://{address}{path}", data=body) as response:
-            await response.read()
-            failure = "" if response.ok else f"{operation}: status {response.status}"
-    except (aiohttp.ClientError, TimeoutError) as error:
-        failure = f"{operation}: {type(error).__name__}"
-    return Response(time.monotonic() - began_s, failure)
-
-
-async def _wait_until_healthy(session: aiohttp.ClientSession, system: System) -> None:
-    until_s = time.monotonic() + RECOVERY_S_MAX
-    for address, operation in itertools.product(system.http, ("put", "get")):
-        while failure := (await _send(session, system, address, operation)).failure:
-            if time.monotonic() > until_s:
-                raise NotAvailable(f"{system.title} has not recovered ({failure}): {system.servers.log_tail()}")
-            await asyncio.sleep(0.1)
-    await asyncio.sleep(SETTLE_S)
-
-
 async def _measure(system: System, event: Event, request_count: int) -> Cost:
     """Cause `event` under load, and then bring its node back."""
-    timeout = aiohttp.ClientTimeout(total=CLIENT_TIMEOUT_S)
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=timeout) as session:
-        await _wait_until_healthy(session, system)
+    async with new_session(CLIENT_TIMEOUT_S) as session:
+        await wait_until_healthy(session, system)
         lost = system.number_of(event.role)
         pid = system.servers.pids[lost]
         healthy = [address for address in system.http if address != system.http[lost]]
-        schedule = itertools.cycle(itertools.product(healthy, ("put", "get")))
 
-        requests = []
-        began_s = time.monotonic()
-        async with asyncio.TaskGroup() as tasks:
-            for number in range(request_count):
-                await asyncio.sleep(began_s + number / REQUESTS_PER_S - time.monotonic())
-                if number == REQUESTS_BEFORE_EVENT:
-                    os.kill(pid, event.signal_number)
-                requests.append(tasks.create_task(_send(session, system, *next(schedule))))
+        event_after_s = REQUESTS_BEFORE_EVENT / REQUESTS_PER_S
+        asyncio.get_running_loop().call_later(event_after_s, os.kill, pid, event.signal_number)
+        responses = await send_on_schedule(session, system, healthy, request_count, REQUESTS_PER_S)
 
     if event.signal_number == signal.SIGSTOP:
         os.kill(pid, signal.SIGCONT)
@@ -111,7 +69,7 @@ async def _measure(system: System, event: Event, request_count: int) -> Cost:
         system.servers.kill(lost)
         system.servers.start([lost])
 
-    waits_s, failures = zip(*(request.result() for request in requests), strict=True)
+    waits_s, failures = zip(*responses, strict=True)
     return Cost(max(waits_s), Counter(filter(None, failures)))
 
 
@@ -145,8 +103,8 @@ def main() -> None:
     rows = []
     with (
         tempfile.TemporaryDirectory(prefix="kv-bench-") as directory,
-        running_kvstore(Path(directory), SYNC_MS, ROUND_TRIP_MS) as ours,
-        running_etcd(Path(directory), SYNC_MS, ROUND_TRIP_MS) as theirs,
+        running(start_kvstore, Path(directory), SYNC_MS, ROUND_TRIP_MS) as ours,
+        running(start_etcd, Path(directory), SYNC_MS, ROUND_TRIP_MS) as theirs,
     ):
         for event in (EVENTS[name] for name in options.events):
             costs = [_rounds(system, event, options.rounds, request_count) for system in (ours, theirs)]

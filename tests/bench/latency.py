@@ -19,7 +19,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.bench.clusters.rented import Request, System, running_etcd, running_kvstore
+from tests.bench.clusters.rented import Request, System, running, start_etcd, start_kvstore
 from tests.bench.generators import native
 from tests.bench.support import markdown
 from tests.bench.support.processes import NotAvailable
@@ -138,8 +138,8 @@ def main() -> None:
         for sync_ms, round_trip_ms in SETTINGS_MS:
             directory = Path(tempfile.mkdtemp(dir=top))
             with (
-                running_kvstore(directory, sync_ms, round_trip_ms) as ours,
-                running_etcd(directory, sync_ms, round_trip_ms) as theirs,
+                running(start_kvstore, directory, sync_ms, round_trip_ms) as ours,
+                running(start_etcd, directory, sync_ms, round_trip_ms) as theirs,
             ):
                 rows = _compare([ours, theirs], generator, options.rounds, options.seconds)
             setting = f"syncs {sync_ms} ms, round trips {round_trip_ms} ms"

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.bench.support.processes import find_program
+from tests.support.cluster import namespaces
 from tests.support.commands import ROOT
 from tests.support.steady import STEADY
 
@@ -32,6 +33,7 @@ COMMANDS = {
     "large_store": ("--megabytes 5 --disk-rate 0", r"missed 60% \| etcd(?s:.*)scheduled backup.* \| \d"),
     "latency": ("--rounds 1 --seconds 0.2", r"round trips 20 ms(?s:.*)gets per second, 64 clients \| [1-9]"),
     "levels": ("--rounds 1 --requests 3", r"get at `all` \| 1 \| 0 \| \d"),
+    "limping": ("--rounds 1 --seconds 1 --faults sync-300 delay loss-20", r"of 100 ms \| \d+ \| \d+ \| [\d,]{3}"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "production": ("http-get lock list watch python-put --rounds 1 --seconds 0.3", r"50 watches \| 1 gRPC \| [1-9]"),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
@@ -45,6 +47,7 @@ PROGRAMS = {
     "failover": ("etcd", "strace"),
     "large_store": ("etcd", "etcdctl"),
     "latency": ("go", "etcd", "strace"),
+    "limping": ("etcd", "nft", "strace"),
     "production": ("go", "etcd"),
 }
 
@@ -54,6 +57,8 @@ def test_benchmark_prints_its_results(name, tmp_path):
     for program in PROGRAMS.get(name, ()):
         if find_program(program) is None:
             pytest.skip(f"{program} is not installed")
+    if name == "limping" and (reason := namespaces.skip_reason()):
+        pytest.skip(reason)
     arguments, pattern = COMMANDS[name]
     command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
     # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.

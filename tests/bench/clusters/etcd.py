@@ -50,7 +50,7 @@ class EtcdCluster(Servers):
                 cert, key = map(str, pki.node(f"e{number}"))
                 command += ["--cert-file", cert, "--key-file", key, "--peer-cert-file", cert, "--peer-key-file", key]
                 command += ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(pki.ca)]
-            commands.append([*hardware.command_prefix, *command])
+            commands.append([*hardware.command_prefixes[number], *command])
         super().__init__(commands, home / "log")
         self.start_and_wait(self.leader)
 

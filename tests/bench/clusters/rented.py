@@ -10,7 +10,7 @@ from typing import NamedTuple
 from kvcluster.supervisor import PROGRAM
 from kvcluster.topology import HOST, free_ports
 from tests.bench.clusters import etcd
-from tests.bench.support.hardware import slow_hardware
+from tests.bench.support.hardware import Hardware, slow_hardware
 from tests.bench.support.processes import Servers, wait_for
 from tests.bench.support.workloads import VALUE
 
@@ -46,34 +46,37 @@ def _etcd_request(method: str, level: str, key: str) -> Request:
     return "POST", "/v3/kv/range", json.dumps(body).encode()
 
 
+def start_kvstore(directory: Path, hardware: Hardware) -> System:
+    addresses = [f"{HOST}:{port}" for port in free_ports(6)]
+    http = addresses[:3]
+    grpc = addresses[3:]
+    peers = [f"--peer=n{number}={HOST}:{port}" for number, port in enumerate(hardware.dialed_ports.values())]
+
+    commands = []
+    for number, port in enumerate(hardware.dialed_ports):
+        command = [*hardware.command_prefixes[number], sys.executable, "-m", PROGRAM, "serve", *peers]
+        command += [f"--name=n{number}", f"--data-dir={directory}/n{number}", f"--listen-peer={HOST}:{port}"]
+        command += [f"--listen={http[number]}", f"--listen-etcd={grpc[number]}"]
+        commands.append(command)
+
+    system = System("kvstore", Servers(commands, directory / "kvstore.log"), http, grpc, _kv_request)
+    system.servers.start_and_wait(lambda: system.number_of("leader"))
+    return system
+
+
+def start_etcd(directory: Path, hardware: Hardware) -> System:
+    cluster = etcd.EtcdCluster(directory, hardware=hardware)
+    return System(cluster.version, cluster, cluster.addresses, cluster.addresses, _etcd_request)
+
+
 @contextmanager
-def running_kvstore(directory: Path, sync_ms: float, round_trip_ms: float) -> Iterator[System]:
+def running(
+    start: Callable[[Path, Hardware], System], directory: Path, sync_ms: float, round_trip_ms: float
+) -> Iterator[System]:
+    """Runs a system with these delays."""
     with slow_hardware(sync_ms, round_trip_ms) as hardware:
-        addresses = [f"{HOST}:{port}" for port in free_ports(6)]
-        http = addresses[:3]
-        grpc = addresses[3:]
-        peers = [f"--peer=n{number}={HOST}:{port}" for number, port in enumerate(hardware.dialed_ports.values())]
-
-        commands = []
-        for number, port in enumerate(hardware.dialed_ports):
-            command = [*hardware.command_prefix, sys.executable, "-m", PROGRAM, "serve", *peers]
-            command += [f"--name=n{number}", f"--data-dir={directory}/n{number}", f"--listen-peer={HOST}:{port}"]
-            command += [f"--listen={http[number]}", f"--listen-etcd={grpc[number]}"]
-            commands.append(command)
-
-        system = System("kvstore", Servers(commands, directory / "kvstore.log"), http, grpc, _kv_request)
-        system.servers.start_and_wait(lambda: system.number_of("leader"))
+        system = start(directory, hardware)
         try:
             yield system
         finally:
             system.servers.stop()
-
-
-@contextmanager
-def running_etcd(directory: Path, sync_ms: float, round_trip_ms: float) -> Iterator[System]:
-    with slow_hardware(sync_ms, round_trip_ms) as hardware:
-        cluster = etcd.EtcdCluster(directory, hardware=hardware)
-        try:
-            yield System(cluster.version, cluster, cluster.addresses, cluster.addresses, _etcd_request)
-        finally:
-            cluster.stop()

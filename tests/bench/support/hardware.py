@@ -13,33 +13,38 @@ from tests.bench.support.processes import NotAvailable, find_program
 
 
 class Hardware(NamedTuple):
-    """A prefix for the commands of three nodes, and for each one's peer port the port that the others dial."""
+    """For each of three nodes: a prefix for its command, and for its peer port the port that the others dial."""
 
-    command_prefix: list[str]
+    command_prefixes: list[list[str]]
     dialed_ports: dict[int, int]
 
 
 def plain_hardware() -> Hardware:
     """This machine's disk, and loopback."""
-    return Hardware([], {port: port for port in free_ports(3)})
+    return Hardware([[], [], []], {port: port for port in free_ports(3)})
+
+
+def delay_syncs_command(sync_ms: float) -> list[str]:
+    """The start of an strace command that adds `sync_ms` to each sync. Raises NotAvailable."""
+    strace = find_program("strace")
+    if strace is None:
+        raise NotAvailable("strace is not installed (Debian: strace)")
+    injection = f"inject=fsync,fdatasync:delay_exit={round(1_000 * sync_ms)}"
+    return [strace, "-f", "-qq", "-o", "/dev/null", "-e", "signal=none", "-e", "trace=fsync,fdatasync", "-e", injection]
 
 
 @contextmanager
 def slow_hardware(sync_ms: float, round_trip_ms: float) -> Iterator[Hardware]:
     """Adds `sync_ms` to each sync, and `round_trip_ms` between the nodes. Raises NotAvailable."""
-    strace = find_program("strace")
-    if strace is None:
-        raise NotAvailable("strace is not installed (Debian: strace)")
     # With -D the node stays a child of this process, and with --seccomp-bpf its other system calls are not stopped.
-    prefix = [strace, "-D", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "-e", "signal=none"]
-    prefix += ["-e", "trace=fsync,fdatasync", "-e", f"inject=fsync,fdatasync:delay_exit={round(1_000 * sync_ms)}"]
+    prefix = [*delay_syncs_command(sync_ms), "-D", "--seccomp-bpf"]
 
     ports = free_ports(6)
     dialed_ports = dict(zip(ports[:3], ports[3:], strict=True))
     relay = multiprocessing.Process(target=_relay, args=(dialed_ports, round_trip_ms / 2_000), daemon=True)
     relay.start()
     try:
-        yield Hardware(prefix, dialed_ports)
+        yield Hardware([prefix] * 3, dialed_ports)
     finally:
         relay.terminate()
         relay.join()
