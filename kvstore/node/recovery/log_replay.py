@@ -125,6 +125,12 @@ def recover_state(
             f"cannot read {' and '.join(state.losses)}. Add the directory of another member, a newer backup, or "
             f"--skip-bad-entries to recover the rest{damage}"
         )
+    if log.chosen.is_empty and not state.pending:
+        paths = ", ".join(survivor.path for survivor in survivors)
+        raise Unrecoverable(
+            f"there is no data to recover in {paths}, as when a member was started on a new disk. Name the directory "
+            "of another member, or a backup"
+        )
     return state
 
 
@@ -209,18 +215,18 @@ def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> M
 
 def _check_same_cluster(survivors: Sequence[Survivor], foundings: _Foundings, *, accepts_unknown: bool) -> None:
     """Raise Unrecoverable unless the positions of the survivors' logs can be compared."""
-    ids = {each.identity.cluster_id: each.path for each in survivors if each.identity != UNKNOWN_IDENTITY}
-    if len(ids) > 1:
-        owners = ", ".join(f"{path} to {cluster_id}" for cluster_id, path in ids.items())
-        raise Unrecoverable(f"the directories belong to different clusters: {owners}")
-
+    ids = {each.path: each.identity.cluster_id for each in survivors if each.identity != UNKNOWN_IDENTITY}
     # The same settings give the same id to a cluster that is founded again.
-    paths = {number: path for path, number in foundings.items() if number is not None}
-    if len(paths) > 1:
-        oldest_first = " before that of ".join(paths[number] for number in sorted(paths))
-        if any(each.is_backup for each in survivors):
-            raise Unrecoverable(f"the sources belong to different clusters: that of {oldest_first}")
-        raise Unrecoverable(f"the directories belong to different clusters with one id: that of {oldest_first}")
+    known_foundings = sorted({number for number in foundings.values() if number is not None})
+    if len(set(ids.values())) > 1 or len(known_foundings) > 1:
+        lines = "".join(
+            f"\n  {path}: {_describe_cluster(ids.get(path), number, known_foundings)}"
+            for path, number in foundings.items()
+        )
+        raise Unrecoverable(
+            "the sources belong to different clusters. Repeat the command with only those of the cluster that you "
+            f"want back. Each restore or recovery founds a new one{lines}"
+        )
 
     if accepts_unknown:
         return
@@ -230,6 +236,15 @@ def _check_same_cluster(survivors: Sequence[Survivor], foundings: _Foundings, *,
             raise Unrecoverable(
                 f"{problem}. If {each.path} belongs to the same cluster as the others, add --skip-bad-entries"
             )
+
+
+def _describe_cluster(cluster_id: str | None, number: int | None, known_foundings: list[int]) -> str:
+    """What a source shows of its cluster. `number` is that of its founding, and `known_foundings` is sorted."""
+    facts = []
+    if number is not None and len(known_foundings) > 1:
+        facts.append(f"cluster {known_foundings.index(number) + 1} of {len(known_foundings)} in order of founding")
+    facts.append("no cluster id" if cluster_id is None else f"id {cluster_id}")
+    return ", ".join(facts)
 
 
 def _is_identified(survivor: Survivor, survivors: Sequence[Survivor], foundings: _Foundings) -> bool:

@@ -355,8 +355,12 @@ def test_damaged_identity_does_not_bring_back_a_deleted_write(disk):
 def test_directories_of_different_clusters_are_refused(disk, other):
     Member(disk, "n1").put("a").snapshot().close()
     Member(disk, "n2", **other).put("abc").close()
-    with pytest.raises(Unrecoverable, match=r"different clusters.*n1.*n2"):
-        recover(disk, "n1", "n2", skip_bad_entries=True)
+    Member(disk, "n3").put("a").close()
+    with pytest.raises(Unrecoverable, match=r"different clusters\. Repeat the command with only") as refusal:
+        recover(disk, "n1", "n2", "n3", skip_bad_entries=True)
+
+    clusters = dict(line.strip().split(": ") for line in str(refusal.value).splitlines()[1:])
+    assert clusters["n1"] == clusters["n3"] != clusters["n2"]
 
 
 def test_members_that_have_committed_different_entries_are_refused(disk):
@@ -417,7 +421,9 @@ def test_newest_of_several_backups_is_chosen(disk):
 def test_backup_of_another_cluster_is_refused(disk):
     Member(disk, "n1").put("a").close()
     backup = Member(disk, "n2", founded_ms=2).put("xyz").backup()
-    with pytest.raises(Unrecoverable, match="different clusters: that of n1 before that of n2/"):
+    with pytest.raises(
+        Unrecoverable, match=r"n1: cluster 1 of 2 .*, id \w+\n  n2/.*: cluster 2 of 2 .*, no cluster id"
+    ):
         recover(disk, "n1", backups=[backup], skip_bad_entries=True)
 
 
@@ -448,3 +454,11 @@ def test_empty_directory_is_refused_because_its_disk_may_not_be_mounted(disk):
     disk.mkdir("n2")
     with pytest.raises(Unrecoverable, match=r"n2 is not the data directory.*mounted.*leave it out"):
         recover(disk, "n1", "n2")
+
+
+@pytest.mark.parametrize("names", [["n1"], ["n1", "n2"]])
+def test_emptied_members_alone_are_refused(disk, names):
+    for name in names:
+        open_directory(disk, name, Bootstrap(name, MEMBERS, "token"), random.Random(name), segment_bytes=12 << 10)
+    with pytest.raises(Unrecoverable, match=r"no data to recover in n1.*another member, or a backup"):
+        recover(disk, *names, skip_bad_entries=True)
