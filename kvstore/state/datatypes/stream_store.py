@@ -190,6 +190,10 @@ class Streams:
                     self._drop(name, stream, count)
         return (now_ms // _AGE_CHECK_MS + 1) * _AGE_CHECK_MS
 
+    def has_expired_events(self, now_ms: int) -> bool:
+        """Whether the next check of `expire`, at `now_ms` or later, will drop events."""
+        return any(self._streams[name].expired_count(now_ms) for name in self._age_bounded)
+
     def cap_times_at(self, now_ms: int) -> None:
         """Cap delivery times at `now_ms` after log time has stepped back, so that events can still become idle."""
         for name, stream in self._streams.items():

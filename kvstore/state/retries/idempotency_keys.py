@@ -96,6 +96,13 @@ class IdempotencyKeys:
         oldest_ms = self._oldest_ms() if self._results else now_ms
         return oldest_ms + window_ms
 
+    def expiry_ms(self, count: int, settings: Mapping[str, int]) -> int | None:
+        """The log time by which the oldest `count` keys expire; None if there are fewer."""
+        if len(self._results) < count:
+            return None
+        key = self._order[self._first + count - 1]
+        return self._results[key][_STORED_AT] + settings[IDEMPOTENCY_WINDOW_MS]
+
     def _oldest_ms(self) -> int:
         return self._results[self._order[self._first]][_STORED_AT]
 

@@ -115,6 +115,11 @@ class Sessions:
             self.close(number)
         return now_ms + window_ms
 
+    def expiry_ms(self, settings: Mapping[str, int]) -> int | None:
+        """The log time at which the next session expires; None if there is none."""
+        oldest = next(iter(self._sessions.values()), None)
+        return None if oldest is None else oldest.used_ms + settings[SESSION_WINDOW_MS]
+
     def shift(self, by_ms: int) -> None:
         """Add `by_ms` to all timestamps after log time has jumped by that much, so that every session keeps its age."""
         for session in self._sessions.values():
