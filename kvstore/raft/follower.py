@@ -356,6 +356,7 @@ class Follower:
         snapshot_id = _SnapshotId(message.index, message.index_term, message.size)
         if self._incoming is None or self._incoming_id != snapshot_id:
             self.abort_snapshot()
+            context.journal.make_room_for_snapshot(message.size)
             self._incoming = self._host.receive_snapshot(context.snapshots.incoming(*snapshot_id))
             self._incoming_id = snapshot_id
 

@@ -271,6 +271,23 @@ class Leadership:
         able: int = sum(map(_get_has_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
+    def _majority_can_store_deletes(self) -> bool:
+        """Whether deletes can commit without the voters that are silent, far behind, or out of reserve."""
+        able = int(self._is_voter)
+        for peer in self.peers:
+            progress = self.progress[peer]
+            is_live = self.silence_s(peer) <= self._context.settings.election_s_min
+            able += is_live and progress.reserve and not self._is_far_behind(progress)
+        return 2 * able > self._voters_total
+
+    def _is_far_behind(self, progress: Progress) -> bool:
+        """Whether the follower lacks more committed entries than one message carries."""
+        return self._committed_bytes_after(progress.presumed_match) > limits.APPEND_BYTES_MAX
+
+    def _committed_bytes_after(self, index: int) -> int:
+        journal = self._context.journal
+        return journal.bytes_since(index) - journal.bytes_since(self._context.core.commit_index)
+
     def is_own_disk_behind(self) -> bool:
         """Whether so many entries were committed without this node's disk that no more may be appended."""
         return self._context.is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
@@ -309,6 +326,13 @@ class Leadership:
                 needed.append(index)
         return min(needed, default=None)
 
+    def has_full_follower_behind(self, index: int) -> bool:
+        """Whether a connected follower lacks the entry `index`, and has no room for it."""
+        return any(
+            not progress.room and progress.match < index and self._context.transport.peer(peer) is not None
+            for peer, progress in self._followers
+        )
+
     def backlogs(self) -> dict[str, Backlog]:
         """The backlog of each connected follower that receives a snapshot or lags by more than `log_keep_bytes`."""
         context, backlogs = self._context, {}
@@ -325,7 +349,7 @@ class Leadership:
 
     def _is_caught_up(self, progress: Progress) -> bool:
         context, journal = self._context, self._context.journal
-        committed_bytes = journal.bytes_since(progress.match) - journal.bytes_since(context.core.commit_index)
+        committed_bytes = self._committed_bytes_after(progress.match)
         return progress.match >= journal.log.first_index and committed_bytes <= context.settings.log_keep_bytes
 
     # -- committing
@@ -427,13 +451,28 @@ class Leadership:
     def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
-        if progress.snapshot is not None or progress.next <= self._context.journal.log.first_index:
+        if (
+            progress.snapshot is not None
+            or progress.next <= self._context.journal.log.first_index
+            or (not progress.room and self._snapshot_may_make_room(progress))
+        ):
             self._send_snapshot(peer, progress)
         else:
             sent = self._send_entries(peer, progress, heartbeat)
         if heartbeat and not sent:
             self._send_append(peer, progress, [], 0)
         return sent
+
+    def _snapshot_may_make_room(self, progress: Progress) -> bool:
+        """Whether to offer the snapshot to a follower whose disk is full.
+
+        It has no room for the entries up to the deletes that would free its disk. A snapshot replaces its whole log.
+        """
+        if self._context.now_s < progress.snapshot_retry_at_s:
+            return False  # the last offer failed; a full majority may still need it to store deletes in its reserve
+        snapshots = self._context.snapshots
+        newest = snapshots.latest()
+        return newest is not None and newest.index >= progress.next and not snapshots.is_damaged
 
     def send_commit(self, peer: str | None) -> bool:
         """Send the commit index to `peer` now, or to all followers if `peer` is None.
@@ -515,6 +554,8 @@ class Leadership:
         if not progress.room:
             if not self.storage_full:
                 return False  # a majority can do without it, and its reserve is for deletes
+            if self._is_far_behind(progress) and self._majority_can_store_deletes():
+                return False  # old entries would use up its reserve, which it may need for a snapshot
             if not heartbeat:
                 return False  # retrying before the next heartbeat would repeat the same refusal endlessly
         sent = False
@@ -613,6 +654,8 @@ class Leadership:
             if not message.room:
                 # The follower accepted nothing: resend the pipelined entries once it has room.
                 progress.restart(progress.match + 1, self._seq + 1)
+                if progress.snapshot is not None:
+                    progress.snapshot.resend_if_lost(message.seq)
             elif progress.snapshot is not None and message.index >= log.first_index:
                 progress.drop_snapshot()  # the log suffices after all
             elif progress.snapshots_installed and self._is_caught_up(progress):

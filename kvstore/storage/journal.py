@@ -39,6 +39,7 @@ from kvstore.storage.entry import EntryId, LogEntry
 from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, sealed_group
 from kvstore.storage.segments import (
     RESERVE_FILE,
+    NewSegment,
     RaftState,
     RecoveredJournal,
     Segment,
@@ -499,6 +500,16 @@ class Journal:
             self._drop_below = self._drop_below or self._segments[0].sequence
         self._free_dropped_entries()
 
+    def make_room_for_snapshot(self, size: int) -> None:
+        """Give up the spare and the reserve, if a snapshot of `size` bytes that replaces the log needs their space.
+
+        They are allocated again as soon as there is room, so the caller must take the space at once. Raises StorageFull
+        if that snapshot would leave no room for `reset`, and JournalFailed.
+        """
+        self.check()
+        with self._fail_journal_on_os_error():
+            self._files.make_room_for_snapshot(size)
+
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
         """Replace the whole log by the single entry (NOOP, index, term), after a snapshot was installed.
 
@@ -511,7 +522,7 @@ class Journal:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
         state = RaftState(self._term, self._voted_for, index, configuration)
         header = state_header(form.FLAG_STARTS_LOG, EntryId(index, term), state)
-        steps = self._begin_segment(header, 0, reserve=True)
+        steps = self._begin_segment(header, self._files.prepare_replacement)
         with self._fail_journal_on_os_error():
             _run_all(steps)
         obsolete, self._segments = self._segments, [self._current]
@@ -628,14 +639,16 @@ class Journal:
         still buffered, and are written after the header.
         """
         header = state_header(0, self._last_synced_entry.id, self._durable)
-        return self._begin_segment(header, room, reserve=reserve)
+        return self._begin_segment(header, partial(self._files.prepare, room=room, reserve=reserve))
 
-    def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> list[DiskWork]:
+    def _begin_segment(
+        self, state: form.SegmentHeader, prepare: Callable[[form.SegmentHeader], NewSegment]
+    ) -> list[DiskWork]:
         """Switch to a new file. Returns the steps that must run before any record is written to it."""
         salt = self._entropy(form.SALT_BYTES)
         header = state._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
         with self._fail_journal_on_os_error():
-            new = self._files.prepare(header, room, reserve=reserve)
+            new = prepare(header)
             self._capacity = new.file.size()
         # The old file may end with an unsynced mark, which the new header calls durable.
         steps: list[DiskWork] = [self._file.sync] if self._offset > self._durable_offset else []

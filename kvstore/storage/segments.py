@@ -8,6 +8,7 @@
 A preallocated file is renamed to a segment only after its header is durable, and records are only written into
 preallocated space. So a full disk is detected when the spare file is created, never in the middle of a write. The
 reserve file lets a node with a full disk still accept deletes and snapshots; `prepare` uses it only if asked to.
+Without either file, a log that a snapshot replaces starts again in a short segment, and the old segments make room.
 
 The end marker reveals a last segment that is missing or truncated. It is renamed once a new segment is durable, before
 any record is written there. It may name an earlier segment, after a crash or a downgrade: releases up to 0.12 neither
@@ -18,7 +19,7 @@ import errno
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -44,6 +45,8 @@ _NEXT_FILE: Final = "next"
 _SUFFIX: Final = ".seg"
 _END_MARKER_NAME: Final = re.compile(r"last-(\d+)-(\d+)")
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+# What a short segment holds after its header. The next segment follows as soon as the old log is removed.
+_SHORT_SEGMENT_RECORDS_BYTES: Final = 4 << 10
 
 
 @contextmanager
@@ -255,19 +258,57 @@ class SegmentFiles:
         is_allowed = name == SPARE_FILE or reserve
         if not is_allowed or name not in self.preallocated:
             raise StorageFull("there is no room for another segment of the journal")
-        key_id, cipher = self.vault.active, None
-        if key_id == PLAIN:
-            head = form.encode_header(header)
-        else:
-            head, cipher = form.encode_sealed_header(header, self.vault, key_id)
+        segment, head = self._encode_header(header)
         size = max(self.segment_bytes, len(head) + room)  # recovery takes a smaller segment for a truncated one
         if self.preallocated[name].size() < size and not self._allocate(name, size):
             raise StorageFull(f"there is no room for {room} bytes of journal")
         # This frees its name, so that another spare can be allocated while `publish` waits for the disk.
         self._disk.rename(self._path_of(name), self._path_of(_NEXT_FILE))
-        path = self.path(header.sequence)
-        segment = Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher)
         return NewSegment(segment, self.preallocated.pop(name), head)
+
+    def prepare_replacement(self, header: form.SegmentHeader) -> NewSegment:
+        """Like `prepare`, for a segment that replaces all others. It is a short one if no whole segment fits."""
+        with suppress(StorageFull):
+            return self.prepare(header, 0, reserve=True)
+
+        segment, head = self._encode_header(header)
+        path = self._path_of(_NEXT_FILE)
+        with reporting_full_disk("another segment of the journal"):
+            file = self._disk.open(path, create=True)
+            try:
+                file.allocate(len(head) + _SHORT_SEGMENT_RECORDS_BYTES)
+            except OSError:
+                file.close()
+                self._disk.remove(path)
+                raise
+        return NewSegment(segment, file, head)
+
+    def _encode_header(self, header: form.SegmentHeader) -> tuple[Segment, bytes]:
+        key_id, cipher = self.vault.active, None
+        if key_id == PLAIN:
+            head = form.encode_header(header)
+        else:
+            head, cipher = form.encode_sealed_header(header, self.vault, key_id)
+        path = self.path(header.sequence)
+        return Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher), head
+
+    def make_room_for_snapshot(self, size: int) -> None:
+        """See `Journal.make_room_for_snapshot`."""
+        free_bytes = self._disk.free_bytes(self._directory)
+        preallocated_bytes = sum(file.size() for file in self.preallocated.values())
+        short_segment_bytes = limits.SEGMENT_HEADER_BYTES + _SHORT_SEGMENT_RECORDS_BYTES
+        if size + short_segment_bytes > free_bytes + preallocated_bytes:
+            raise StorageFull("there is no room for a snapshot and a new log")
+
+        if size <= free_bytes:
+            return
+        if not free_bytes:
+            return  # probably another program has filled the disk, and it would take the reserve too
+        if len(self.sequences()) == 1:
+            return  # removing so little log would not bring the reserve back
+        for name in list(self.preallocated):
+            self.preallocated.pop(name).close()
+            self._disk.remove(self._path_of(name))
 
     def publish(self, new: NewSegment) -> None:
         """Durably make `new` the last segment. It may run in another thread."""

@@ -3,6 +3,9 @@
 Regular snapshots are due when the log has grown, and deletes hardly add to it. So a node also takes a snapshot when its
 state has shrunk. While its disk is full, it tries again whenever it has applied something new.
 
+A follower whose disk filled before the others' cannot store the deletes. It needs the leader's snapshot, so the leader
+keeps that up to date while such a follower waits.
+
 This module also drops old log segments. The journal itself does that only when it syncs, and a follower may still have
 needed them when the snapshot was taken.
 """
@@ -26,6 +29,11 @@ from kvstore.util.tasks import Tasks
 
 # The pause between two steps of dropping the log.
 RECLAIM_PAUSE_S: Final = 0.005
+# After a snapshot for a full follower, the next one waits this long, or this many times as long as it took.
+FOLLOWER_SNAPSHOT_PAUSE_S_MIN: Final = 10.0
+FOLLOWER_SNAPSHOT_PAUSE_FACTOR: Final = 10
+# A full disk has less than a segment free, and at most another one in reserve.
+FOLLOWER_SNAPSHOT_BYTES_MAX: Final = 2 * limits.SEGMENT_BYTES
 
 log = structlog.get_logger()
 
@@ -49,6 +57,7 @@ class DiskRecovery:
         self._compaction = compaction
         self._state = state
         self._tasks = Tasks("disk recovery", loop, essential=True)
+        self._follower_snapshot_at = 0.0
 
     def start(self) -> None:
         """Start checking."""
@@ -65,11 +74,10 @@ class DiskRecovery:
             if not self._engine.full:
                 self._compaction.snapshot_if_state_shrank(self._state.machine)
                 self._compaction.snapshot_if_log_grew(self._state.machine)  # less free space shortens the interval
+                await self._snapshot_for_full_follower()
             elif self._state.machine.applied_index > attempted_index:
                 attempted_index = self._state.machine.applied_index
-                # A failed snapshot is logged and counted by `Compaction`.
-                with suppress(KvError, OSError, Expired, NotProposed):
-                    await self._take_snapshot()
+                await self._take_snapshot()
             # Only the leader can drop the history. Its followers get one interval to find room for it in a snapshot.
             followers_are_stuck = self._history_fills_followers()
             if followers_are_stuck and followers_were_stuck:
@@ -77,6 +85,22 @@ class DiskRecovery:
                     await self._drop_history()
             followers_were_stuck = followers_are_stuck
             await self._drop_old_log_segments()
+
+    async def _snapshot_for_full_follower(self) -> None:
+        """Bring the snapshot up to date if a follower waits for one, and it may be small enough."""
+        lead = self._engine.leadership
+        if lead is None or not lead.has_full_follower_behind(self._state.machine.applied_index):
+            return
+        if self._compaction.next_snapshot_bytes_min(self._state.machine) > FOLLOWER_SNAPSHOT_BYTES_MAX:
+            return
+        began = self._loop.time()
+        if began < self._follower_snapshot_at:
+            return
+
+        await self._take_snapshot()
+        ended = self._loop.time()
+        pause_s = max(FOLLOWER_SNAPSHOT_PAUSE_S_MIN, FOLLOWER_SNAPSHOT_PAUSE_FACTOR * (ended - began))
+        self._follower_snapshot_at = ended + pause_s
 
     def _history_fills_followers(self) -> bool:
         """Whether this leader has room but a majority has none, and most of the state is history."""
@@ -90,13 +114,14 @@ class DiskRecovery:
             await asyncio.sleep(RECLAIM_PAUSE_S)
 
     async def _take_snapshot(self) -> None:
-        try:
-            _, file = await self._compaction.open_current_snapshot(
-                self._state, self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
-            )
-            file.close()
-        except StorageFull:
-            await self._drop_history()
+        deadline = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
+        # A failed snapshot is logged and counted by `Compaction`.
+        with suppress(KvError, OSError, Expired, NotProposed):
+            try:
+                _, file = await self._compaction.open_current_snapshot(self._state, deadline)
+                file.close()
+            except StorageFull:
+                await self._drop_history()
 
     async def _drop_history(self) -> None:
         """On the leader, discard old revisions if the disks are too full for a snapshot that includes them.

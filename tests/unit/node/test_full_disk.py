@@ -1,5 +1,7 @@
 """Full disks: which nodes refuse which requests, what keeps working, and recovery."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from kvstore.errors import StorageFull
@@ -210,6 +212,41 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
     assert isinstance(append, wire.AppendReply)
     assert (append.seq, append.success) == (502, True)
     assert not follower.member._context.stalled
+
+
+def test_follower_takes_its_reserve_back_from_a_snapshot_if_the_journal_needs_it(lab: Lab) -> None:
+    leader = lab.elect()
+    follower = other_nodes(lab, leader)[0]
+    follower.disk.fill(100)
+    follower.receive_snapshot = lambda incoming: Mock(is_loaded=False, received_bytes=100, cancel=incoming.abort)
+    write(lab, 25)
+    term = leader.member.term
+    follower.member.peer_message(leader.name, wire.SnapshotChunk(term, 501, 50, term, 0, 40_000, bytes(100)))
+    follower.run()
+    assert not follower.journal.fits_with_reserve(30_000)
+
+    follower.journal.append(bytes(30_000), follower.journal.last_index + 1, term)
+    lab.advance(0.2)
+    assert not follower.journal.dirty
+
+
+def test_follower_far_behind_keeps_its_reserve_until_deletes_need_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.limits.APPEND_BYTES_MAX", SEGMENT_BYTES // 8)
+    leader = lab.elect()
+    first, second = other_nodes(lab, leader)
+    fill_disk(first)
+    write(lab, 25)
+    last_index = first.journal.last_index
+    second.journal.fits_current_segment = second.journal.has_room = lambda _size: False
+    lab.advance(0.2)
+    assert leader.member.storage_full()
+
+    assert write(lab, 3, b"delete") == [[b"delete"]] * 3
+    assert first.journal.last_index == last_index
+
+    outcome = leader.propose(b"delete")
+    lab.advance(1.0, second.name)
+    assert outcome == [b"delete"]
 
 
 def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(

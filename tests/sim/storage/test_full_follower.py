@@ -1,0 +1,176 @@
+"""Members whose disks fill at different times all return once the data is deleted.
+
+All sizes are those of production, divided by `SCALE`. Disks and data are given in MiB of production.
+"""
+
+import random
+from contextlib import closing, suppress
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import KvError
+from kvstore.model import commands
+from kvstore.node.recovery import disk_recovery
+from kvstore.raft.context import RaftSettings
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import silence_logs
+from tests.support.long_cases import long_except
+from tests.support.store.sim_levels import ALL, NODES, running, values, write
+
+SCALE = 64
+MIB = (1 << 20) // SCALE
+ROOMY = 10_000
+SCALED_LIMITS = (
+    "APPEND_BYTES_MAX",
+    "DISK_RECOVERY_HISTORY_BYTES_MIN",
+    "ENTRY_BYTES_MAX",
+    "HINT_SEGMENT_BYTES",
+    "IN_FLIGHT_BYTES_MAX",
+    "JOURNAL_KEPT_BYTES",
+    "LOG_UNSYNCED_BYTES_MAX",
+    "SEGMENT_BYTES",
+    "SNAPSHOT_CHUNK_BYTES",
+    "SNAPSHOT_FRAME_BYTES_MAX",
+    "SNAPSHOT_UNSYNCED_BYTES_MAX",
+    "STEP_BYTES_MAX",
+)
+
+
+@pytest.fixture(autouse=True)
+def scaled_sizes(monkeypatch):
+    silence_logs()
+    for name in SCALED_LIMITS:
+        monkeypatch.setattr(limits, name, getattr(limits, name) // SCALE)
+    monkeypatch.setattr(
+        disk_recovery, "FOLLOWER_SNAPSHOT_BYTES_MAX", disk_recovery.FOLLOWER_SNAPSHOT_BYTES_MAX // SCALE
+    )
+
+
+def cluster_with_disks(disks_mib, sync_s=0.0):
+    """A running cluster that n1 leads."""
+    settings = RaftSettings(snapshot_log_bytes=32 * MIB, log_keep_bytes=8 * MIB, snapshot_log_grows=True)
+    cluster = SimCluster(NODES, seed=str(disks_mib), settings=settings, segment_bytes=limits.SEGMENT_BYTES)
+    cluster.priorities["n1"] = 100
+    for name, disk_mib in zip(NODES, disks_mib, strict=True):
+        cluster.disks[name].capacity_bytes = int(disk_mib * MIB)
+        cluster.sync_s[name] = sync_s
+    cluster.start_all()
+    cluster.run_for(2.0)
+    return closing(cluster)
+
+
+def put_noise(cluster, prefix, mib):
+    """Put `mib` of incompressible values, or as many as the cluster accepts."""
+    noise = random.Random(prefix)
+    refusals = 0
+    for number in range(mib):
+        try:
+            write(cluster, cluster.leader() or "n1", b"%s/%d" % (prefix, number), noise.randbytes(MIB))
+        except KvError:
+            refusals += 1
+            if refusals == 3:
+                return
+            cluster.run_for(1.5)  # a leader with a full disk hands over
+
+
+def delete_junk(cluster):
+    async def delete_and_compact(node):
+        await node.write(commands.delete_range(b"junk/", b"junk0"), timeout_s=5)
+        await node.write(commands.compact(node.machine.revision), timeout_s=5)
+
+    cluster.run(cluster.call(cluster.leader(), delete_and_compact))
+
+
+def full_members(cluster):
+    return [name for name in NODES if running(cluster, name).engine.full]
+
+
+def assert_all_return(cluster):
+    for _ in range(15):
+        cluster.run_for(1.0)
+        with suppress(KvError):
+            write(cluster, "n1", b"after", b"1", ALL)
+            if not full_members(cluster):
+                break
+    assert full_members(cluster) == []
+    assert values(cluster, b"after") == [b"1"] * 3
+
+
+def fill_n3(cluster, live_mib=0):
+    """Fill a disk of 86 MiB. It has 10 MiB free then, and the leader still has all the log that it lacks."""
+    put_noise(cluster, b"live", live_mib)
+    put_noise(cluster, b"junk", 49 - live_mib)
+    cluster.run_for(0.2)
+    assert full_members(cluster) == ["n3"]
+
+
+@pytest.mark.parametrize("live_mib", long_except([0, 14], [14]), ids="{} MiB stay".format)
+def test_follower_that_was_full_before_the_deletes_returns(live_mib):
+    with cluster_with_disks((ROOMY, ROOMY, 86), sync_s=0.005) as cluster:
+        fill_n3(cluster, live_mib)
+        delete_junk(cluster)
+        assert_all_return(cluster)
+
+        cluster.kill("n2")
+        cluster.power_off("n3")
+        cluster.start("n3")
+        write(cluster, cluster.leader(), b"after", b"2", timeout_s=5)
+
+
+@pytest.mark.long
+def test_follower_that_refuses_the_snapshot_gets_entries_once_a_majority_is_full(monkeypatch):
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        fill_n3(cluster)
+        cluster.run(cluster.call("n1", lambda node: node._disk_recovery._take_snapshot()))
+        journal = running(cluster, "n2")._journal
+        monkeypatch.setattr(journal, "fits_current_segment", lambda _size: False)
+        monkeypatch.setattr(journal, "has_room", lambda _size: False)
+        cluster.run_for(0.5)
+        assert full_members(cluster) == ["n2", "n3"]
+        cluster.kill("n2")
+        write(cluster, "n1", b"junk/0", None)
+
+
+@pytest.mark.long
+def test_full_follower_returns_after_deletes_too_small_for_a_regular_snapshot():
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        fill_n3(cluster, live_mib=27)
+        delete_junk(cluster)
+        cluster.run_for(5.0)
+        assert full_members(cluster) == ["n3"]
+
+        for number in range(4):
+            write(cluster, "n1", b"live/%d" % number, None)
+        delete_junk(cluster)
+        assert_all_return(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("live_mib", "is_stopped", "snapshots"), [(28, False, 2), (28, True, 0), (40, False, 0)])
+def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_stopped, snapshots):
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        fill_n3(cluster, live_mib)
+        delete_junk(cluster)
+        if is_stopped:
+            cluster.kill("n3")
+        cluster.run_for(5.0)
+
+        compaction = running(cluster, "n1").compaction
+        taken_before = compaction.taken_total
+        for _ in range(20):
+            write(cluster, "n1", b"key", b"1")
+            cluster.run_for(1.0)
+        assert compaction.taken_total - taken_before == snapshots
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("smallest_mib", [86.5, 123.5, 160.5, 271.5, 275.5])
+@pytest.mark.parametrize("extra_mib", [(0, 0), (40, 20), (ROOMY, 20), (ROOMY, ROOMY)], ids=str)
+def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
+    with cluster_with_disks(tuple(smallest_mib + extra for extra in (*extra_mib, 0))) as cluster:
+        put_noise(cluster, b"live", 2)
+        put_noise(cluster, b"junk", int(smallest_mib))
+        assert "n3" in full_members(cluster)
+        delete_junk(cluster)
+        assert_all_return(cluster)
