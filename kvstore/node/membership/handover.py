@@ -25,7 +25,7 @@ from kvstore.util.tasks import Tasks
 log = structlog.get_logger()
 
 CHECK_EVERY_S: Final = 0.5
-# The leader compares reach while a voter has sent nothing for so long.
+# The leader compares reach while a voter has neither replied nor accepted a connection for so long.
 SILENT_S: Final = 2.0
 # Together with SILENT_S, this must outlast PEER_SILENCE_S_MAX and a reconnect. A voter that loses large packets is
 # silent for that long, whichever node leads.
@@ -62,6 +62,7 @@ class Handover:
 
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("handover", loop)
+        self._connected_s: dict[str, float] = {}
         self._extra_reach: dict[str, int] = {}
         self._candidate_since_s: dict[str, float] = {}
         self._attempted_s = float("-inf")
@@ -141,10 +142,16 @@ class Handover:
 
     # -- reach
 
+    def on_connected(self, name: str) -> None:
+        """Note a handshake with `name`, which shows that the link is not down."""
+        self._connected_s[name] = self._loop.time()
+
     def _silent_voters(self) -> list[str]:
-        engine = self._engine
-        others = (name for name in engine.configuration.voters if name != engine.name)
-        return [name for name in others if not engine.has_contact_within(name, SILENT_S)]
+        return [name for name in self._engine.configuration.voters if not self._hears(name)]
+
+    def _hears(self, name: str) -> bool:
+        has_just_connected = self._loop.time() - self._connected_s.get(name, float("-inf")) < SILENT_S
+        return name == self._engine.name or has_just_connected or self._engine.has_contact_within(name, SILENT_S)
 
     async def _compare_reach(self) -> None:
         """Ask this node, and each voter that it hears, which voters they reach."""

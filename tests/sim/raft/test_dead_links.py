@@ -5,6 +5,7 @@ from itertools import combinations, permutations
 
 import pytest
 
+from kvstore.limits import PEER_SILENCE_S_MAX
 from tests.support.long_cases import long_after
 from tests.support.store.linked_cluster import LinkedCluster
 
@@ -169,6 +170,18 @@ def test_voter_that_answers_calls_but_ignores_the_log_causes_no_election(start, 
     cluster = start(3)
     monkeypatch.setattr(cluster.node(cluster.voters[1]).engine._stepper, "on_message", lambda *_: None)
     cluster.run_for(RECOVERY_S)
+    assert cluster.elections == 0
+
+
+def test_silent_voter_that_reconnects_causes_no_election(start, monkeypatch):
+    """That is how a host looks that loses large packets. It would look the same to the next leader."""
+    cluster = start(3)
+    leader, lossy, _ = cluster.voters
+    deliver = cluster.node(lossy).peer_message
+    monkeypatch.setattr(cluster.node(lossy), "peer_message", lambda peer, *rest: peer == leader or deliver(peer, *rest))
+    for _ in range(2):
+        cluster.run_for(PEER_SILENCE_S_MAX + 1.0)
+        cluster.network.reset(leader, lossy)
     assert cluster.elections == 0
 
 
