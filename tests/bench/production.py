@@ -2,8 +2,8 @@
 
     python -m tests.bench.production [LOAD...] [--rounds 5] [--seconds 10]
 
-Both clusters have three nodes and 10,000 keys of 100 bytes. They are loaded in turn, at their leaders. It needs etcd,
-wrk and Go (`cluster/install-extras.sh --peers`). The default run takes about 22 minutes.
+Both clusters have three nodes and 10,000 keys of 100 bytes. They are loaded in turn, at their leaders unless the row
+says otherwise. It needs etcd, wrk and Go (`cluster/install-extras.sh --peers`). The default run takes about 24 minutes.
 """
 
 import argparse
@@ -40,6 +40,7 @@ class Load(NamedTuple):
     workload: Workload
     level: str = "quorum"
     etcd: str | None = None
+    at_follower: bool = False
 
 
 _PUTS, _GETS = Workload("put", 64), Workload("get", 64)
@@ -54,6 +55,7 @@ LOADS: Final = {
     "http-get": Load("get at QUORUM", "HTTP", _GETS, etcd="get"),
     "get": Load("get", "gRPC", _GETS),
     "single-put": Load("put", "gRPC", Workload("put", 1)),
+    "follower-put": Load("put at a follower", "gRPC", Workload("put", 1), at_follower=True),
     "lock": Load("lock and release", "gRPC", Workload("lock", 1)),
     "list": Load("list of 1,111 keys", "gRPC", Workload("list", 1)),
     "watch": Load("put with 50 watches", "gRPC", Workload("watch", 1)),
@@ -85,17 +87,17 @@ class Target:
 
     def _run(self, load: Load, seconds: float) -> Sample:
         if load.client == "gRPC":
-            return self._grpc(load.workload, seconds)
+            return self._grpc(load, seconds)
         if load.client == "HTTP":
             return self._http(load, seconds)
         with ExitStack() as stack:
             calls = self._own_client(stack) if isinstance(self.system, SecuredKv) else self._grpcio_client(stack)
             return self._repeat(calls[load.workload.operation], seconds)
 
-    def _grpc(self, workload: Workload, seconds: float) -> Sample:
-        address = self.system.grpc_address()
+    def _grpc(self, load: Load, seconds: float) -> Sample:
+        address = self.system.grpc_address(follower=load.at_follower)
         meter = Meter(self.system.pids)
-        result = native.run(self._generator, workload, [address], seconds)
+        result = native.run(self._generator, load.workload, [address], seconds)
         if result.errors or not result.operations:
             raise NotAvailable(f"{result.errors} calls failed: {result.error}")
         return Sample(result.operations / result.seconds, 1e6 * meter.read().servers_s / result.total)

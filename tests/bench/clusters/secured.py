@@ -10,12 +10,18 @@ from kvjepsen.run.access import as_environment, grant_certificate_access
 from kvstore import limits
 from kvstore.client import Client
 from kvstore.model.primitives import prefix_end
+from tests.bench.clusters import Node
 from tests.bench.clusters.etcd import EtcdCluster, post
 from tests.bench.clusters.kv import KvCluster
 from tests.support.security.pki import Pki
 
 USER: Final = "app"
 PREFIX: Final = b"key"
+
+
+def _a_follower(cluster: KvCluster | EtcdCluster) -> Node:
+    number = (cluster.leader().number + 1) % len(cluster.addresses)
+    return Node(number, cluster.addresses[number])
 
 
 class SecuredKv(KvCluster):
@@ -40,9 +46,9 @@ class SecuredKv(KvCluster):
             root.grant_role(USER, USER)
             return root.get_token(USER, self._password)[0]
 
-    def grpc_address(self) -> str:
-        """The leader's `host:port` for etcd's API."""
-        return self.etcd_address(self.leader())
+    def grpc_address(self, *, follower: bool = False) -> str:
+        """The `host:port` for etcd's API of the leader, or of a follower."""
+        return self.etcd_address(_a_follower(self) if follower else self.leader())
 
 
 class SecuredEtcd(EtcdCluster):
@@ -69,6 +75,6 @@ class SecuredEtcd(EtcdCluster):
         call("enable")
         return call("authenticate", name=USER, password=password)["token"]
 
-    def grpc_address(self) -> str:
-        """The leader's `host:port`."""
-        return self.leader().address
+    def grpc_address(self, *, follower: bool = False) -> str:
+        """The `host:port` of the leader, or of a follower."""
+        return (_a_follower(self) if follower else self.leader()).address
