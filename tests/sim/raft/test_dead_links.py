@@ -108,6 +108,16 @@ def test_handover_under_load_fails_no_write(start, size, round_trip_s, sync_s):
     assert (errors, cluster.elections) == ([], 1)
 
 
+def test_reelected_leader_waits_again_before_it_hands_over(start):
+    cluster = start(3)
+    leader, preferred, _ = cluster.voters
+    set_priority(cluster, preferred, 90)
+    cluster.run_for(2 * RECOVERY_S)
+    cluster.run(cluster.call(leader, lambda node: node.transfer_leader(leader, timeout_s=2.0)))
+    cluster.run_for(3.0)
+    assert (cluster.leader(), cluster.elections) == (leader, 2)
+
+
 # -- no other rule hands leadership back
 
 

@@ -97,6 +97,25 @@ def test_majority_is_lost_after_an_election_timeout_if_the_redials_hang(cluster)
     assert took_s == pytest.approx(cluster.settings.election_s_max, abs=0.02)
 
 
+def test_silent_majority_is_reported_before_its_connections_end(cluster):
+    *others, follower = cluster.voters
+    cluster.cut(follower, *others)
+    cluster.run_for(2.0)
+    assert cluster.node(follower).unreachable() == sorted(others)
+
+
+def test_follower_that_cannot_dial_a_live_leader_does_not_campaign(cluster):
+    leader, follower, _ = cluster.voters
+    reset_links(cluster, follower)
+    cluster.run_for(1.0)
+
+    counts = cluster.node(follower).trace.counts
+    pre_votes = counts["pre_vote"]
+    cluster.network.block_dialing(follower, leader)
+    cluster.run_for(4.0)
+    assert counts["pre_vote"] == pre_votes
+
+
 def test_silent_voter_stays_unreachable_when_its_connection_ends(cluster):
     leader, follower, _ = cluster.voters
     cluster.cut(leader, follower)

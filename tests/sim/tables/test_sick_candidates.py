@@ -66,8 +66,10 @@ def test_an_idle_leader_yields_to_a_priority_only_when_its_slow_disk_has_recover
         raise_priority(cluster, preferred, 1)
         cluster.slow_disk(preferred, 12.0, delay_s=plan.SYNC_S[plan.SLOW])
         write(cluster, leader, b"k", b"v")
+        index = cluster.node(leader).engine.applied_index
         cluster.run_for(12.0)
         assert cluster.leader() == leader
+        assert cluster.node(leader).engine.applied_index - index <= 3  # one probe in each SETTLE_S
         cluster.run_for(2 * handover.SETTLE_S + 1.0)
         assert cluster.leader() == preferred
 
