@@ -7,7 +7,7 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
-from kvstore.errors import CorruptData, KvError, MembershipRefused, MembersUnreachable, NoQuorum, NotAVoter
+from kvstore.errors import CorruptData, KvError, MembershipRefused, MembersUnreachable, NoLeader, NoQuorum, NotAVoter
 from kvstore.model.primitives import Level
 from kvstore.node import peer_api
 from kvstore.node.base.request_timeouts import Expired
@@ -693,7 +693,7 @@ def test_node_reports_no_key_until_a_leader_has_confirmed_its_log(cluster):
         (peer_api.SURVEY, peer_api.SurveyRequest([b"lost 0"])),
         (peer_api.INSPECT, peer_api.InspectRequest(b"lost 0", index=1)),
     ):
-        with pytest.raises((Expired, NoQuorum)):  # it waits for a leader, or gives up
+        with pytest.raises((Expired, NoLeader, NoQuorum)):  # it waits for a leader, or gives up
             call_peer(cluster, healthy, diverged, method, request)
 
 

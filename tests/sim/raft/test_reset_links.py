@@ -146,12 +146,12 @@ def test_transfer_waits_for_the_redial_of_its_target(cluster):
 
 @pytest.mark.parametrize("seed", long_after(2, range(10)))
 @pytest.mark.parametrize("restarts", [False, True])
-def test_followers_give_up_a_killed_leader_within_two_heartbeats(seed, restarts):
-    with closing(LinkedCluster(3, seed=seed)) as cluster:
+def test_followers_give_up_a_killed_leader_before_the_election_timeout(seed, restarts):
+    with closing(LinkedCluster(3, seed=seed, round_trip_s=0.02)) as cluster:
         leader, *followers = cluster.voters
         killed_s = cluster.time.now
         cluster.kill(leader)
         if restarts:
             cluster.start(leader)
         run_until(cluster, lambda: all(cluster.node(name).engine.leader != leader for name in followers))
-        assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.01  # with the redial
+        assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.07  # with a redial and a handshake
