@@ -37,7 +37,9 @@ def fake_context(*, leads: bool) -> NodeContext:
         deadlines=SimpleNamespace(wait=lambda future, _deadline: future),
         engine=engine,
         calls=SimpleNamespace(call=AsyncMock(), serve=Mock()),
-        leaders=SimpleNamespace(attempts=attempts, election_wait_s=1.0, wait_for_running_election=AsyncMock()),
+        leaders=SimpleNamespace(
+            attempts=Mock(wraps=attempts), election_wait_s=1.0, wait_for_running_election=AsyncMock()
+        ),
         fence=SimpleNamespace(reason=None, check=Mock()),
         state=SimpleNamespace(machine=new_machine()),
     )

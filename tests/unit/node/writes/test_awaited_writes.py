@@ -1,6 +1,6 @@
 """How the result of a write becomes a client's answer or error."""
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -9,7 +9,7 @@ from kvstore.model import commands, results
 from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult, WriteAnswer
 from kvstore.node.store import Acks, Written
-from kvstore.node.writes.awaited_writes import write_answer, write_through_log
+from kvstore.node.writes.awaited_writes import submit_future, transact, write_answer, write_through_log
 
 DELETE = commands.delete(b"k")
 DONE = OpResult(results.APPLIED, 7, 0)
@@ -72,3 +72,22 @@ def test_answer_claims_the_copies_that_its_write_has():
 @pytest.mark.parametrize(("result", "error"), [(ABSENT, NotFound), (StorageFull("full"), StorageFull)])
 def test_answer_to_a_failed_write_is_its_error(result, error):
     assert isinstance(write_answer(DELETE, Level.QUORUM, result, ACKS), error)
+
+
+async def test_cancelled_write_counts_as_abandoned():
+    writer = Mock()
+    future = submit_future(writer, [DELETE], Level.QUORUM, deadline=1.0)
+    pending = writer.submit.call_args.args[0]
+    assert not pending.is_abandoned()
+
+    future.cancel()
+    assert pending.is_abandoned()
+
+
+async def test_transaction_is_written_with_its_level_and_timeout():
+    store = Mock(write=AsyncMock(side_effect=StorageFull("full")))
+    txn = commands.Txn((), (), ())
+    with pytest.raises(StorageFull):
+        await transact(store, txn, level=Level.ALL, timeout_s=3.0)
+
+    store.write.assert_awaited_once_with(txn, level=Level.ALL, timeout_s=3.0)

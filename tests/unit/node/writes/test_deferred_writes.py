@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded, StorageFull
+from kvstore.errors import DeadlineExceeded, NoLeader, StorageFull
 from kvstore.model import commands
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
@@ -48,11 +48,12 @@ class Node:
         self.context.deadlines.add_waiter = lambda pending, _deadline: {pending: None}
         self.barrier = Mock(overlay=Mock(newest_position=0), wait_for_position=AsyncMock())
         self.admit = Mock(return_value=None)
+        self.local = Mock()
         self.groups = []
         self.outcomes = []
 
         proposals = Mock(open=0, open_bytes=0, estimate_changes=lambda op: 100_000 if op is EXPENSIVE else 1)
-        self.writes = Writes(self.context, proposals, None, None, Mock(), None, self.barrier, None, self.admit)
+        self.writes = Writes(self.context, proposals, None, None, Mock(), self.local, self.barrier, None, self.admit)
         self.writes._forwarding.forward = self._forward
 
     async def _forward(self, _leader, group):
@@ -174,3 +175,32 @@ async def test_failed_write_of_a_leader_cannot_expire_as_well(node, error, forwa
 
     assert (bucket, request.ended, len(request.results)) == ({}, True, 1)
     assert len(node.groups) == len(request.ops) == forwarded  # a refused request keeps no values
+
+
+async def test_write_at_one_stays_on_this_node(node):
+    request = Request(None)
+    node.writes.submit(request, [PUT], Level.ONE, DEADLINE_S)
+
+    node.local.write_all.assert_called_once_with(request, [PUT], DEADLINE_S)
+
+
+async def test_group_starts_after_a_turn_without_arrivals(node):
+    node.submit(PUT)
+    node.submit(PUT)
+    for _ in range(3):  # the turn of the arrivals, one without any, and that of the task
+        await asyncio.sleep(0)
+
+    assert len(node.groups) == 1
+
+
+async def test_write_that_no_leader_accepts_is_retried_briefly_and_then_refused(node):
+    node.outcomes = [None]
+    node.context.leaders.unreached_error = lambda: NoLeader("unreachable")
+    request = node.submit(PUT)
+    await node.finish()
+
+    assert isinstance(request.results[0], NoLeader)
+    assert node.groups[-1]._is_retry
+    node.context.leaders.attempts.assert_called_once_with(
+        DEADLINE_S, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX
+    )

@@ -10,9 +10,10 @@ from kvstore.errors import BadRequest, NoLeader, Overloaded, StorageFull
 from kvstore.model import commands
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level, Stamp
-from kvstore.model.results import APPLIED, OpResult
+from kvstore.model.results import APPLIED, EXPIRED, OpResult
 from kvstore.node import peer_api
 from kvstore.node.store import Written
+from kvstore.node.writes import forwarded_writes
 from kvstore.node.writes.forwarded_writes import ForwardedWrites
 from kvstore.node.writes.repetitions import first_outcome
 from tests.support.store.fake_context import TERM, fake_context, started
@@ -104,9 +105,31 @@ async def test_refused_repetition_gets_its_first_result(leader, error, fence, is
     assert (await leader.write()).outcomes == [peer_api.WriteResult.of(WRITTEN) if is_replaced else error.to_problem()]
 
 
-@pytest.mark.parametrize(("named", "missing"), [((), ("n2", "n3")), (("n3",), ("n3",))])
+@pytest.mark.parametrize(("named", "missing"), [((), ("n3",)), (("n2",), ("n2",))])
 async def test_first_result_proves_only_a_majority(leader, named, missing):
+    leader.context.engine.leader = "n2"  # a leader has every committed write
     leader.results.first_result.return_value = WRITTEN.result
     error = first_outcome(leader.context, leader.results, PUT, Level.ALL, StorageFull("full", missing=named))
 
     assert (error.outcome, error.required, error.acked, error.missing) == ("committed", 3, 2, missing)
+
+
+async def test_first_result_replaces_an_expired_one_but_not_a_write_to_attempt_again(leader):
+    leader.results.first_result.return_value = WRITTEN.result
+    for attempt, expected in [(Written(OpResult(EXPIRED, 0, 0), 2, 2), WRITTEN), (None, None)]:
+        assert first_outcome(leader.context, leader.results, PUT, Level.QUORUM, attempt) == expected
+
+
+async def test_results_beyond_the_size_of_a_response_are_unknown(leader, monkeypatch):
+    monkeypatch.setattr(forwarded_writes, "_RESPONSE_BYTES_MAX", 4)
+    large = Written(OpResult(APPLIED, 7, 1, b"1234"), 2, 2)
+    leader.propose.return_value = [None, large, large]
+    response = await leader.serve(peer_api.WRITES, peer_api.WritesRequest([PUT] * 3, Level.QUORUM, 1_000))
+
+    undecided, included, omitted = response.outcomes
+    assert (undecided, included, omitted["outcome"]) == (None, peer_api.WriteResult.of(large), "unknown")
+
+
+async def test_writes_leave_call_slots_for_reads(leader):
+    slots = {call.args[0].name: call.kwargs.get("served_max") for call in leader.context.calls.serve.mock_calls}
+    assert slots[peer_api.WRITES.name] == slots[peer_api.SINGLE_WRITE.name] < limits.CALLS_SERVED_MAX

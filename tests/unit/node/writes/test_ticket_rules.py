@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.model import commands, features
 from kvstore.model.commands import Ticket
@@ -60,7 +61,7 @@ async def test_call_gets_exactly_its_own_results(follower):
     ticket = follower.tickets.issue(4)
     follower.tickets.release(follower.ticket)
     logged = [Ticket(ISSUER + 1, 2, 0, ()), Ticket(ISSUER, 2, 2, (0, 2)), Ticket(ISSUER, 1, 4, ())]
-    follower.tickets.on_entry([PUT] * 5 + logged, "abcde---")
+    follower.tickets.on_entry([PUT] * 6 + logged, "abcdef---")
 
     assert ticket.results == [None, "c", None, "d"]
     assert follower.ticket.results is None
@@ -128,6 +129,15 @@ async def test_leader_of_a_later_term_is_not_asked_to_close_the_ticket(follower)
 
     assert resolving.result()
     follower.context.calls.call.assert_not_called()
+
+
+async def test_leader_that_cannot_close_the_ticket_is_tried_only_briefly(follower):
+    follower.context.calls.call.side_effect = NoLeader("deposed")
+
+    assert not await follower.resolve_at_once()
+    follower.context.leaders.attempts.assert_called_once_with(
+        DEADLINE_S, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX
+    )
 
 
 async def test_outcome_stays_unknown_at_the_deadline(follower):

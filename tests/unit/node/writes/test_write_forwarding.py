@@ -44,8 +44,8 @@ class Follower:
     def respond_with(self, *attempts):
         self.call.return_value = WritesResponse.of(attempts, Stamp(60, 2, "n2", 0))
 
-    async def forward(self, ops=(PUT,), *, is_named=False, is_expensive=False):
-        request = Mock(ops=ops, count=len(ops), level=Level.QUORUM, deadline=DEADLINE_S, is_abandoned=lambda: True)
+    async def forward(self, ops=(PUT,), *, level=Level.QUORUM, is_named=False, is_expensive=False):
+        request = Mock(ops=ops, count=len(ops), level=level, deadline=DEADLINE_S, is_abandoned=lambda: True)
         group = WriteGroup(self.context, [request], "trace", is_named=is_named, is_expensive=is_expensive)
         await self._forwarding.forward("n2", group)
         return group
@@ -154,3 +154,19 @@ async def test_bytes_in_flight_are_bounded(monkeypatch, is_expensive, calls_max)
     responding.set()
     await run_ready_tasks()
     assert all(attempt.result() for attempt in attempts)
+
+
+@pytest.mark.parametrize("attempt", [None, Written(DONE, 2, 2)])
+async def test_answered_write_waits_for_no_election(follower, attempt):
+    follower.respond_with(attempt)
+
+    assert (await follower.forward(is_named=True)).outcomes == [attempt]
+    follower.context.leaders.wait_for_running_election.assert_not_called()
+
+
+@pytest.mark.parametrize("level", [Level.QUORUM, Level.ALL])
+async def test_leader_gives_up_on_all_in_time_to_name_the_missing_voters(follower, level):
+    await follower.forward(level=level)
+
+    is_early = follower.call.call_args.args[2].timeout_ms < follower.context.timeout_ms_until(DEADLINE_S)
+    assert is_early == (level is Level.ALL)
