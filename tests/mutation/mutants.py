@@ -84,17 +84,22 @@ def _is_exempt(node: ast.AST, function: str) -> bool:
     match node:
         case ast.Assert() | ast.JoinedStr() | ast.arguments():
             return True
-        case ast.keyword(arg="strict", value=ast.Constant()):  # an assertion of `zip`
-            return True
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=ast.Name(id="log" | "_log")))):
             return True
     return isinstance(node, ast.Assign) and function.endswith("__init__")
 
 
+def _children(node: ast.AST) -> Iterable[ast.AST]:
+    match node:
+        case ast.Call(func=ast.Name(id="zip")):
+            return node.args  # its keyword `strict` is an assertion
+    return ast.iter_child_nodes(node)
+
+
 def _walk(node: ast.AST, function: str) -> Iterator[ast.AST]:
     if not _is_exempt(node, function):
         yield node
-        for child in ast.iter_child_nodes(node):
+        for child in _children(node):
             yield from _walk(child, function)
 
 
