@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 SAMPLE_EVERY_S: Final = 1.0
 WINDOW_SAMPLES: Final = 30
-# One outage leaves retransmissions in two samples: those in which it begins and ends.
+# An outage that is too short to fill a sample can leave retransmissions in two.
 LOSSY_SAMPLES_MIN: Final = 3
 
 # tcpi_total_retrans, tcpi_data_segs_out, tcpi_delivered and tcpi_dsack_dups of `struct tcp_info` in linux/tcp.h.
@@ -71,8 +71,14 @@ class _History:
         self.retransmissions += increase.retransmitted
 
     def loss_ratio(self) -> float | None:
-        # While nothing arrives, the peer or the link is down. That is reported as an unreachable member.
-        samples = [sample for sample in self._samples if sample.delivered and sample.sent]
+        # While nothing arrives, the peer or the link is down, which is reported as an unreachable member.
+        # Such an outage begins in the sample before, and ends in the one after.
+        silent = {index for index, sample in enumerate(self._samples) if not sample.delivered}
+        samples = [
+            sample
+            for index, sample in enumerate(self._samples)
+            if sample.sent and silent.isdisjoint((index - 1, index, index + 1))
+        ]
         if not samples:
             return None
         if sum(sample.lost > 0 for sample in samples) < LOSSY_SAMPLES_MIN:

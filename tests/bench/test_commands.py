@@ -35,7 +35,10 @@ COMMANDS = {
     "levels": ("--rounds 1 --requests 3", r"get at `all` \| 1 \| 0 \| \d"),
     "limping": ("--rounds 1 --seconds 1 --faults sync-300 delay loss-20", r"of 100 ms \| \d+ \| \d+ \| [\d,]{3}"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
-    "production": ("http-get follower-put lock list watch python-put --rounds 1 --seconds 0.3", r"50 watches \| 1 gRPC \| [1-9]"),
+    "production": (
+        "http-get follower-put lock list watch python-put --rounds 1 --seconds 0.3",
+        r"50 watches \| 1 gRPC \| [1-9]",
+    ),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
     "size": ("--data-sets 100x100000,requests --systems kvstore", r"B: kvstore \| [1-9](?s:.*)\| kvstore \| \d"),
     "startup": ("--rounds 1", r"`kv get` \| \d"),

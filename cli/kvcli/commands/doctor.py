@@ -3,7 +3,7 @@
 import asyncio
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -17,6 +17,8 @@ from kvcli.output import Mode
 if TYPE_CHECKING:
     from kvcli.doctor.report import Evidence, Report
     from kvcli.metrics.scraping import Scrape
+
+_SCRAPE_ROUNDS_MAX: Final = 3
 
 
 @command(short_help="Diagnose problems and suggest remedies.")
@@ -67,9 +69,17 @@ def _print_report(report: "Report", everything: bool) -> None:
 
 
 def _contradictory(scrapes: "list[Scrape]") -> bool:
-    """Whether a node that has responded is reported as unreachable by another. It may have stalled for a moment."""
-    views = [each.view for each in scrapes if not isinstance(each.view, Exception)]
+    """Whether a node is reported as unreachable, although it responds to this command or to its peers' polls.
+
+    It may have stalled for a moment, or a packet was lost.
+    """
+    views = [scrape.view for scrape in scrapes if not isinstance(scrape.view, Exception)]
     responding = {view.node for view in views}
+    for scrape in scrapes:
+        if not isinstance(scrape.metrics, Exception):
+            responding.update(
+                labels.get("member", "") for labels, _ in scrape.metrics.rows("kv_peer_round_trip_seconds")
+            )
     return any(member.name in responding and not member.reachable for view in views for member in view.members)
 
 
@@ -84,9 +94,10 @@ async def gather(chosen: Settings) -> "Evidence":
     credentials = chosen.credentials  # prompts only once
     scraper = Scraper(chosen, credentials)
     try:
-        scrapes = await scraper.round()
-        if _contradictory(scrapes):
+        for _ in range(_SCRAPE_ROUNDS_MAX):
             scrapes = await scraper.round()
+            if not _contradictory(scrapes):
+                break
     finally:
         await scraper.close()
     bounds: dict[str, int] = {}

@@ -83,12 +83,13 @@ def test_a_kernel_without_the_counters_reports_no_ratio(result):
     ("seconds", "ratio"),
     [
         pytest.param([LOSSY] * 3, 0.1, id="loss"),
-        pytest.param([LOSSY, HEALTHY, None] * 3, 0.05, id="loss with reconnections"),
+        pytest.param([None, HEALTHY, LOSSY, HEALTHY, HEALTHY, None] * 3, 0.05, id="loss with reconnections"),
         pytest.param([LOSSY] * 9 + [HEALTHY] * WINDOW_SAMPLES, 0, id="repaired"),
         pytest.param([LATE] * 9, 0, id="late acknowledgments"),
         pytest.param([PacketCounts(sent=1, delivered=9, duplicates=8)] + [LOSSY] * 3, 0, id="earlier duplicates"),
-        pytest.param([HEALTHY, LOSSY, SILENT, SILENT, LOSSY, HEALTHY], 0, id="outage"),
-        pytest.param([HEALTHY, LOSSY, SILENT, SILENT, None, HEALTHY], 0, id="reboot"),
+        pytest.param([HEALTHY, LOSSY, SILENT, SILENT, LOSSY, HEALTHY] * 4, 0, id="outages"),
+        pytest.param([HEALTHY, LOSSY, LOSSY, HEALTHY], 0, id="short outage"),
+        pytest.param([HEALTHY, LOSSY, SILENT, SILENT, None, HEALTHY] * 4, 0, id="reboots"),
         pytest.param([LOSSY] * 9 + [None] * WINDOW_SAMPLES, None, id="dead"),
     ],
 )

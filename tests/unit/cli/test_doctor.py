@@ -483,6 +483,17 @@ async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: 
     assert all(each.reachable for seen in evidence.views.values() for each in seen.members)
 
 
+@pytest.mark.parametrize(("late", "rounds"), [("n1", 3), ("n3", 1)])
+async def test_a_member_that_still_answers_polls_is_scraped_again(monkeypatch, late, rounds):
+    """The only endpoint has a round trip to n1, and none to n3."""
+    members = [member(name, reachable=name != late) for name in NAMES]
+    scrape = AsyncMock(return_value=[scrape_of(view("n2", "n2", members))])
+    monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", scrape)
+    monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
+    await gather(Settings(("http://n2:1",), None, 1.0))
+    assert scrape.await_count == rounds
+
+
 @pytest.mark.parametrize(("seconds", "verdict"), [(0.05, "ok"), (0.1, "warn"), (0.35, "fail")])
 def test_round_trips_are_judged_and_the_advised_timeout_passes(seconds, verdict):
     report = diagnose(*cluster({"n2": metrics(round_trip_s=seconds)}))
