@@ -14,6 +14,7 @@ class ScriptedSocket(asyncio.Transport):
     """A client's connection to `address`. `sent` is all that it has written."""
 
     def __init__(self, protocol, address):
+        super().__init__()
         self.address = address
         self.sent = b""
         self.closed = self.paused = False
@@ -29,6 +30,9 @@ class ScriptedSocket(asyncio.Transport):
 
     def write(self, data):
         self.sent += data
+
+    def is_closing(self):
+        return self.closed
 
     def abort(self):
         self.closed = True

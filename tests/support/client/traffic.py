@@ -71,7 +71,7 @@ class Traffic:
             _DIALING.set(self._name_of(buffer))
             return dial(dialer, context, buffer, within_s, **options)
 
-        def named_refresh(transport, now, refresh=HttpTransport._refresh_addresses):
+        def named_refresh(transport, now, refresh=HttpTransport._keep_addresses_fresh):
             _DIALING.set(self._name_of(transport._buffer))
             refresh(transport, now)
 
@@ -86,7 +86,7 @@ class Traffic:
             mock.patch.object(Failover, "run", counted_run),
             mock.patch.object(Connection, "exchange", counted_exchange),
             mock.patch.object(Dialer, "dial", named_dial),
-            mock.patch.object(HttpTransport, "_refresh_addresses", named_refresh),
+            mock.patch.object(HttpTransport, "_keep_addresses_fresh", named_refresh),
             mock.patch.object(loop, "getaddrinfo", slow_getaddrinfo),
         ):
             yield
