@@ -1,6 +1,7 @@
 """After a stall, an HTTP/2 connection runs no request that its client has cancelled meanwhile."""
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -29,7 +30,12 @@ class Node:
     async def _start(self):
         stalls = StallGuard(lambda: self.has_peers)
         stalls.start()
-        self.client = FrameClient(Http2Server(self._serve, self.loop, MemoryBudget(self.loop.time), stalls=stalls))
+        budget = MemoryBudget(self.loop.time)
+        self.client = FrameClient(Http2Server(self._serve, self.loop, budget, begin=self._begin, stalls=stalls))
+
+    def _begin(self, stream):
+        self.executed.append(stream.id)
+        return True
 
     async def _serve(self, stream):
         await stream.read(len(BODY))
@@ -52,6 +58,7 @@ class Node:
     def acknowledgments(self):
         """For the pings since the last call."""
         pings = [frame for frame in self.client.received_frames() if frame.kind == f.PING]
+        assert not any(ping.flags or ping.stream for ping in pings)
         return [f.frame(f.PING, f.ACK, 0, ping.payload) for ping in pings]
 
     def answer_pings(self):
@@ -126,8 +133,9 @@ def test_held_request_counts_against_the_limits_until_it_is_cancelled(node):
     node.send(node.request(1), stall_s=2)
     assert (len(connection.running), connection.account.size) == (1, len(BODY))
 
+    streams_in_memory = weakref.WeakSet(connection.running)
     node.send(cancel(1))
-    assert (len(connection.running), connection.account.size) == (0, 0)
+    assert (len(streams_in_memory), connection.account.size) == (0, 0)
 
 
 def test_client_that_answers_no_ping_is_disconnected_although_it_sends(node):
