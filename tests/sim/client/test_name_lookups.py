@@ -1,6 +1,7 @@
 """A slow or failing name server delays the client as little as possible, and sends no write to an old address."""
 
 import asyncio
+import errno
 import socket
 from contextlib import contextmanager
 from unittest import mock
@@ -8,7 +9,10 @@ from unittest import mock
 import pytest
 
 from kvstore.client._http.dialer import Dialer
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client._http.resolver import ADDRESS_IDLE_S_MAX, Resolver
+from kvstore.client.transport import NotSent, Request
+from tests.support.client.scripted_network import ScriptedNetwork
 from tests.support.table_store import TableStore
 from tests.support.virtual_time import now, on_virtual_time
 
@@ -166,6 +170,26 @@ def test_idle_time_counts_from_the_last_request(idle_s, waits):
 
     with TableStore() as store:
         store.run_with_client(work, discover=False, timeout_s=200)
+
+
+@on_virtual_time
+async def test_opening_a_stream_keeps_the_addresses_of_other_endpoints():
+    network = ScriptedNetwork()
+    network.error = ConnectionRefusedError(errno.ECONNREFUSED, "refused")
+    transport = HttpTransport()
+
+    async def dial_for_stream(endpoint):
+        request = Request("GET", "/v1/watch", "", {}, None, write=False)
+        with pytest.raises(NotSent, match="refused"):  # so it has not waited for the lookup
+            await transport.open(endpoint, request, begin_s=1, idle_s=1)
+
+    await dial_for_stream("http://a:80")
+    await dial_for_stream("http://b:80")
+    with slow_lookups(100):
+        for endpoint in ("http://a:80", "http://b:80"):
+            await asyncio.sleep(ADDRESS_IDLE_S_MAX - 1)
+            await dial_for_stream(endpoint)
+    await transport.close()
 
 
 @pytest.mark.parametrize(("ttl", "write_waits"), [(9, False), (4 * ADDRESS_IDLE_S_MAX, True)])
