@@ -118,7 +118,6 @@ def test_follower_that_was_full_before_the_deletes_returns(live_mib):
         write(cluster, cluster.leader(), b"after", b"2", timeout_s=5)
 
 
-@pytest.mark.long
 def test_follower_that_refuses_the_snapshot_gets_entries_once_a_majority_is_full(monkeypatch):
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
         fill_n3(cluster)
@@ -146,8 +145,10 @@ def test_full_follower_returns_after_deletes_too_small_for_a_regular_snapshot():
         assert_all_return(cluster)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("live_mib", "is_stopped", "snapshots"), [(28, False, 2), (28, True, 0), (40, False, 0)])
+@pytest.mark.parametrize(
+    ("live_mib", "is_stopped", "snapshots"),
+    long_except([(28, False, 2), (28, True, 0), (40, False, 0)], [(28, False, 2)]),
+)
 def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_stopped, snapshots):
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
         fill_n3(cluster, live_mib)

@@ -361,6 +361,7 @@ def test_directories_of_different_clusters_are_refused(disk, other):
 
     clusters = dict(line.strip().split(": ") for line in str(refusal.value).splitlines()[1:])
     assert clusters["n1"] == clusters["n3"] != clusters["n2"]
+    assert ("order of founding" in clusters["n1"]) == ("founded_ms" in other)
 
 
 def test_members_that_have_committed_different_entries_are_refused(disk):

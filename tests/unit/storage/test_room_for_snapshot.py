@@ -87,6 +87,12 @@ def test_power_may_fail_at_any_point_of_that_start(keys):
     assert operation > 10
 
 
+def test_reset_needs_no_free_space_while_there_is_a_reserve():
+    opened = fill_until_used(SimDisk(), "spare")
+    opened.journal.reset(SNAPSHOT_INDEX, 2, opened.initial)
+    assert opened.journal.has_room()
+
+
 def test_reset_without_any_room_changes_nothing():
     disk = SimDisk()
     opened = fill_until_used(disk, "reserve")
