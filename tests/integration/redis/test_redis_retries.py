@@ -222,6 +222,7 @@ async def test_write_that_a_library_must_not_repeat_reports_its_unknown_outcome(
         "MULTI; HGET h f; RPUSH q b; EXEC",
         "MULTI; LLEN q; DEL q; EXEC",
         "HGETALL h | HDEL h f",
+        "WATCH h | RPUSH q b; HDEL h f",
         "SPOP s | RPUSH q b",
         "MULTI; LPOP q; DISCARD; RPUSH q b",
         "WATCH s | SMEMBERS s | MULTI; ZREM z a; EXEC",
