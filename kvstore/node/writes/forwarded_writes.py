@@ -106,8 +106,8 @@ class ForwardedWrites:
             return attempts  # the usual case, found without a call for each write
 
         # A refused write may be a repetition. The follower checks that too, but may not have applied the first attempt.
-        attempts = with_first_outcomes(self._context, self._large_results, request.ops, request.level, attempts)
-        return _within_one_response(attempts)
+        outcomes = with_first_outcomes(self._context, self._large_results, request.ops, request.level, attempts)
+        return _within_one_response(outcomes)
 
 
 def _within_one_response(attempts: list[Attempt]) -> list[Attempt]:
