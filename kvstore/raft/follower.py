@@ -290,6 +290,8 @@ class Follower:
         if journal.fits_current_segment(size + context.burst_bytes):
             context.full = context.reserve_used = False
             return True
+        if entries and reserve:
+            self.abort_snapshot()  # the leader has given up that transfer, whose file may hold the reserve's space
         fits = not entries or journal.has_room(size)
         context.update_free_space_flags()
         if fits:

@@ -623,7 +623,7 @@ class Leadership:
         opened = self._context.snapshots.open_latest()
         if opened is not None:
             info, file = opened
-            progress.snapshot = SnapshotTransfer(info, file)
+            progress.snapshot = SnapshotTransfer(info, file, may_not_fit=not progress.room)
             self._context.trace("snapshot_sending", to=peer, index=info.index, bytes=info.size)
 
     def _send_chunks(self, peer: str, sending: SnapshotTransfer) -> None:

@@ -14,12 +14,14 @@ from kvstore.transport.messages import NO_MESSAGE, AppendReply
 
 # A sync is slow if it lasts this much longer than those of the majority.
 _SLOW_SYNC_S: Final = 0.3
+# The first chunk for a full follower, which may refuse the same snapshot every second for days.
+_OFFER_BYTES: Final = 1 << 10
 
 
 class SnapshotTransfer:
     """A snapshot transfer to one follower, pipelined a few chunks ahead of the acknowledgements."""
 
-    def __init__(self, info: SnapshotInfo, file: File) -> None:
+    def __init__(self, info: SnapshotInfo, file: File, *, may_not_fit: bool = False) -> None:
         self.info = info
         self.file = file
         self.sent = 0
@@ -30,15 +32,18 @@ class SnapshotTransfer:
         """The sequence number of the last chunk that was sent."""
         self._is_probing = False
         """Whether chunks were lost or refused. Only one is then sent at a time, until the follower accepts it."""
+        self._may_not_fit = may_not_fit
 
     def next_chunk(self) -> tuple[int, bytes] | None:
         """The (offset, bytes) to send next; None if all is sent or the window is full. Raises CorruptData, OSError."""
         ahead = self.sent - self.acknowledged
-        chunks_max = 1 if self._is_probing else limits.SNAPSHOT_CHUNKS_AHEAD_MAX
-        if self.sent >= self.info.size or ahead >= chunks_max * limits.SNAPSHOT_CHUNK_BYTES:
+        is_offer = self._may_not_fit and not self.acknowledged
+        chunk_bytes = _OFFER_BYTES if is_offer else limits.SNAPSHOT_CHUNK_BYTES
+        chunks_max = 1 if is_offer or self._is_probing else limits.SNAPSHOT_CHUNKS_AHEAD_MAX
+        if self.sent >= self.info.size or ahead >= chunks_max * chunk_bytes:
             return None
         offset = self.sent
-        data = self.file.pread(limits.SNAPSHOT_CHUNK_BYTES, offset)
+        data = self.file.pread(chunk_bytes, offset)
         if not data:
             raise CorruptData(self.info.path, offset, "the file is truncated", CORRUPTION_ADVICE)
         if offset + len(data) > self.info.size:

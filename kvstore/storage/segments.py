@@ -33,6 +33,7 @@ from kvstore.errors import CorruptData, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, File
+from kvstore.storage.encrypted_file import encrypted_size
 from kvstore.storage.entry import EntryId
 from kvstore.storage.journal_format import replay_sealed
 from kvstore.storage.log import Log
@@ -294,6 +295,8 @@ class SegmentFiles:
 
     def make_room_for_snapshot(self, size: int) -> None:
         """See `Journal.make_room_for_snapshot`."""
+        if self.vault.active != PLAIN:
+            size = encrypted_size(size)
         free_bytes = self._disk.free_bytes(self._directory)
         preallocated_bytes = sum(file.size() for file in self.preallocated.values())
         short_segment_bytes = limits.SEGMENT_HEADER_BYTES + _SHORT_SEGMENT_RECORDS_BYTES

@@ -52,8 +52,11 @@ class IdleExpiry:
                     await self._proposals.add(commands.expire_keys(0))
 
     def _may_propose(self) -> bool:
+        engine = self._context.engine
+        if engine.storage_full():
+            return False  # an entry each second would use up the disks' reserve for deletes within two days
         # Members below that level do not know the operation.
-        return self._context.engine.leads and self._state.machine.feature_level >= DEADLINES
+        return engine.leads and self._state.machine.feature_level >= DEADLINES
 
     def _pause_s(self) -> float:
         batch_due_ms = self._state.machine.idempotency_keys_expiry_ms(IDLE_EXPIRY_BATCH_KEYS)

@@ -5,6 +5,7 @@ All sizes are those of production, divided by `SCALE`. Disks and data are given 
 
 import random
 from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -50,9 +51,10 @@ def scaled_sizes(monkeypatch):
 def cluster_with_disks(disks_mib, sync_s=0.0):
     """A running cluster that n1 leads."""
     settings = RaftSettings(snapshot_log_bytes=32 * MIB, log_keep_bytes=8 * MIB, snapshot_log_grows=True)
-    cluster = SimCluster(NODES, seed=str(disks_mib), settings=settings, segment_bytes=limits.SEGMENT_BYTES)
+    names = [f"n{number}" for number in range(1, len(disks_mib) + 1)]
+    cluster = SimCluster(names, seed=str(disks_mib), settings=settings, segment_bytes=limits.SEGMENT_BYTES)
     cluster.priorities["n1"] = 100
-    for name, disk_mib in zip(NODES, disks_mib, strict=True):
+    for name, disk_mib in zip(names, disks_mib, strict=True):
         cluster.disks[name].capacity_bytes = int(disk_mib * MIB)
         cluster.sync_s[name] = sync_s
     cluster.start_all()
@@ -118,16 +120,75 @@ def test_follower_that_was_full_before_the_deletes_returns(live_mib):
         write(cluster, cluster.leader(), b"after", b"2", timeout_s=5)
 
 
+def run_until_snapshot_takes_reserve_of_n3(cluster):
+    fill_n3(cluster, live_mib=14)
+    cluster.network.delay_s = (0.02, 0.02)
+    delete_junk(cluster)
+    for _ in range(1_500):
+        cluster.run_for(0.01)
+        if running(cluster, "n3").engine._follower._incoming is not None:
+            return
+    pytest.fail("n3 has accepted no snapshot")
+
+
+def fill_and_kill_n2(cluster, monkeypatch):
+    journal = running(cluster, "n2")._journal
+    monkeypatch.setattr(journal, "fits_current_segment", lambda _size: False)
+    monkeypatch.setattr(journal, "has_room", lambda _size: False)
+    cluster.run_for(0.5)
+    assert full_members(cluster) == ["n2", "n3"]
+    cluster.kill("n2")
+
+
+@pytest.mark.long
+def test_follower_returns_although_another_program_fills_its_disk_during_the_transfer():
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        run_until_snapshot_takes_reserve_of_n3(cluster)
+        cluster.disks["n3"].fill()
+        assert_all_return(cluster)
+
+
+def test_abandoned_transfer_returns_the_reserve_when_deletes_need_it(monkeypatch):
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        run_until_snapshot_takes_reserve_of_n3(cluster)
+        # Like a new leader that has no snapshot to offer.
+        progress = running(cluster, "n1").engine.leadership.progress["n3"]
+        progress.drop_snapshot()
+        progress.snapshot_retry_at_s = float("inf")
+
+        fill_and_kill_n2(cluster, monkeypatch)
+        cluster.run_for(2.0)
+        write(cluster, "n1", b"live/0", None)
+
+
+def test_snapshot_that_never_fits_costs_little_traffic(monkeypatch):
+    with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
+        fill_n3(cluster)
+        follower = running(cluster, "n3").engine._follower
+        monkeypatch.setattr(follower, "_receive_chunk", receive := Mock(wraps=follower._receive_chunk))
+        cluster.run(cluster.call("n1", lambda node: node._disk_recovery._take_snapshot()))
+        cluster.run_for(2.5)
+        assert 0 < sum(len(call.args[0].data) for call in receive.call_args_list) <= 3 << 10
+
+
+def test_two_of_four_voters_need_a_lagging_full_follower_for_deletes():
+    with cluster_with_disks((ROOMY, ROOMY, ROOMY, 86)) as cluster:
+        put_noise(cluster, b"junk", 49)
+        lead = running(cluster, "n1").engine.leadership
+        assert lead._majority_can_store_deletes()
+
+        cluster.kill("n2")
+        lead.progress["n2"].room = lead.progress["n2"].reserve = False
+        assert not lead._majority_can_store_deletes()
+        cluster.run_for(1.0)
+        write(cluster, "n1", b"junk/0", None)
+
+
 def test_follower_that_refuses_the_snapshot_gets_entries_once_a_majority_is_full(monkeypatch):
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
         fill_n3(cluster)
         cluster.run(cluster.call("n1", lambda node: node._disk_recovery._take_snapshot()))
-        journal = running(cluster, "n2")._journal
-        monkeypatch.setattr(journal, "fits_current_segment", lambda _size: False)
-        monkeypatch.setattr(journal, "has_room", lambda _size: False)
-        cluster.run_for(0.5)
-        assert full_members(cluster) == ["n2", "n3"]
-        cluster.kill("n2")
+        fill_and_kill_n2(cluster, monkeypatch)
         write(cluster, "n1", b"junk/0", None)
 
 

@@ -1,6 +1,6 @@
 """Idempotency keys, sessions and old events expire although nobody writes."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import pairwise
 
 import pytest
@@ -20,7 +20,7 @@ WINDOW_S = 3
 
 def single_node(feature_level_max=None):
     silence_logs()
-    cluster = SimCluster(["n1"])
+    cluster = SimCluster(["n1"], segment_bytes=32 << 10)
     if feature_level_max is not None:
         cluster.feature_levels_max["n1"] = feature_level_max
     cluster.start_all()
@@ -84,6 +84,19 @@ def test_store_that_is_full_of_old_events_accepts_writes_again():
 
         assert entries_within(cluster, WINDOW_S + 2) == 1
         write(cluster, "n1", b"key", b"1")
+
+
+def test_expiry_leaves_the_reserve_of_a_full_disk_to_deletes():
+    with single_node() as cluster:
+        write(cluster, "n1", b"key", b"1", idempotency_token=b"name")
+        cluster.disks["n1"].fill()
+        while not running(cluster, "n1").engine.full:
+            with suppress(StorageFull):
+                write(cluster, "n1", b"key", bytes(4_000))
+        assert entries_within(cluster, WINDOW_S + 2) == 0
+
+        cluster.disks["n1"].fill(1 << 30)
+        assert entries_within(cluster, 2) == 1
 
 
 def test_burst_of_idempotency_keys_expires_in_batches(monkeypatch):

@@ -118,6 +118,14 @@ def test_reserve_is_given_up_only_if_that_helps(free_bytes, size, keeps_reserve)
     assert disk.exists("data/journal/reserve")
 
 
+def test_room_is_made_for_the_encrypted_size():
+    disk = SimDisk()
+    opened = fill_until_used(disk, "spare", vault(1))
+    disk.fill(1_000)
+    opened.journal.make_room_for_snapshot(1_000)
+    assert opened.snapshots.incoming(SNAPSHOT_INDEX, 2, 1_000).offset == 0
+
+
 def test_snapshot_that_leaves_no_room_for_a_new_log_is_refused():
     disk = SimDisk()
     journal = fill_until_used(disk, "spare").journal
