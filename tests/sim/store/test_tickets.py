@@ -292,9 +292,16 @@ def test_write_at_all_that_times_out_names_only_the_missing_voter(voters, round_
         cluster.hang_disk(stalled, 60)
 
         with pytest.raises(KvError) as failure:
-            cluster.run(start_write(cluster, follower, b"k", b"v", ALL, timeout_s=1.0, idempotency_token=name))
+            cluster.run(start_write(cluster, follower, b"k", b"v", ALL, timeout_s=2.0, idempotency_token=name))
 
     assert (failure.value.outcome, failure.value.missing) == ("committed", (stalled,))
+
+
+def test_write_at_all_may_use_its_whole_timeout(trio):
+    trio.cluster.hang_disk(trio.other, 0.5)
+    put = start_write(trio.cluster, trio.follower, b"k", b"v", ALL, timeout_s=0.57)
+
+    assert trio.outcome(put) == "ok"
 
 
 @pytest.mark.long
