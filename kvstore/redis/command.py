@@ -71,8 +71,8 @@ class Client(Protocol):
         script, where popped elements are not handed out. `deadline`: that of the transaction.
         """
 
-    def on_script_command(self, command: Command, arguments: list[bytes]) -> None:
-        """Note a command that a script calls, which decides how a failure of the script is reported."""
+    def on_script_reply(self, command: Command, arguments: list[bytes], reply: Reply) -> None:
+        """Note a command that a script has called, which decides how a failure of the script is reported."""
 
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client may do it (NOAUTH, NOPERM)."""

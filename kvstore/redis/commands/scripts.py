@@ -190,8 +190,8 @@ class _ScriptCommands:
             if self._read_only and command.writes:
                 raise CommandError("Write commands are not allowed from read-only scripts.")
             command.add_key_prefix(words, self._prefix)
-            self._client.on_script_command(command, words)
             reply = await self._run(self._call_of(command, words))
+            self._client.on_script_reply(command, words, reply)
         except CommandError as error:
             return error.reply
         finally:
@@ -241,6 +241,8 @@ class _ScriptCommands:
         if affordable_fields < len(source):
             return None
         del self._lookups_by_key[key]
+        # The script's further reads of this key are not seen here, so assume that they find data.
+        self._client.on_script_reply(self._client.services.commands[name], words, len(source))
         return _value_table(source) if name == "HGET" else _membership_table(source)
 
 

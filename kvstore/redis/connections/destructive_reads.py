@@ -3,19 +3,21 @@
 A library that silently repeats such a write takes further data, and the first is lost. They are:
 
 1. Pops without a hand-out: SPOP, and any pop in a transaction or script.
-2. Trims by position, which can remove other elements each time.
+2. Trims by position that remove further elements each time.
 3. A write that may remove or overwrite what its client has read in the same pipeline, transaction or script, or under
    WATCH. The library would repeat the read too. An example is HGETALL with DEL.
 
-In doubt a write counts as one: its client then gets an error that it did not need, but loses nothing.
+Moving a job takes nothing, and must not count: Celery's worker exits at the error, and RQ fails a finished job.
+A script moves what it pops and stores again. A watched transaction is taken for a move if it adds to another queue.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvstore.redis.command import Command, Session, upper
+from kvstore.redis.wire.replies import NIL_ARRAY, Reply
 
-_ALWAYS_DESTRUCTIVE: Final = frozenset({"SPOP", "GETDEL", "GETSET", "LTRIM", "ZREMRANGEBYRANK"})
+_ALWAYS_DESTRUCTIVE: Final = frozenset({"SPOP", "GETDEL", "GETSET"})
 _DESTRUCTIVE_OPTIONS: Final = {"SET": "GET", "XREADGROUP": "NOACK"}
 _POPS: Final = frozenset(
     {
@@ -23,10 +25,15 @@ _POPS: Final = frozenset(
         *("ZPOPMIN", "ZPOPMAX", "ZMPOP", "BZPOPMIN", "BZPOPMAX", "BZMPOP"),
     }
 )
+_ENQUEUE: Final = frozenset({"LPUSH", "RPUSH", "ZADD", "XADD"})
+_MOVES: Final = frozenset({"LMOVE", "BLMOVE", "RPOPLPUSH", "BRPOPLPUSH", "SMOVE"})
+_UPDATE_FIELDS: Final = frozenset({"HSET", "HMSET", "HINCRBY"})
+_STORE_ELEMENTS: Final = _ENQUEUE | {"SADD", "HSET"}
 _REMOVE_NOTHING: Final = frozenset(
     {
-        *("LPUSH", "RPUSH", "LPUSHX", "RPUSHX", "LINSERT", "SADD", "ZADD", "HSETNX", "SETNX", "XADD", "PUBLISH"),
-        *("LMOVE", "BLMOVE", "RPOPLPUSH", "BRPOPLPUSH", "SMOVE", "EXPIRE", "PEXPIRE", "PERSIST"),
+        *_ENQUEUE,
+        *_MOVES,
+        *("LPUSHX", "RPUSHX", "LINSERT", "SADD", "HSETNX", "SETNX", "PUBLISH", "EXPIRE", "PEXPIRE", "PERSIST"),
         *("EVAL", "EVALSHA"),  # the commands of a script are noted one by one
     }
 )
@@ -38,9 +45,12 @@ def returns_data(command: Command) -> bool:
     return "readonly" in command.flags and command.name not in _RETURN_NO_DATA
 
 
-def is_destructive(
-    session: Session, command: Command, arguments: Sequence[bytes], *, is_nested: bool, follows_read: bool
-) -> bool:
+def is_empty(reply: Reply) -> bool:
+    """Whether a read or pop has found nothing."""
+    return reply in (None, NIL_ARRAY, [], {})
+
+
+def is_destructive(command: Command, arguments: Sequence[bytes], *, is_nested: bool, follows_read: bool) -> bool:
     """Whether the write `command` may take data for good. `is_nested`: it is in a transaction or script."""
     name = command.name
     if name in _REMOVE_NOTHING:
@@ -49,9 +59,83 @@ def is_destructive(
         return is_nested  # otherwise the elements return to their queue (`handouts`)
     if name in _ALWAYS_DESTRUCTIVE or follows_read:
         return True
-    if not is_nested:
-        return False
+    if name in ("LTRIM", "ZREMRANGEBYRANK"):
+        return not _caps_length(name, start=arguments[2], stop=arguments[3])
+    return is_nested and name in _DESTRUCTIVE_OPTIONS and _DESTRUCTIVE_OPTIONS[name] in map(upper, arguments[3:])
 
-    if name in _DESTRUCTIVE_OPTIONS and _DESTRUCTIVE_OPTIONS[name] in map(upper, arguments[3:]):
-        return True
-    return bool(session.watched) and not session.watched.keys().isdisjoint(command.keys_of(arguments))
+
+def _caps_length(name: str, start: bytes, stop: bytes) -> bool:
+    """Whether a trim keeps a fixed number of elements at one end, so that repeating it removes nothing."""
+    if name == "LTRIM":
+        return (start == b"0" and stop.isdigit()) or (start.startswith(b"-") and stop == b"-1")
+    return (start == b"0" and stop.startswith(b"-")) or (start.isdigit() and stop == b"-1")
+
+
+class WatchedTransaction:
+    """What a client has read and queued since its first WATCH."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.has_read = False
+        self._removes = False
+        self._enqueues = False
+
+    @property
+    def is_destructive(self) -> bool:
+        return self.has_read and self._removes and not self._enqueues
+
+    def on_write(self, command: Command, arguments: Sequence[bytes]) -> None:
+        if command.name in _ENQUEUE:
+            self._enqueues |= arguments[1] not in self._session.watched
+        elif command.name not in _REMOVE_NOTHING:
+            self._removes |= not self._session.watched.keys().isdisjoint(command.keys_of(arguments))
+
+
+class ScriptEffects:
+    """What a script has read, removed and stored. Unlike a transaction's, its replies are known before the write."""
+
+    def __init__(self, *, follows_read: bool) -> None:
+        self.has_read = False
+        self._may_know_any_key = follows_read
+        self._read_keys: set[bytes] = set()
+        self._popped: set[bytes] = set()  # and not stored again
+        self._removes = False
+        self._updates_fields = False
+        self._moves = False
+
+    @property
+    def is_destructive(self) -> bool:
+        # A script that moves a job also updates its status.
+        return self._removes or bool(self._popped) or (self._updates_fields and not self._moves)
+
+    def on_reply(self, command: Command, arguments: Sequence[bytes], reply: Reply) -> None:
+        if command.name in _POPS or command.name == "SPOP":
+            self._popped.update(_strings_of(reply))
+        elif command.name in _MOVES:
+            self._moves |= not is_empty(reply)
+        elif command.writes:
+            self._on_write(command, arguments)
+        elif returns_data(command) and not is_empty(reply):
+            keys = command.keys_of(arguments)
+            self.has_read = True
+            self._read_keys.update(keys)
+            self._may_know_any_key |= not keys  # KEYS or SCAN
+
+    def _on_write(self, command: Command, arguments: Sequence[bytes]) -> None:
+        if command.name in _STORE_ELEMENTS and not self._popped.isdisjoint(arguments[2:]):
+            self._popped.difference_update(arguments[2:])
+            self._moves = True
+
+        follows_read = self._may_know_any_key or not self._read_keys.isdisjoint(command.keys_of(arguments))
+        if command.name in _UPDATE_FIELDS:
+            self._updates_fields |= follows_read
+        else:
+            self._removes |= is_destructive(command, arguments, is_nested=True, follows_read=follows_read)
+
+
+def _strings_of(reply: object) -> Iterator[bytes]:
+    if isinstance(reply, bytes):
+        yield reply
+    elif isinstance(reply, list | tuple):
+        for item in reply:
+            yield from _strings_of(item)

@@ -18,7 +18,13 @@ from typing import Final
 
 from kvstore.model.primitives import Level
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Session
-from kvstore.redis.connections.destructive_reads import is_destructive, returns_data
+from kvstore.redis.connections.destructive_reads import (
+    ScriptEffects,
+    WatchedTransaction,
+    is_destructive,
+    is_empty,
+    returns_data,
+)
 from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUTCOME, code_of, is_transient
 from kvstore.redis.wire.replies import NIL_ARRAY, Error, Reply
 
@@ -51,8 +57,10 @@ class RetryPolicy:
         "_has_submitted",
         "_is_destructive",
         "_refused_at_s",
+        "_script",
         "_session",
         "_uses_collections",
+        "_watch",
         "has_read",
         "has_written",
         "refusal",
@@ -65,6 +73,8 @@ class RetryPolicy:
         self._has_submitted = False
         self._uses_collections = False  # or channels; of the current command, transaction or script
         self._is_destructive = False
+        self._script: ScriptEffects | None = None
+        self._watch: WatchedTransaction | None = None
         self.has_read = False
         """Whether the pipeline has a command that returns data."""
         self.has_written = False
@@ -79,24 +89,42 @@ class RetryPolicy:
         if self._session.queue is None:  # a transaction can span several pipelines
             self.has_read = False
 
-    def on_command(self, command: Command, arguments: Sequence[bytes], *, in_script: bool = False) -> None:
+    def on_command(self, command: Command, arguments: Sequence[bytes]) -> None:
         """A command begins, or is queued in a transaction."""
-        is_nested = in_script or self._session.queue is not None
-        if not is_nested:
+        is_queued = self._session.queue is not None
+        if not is_queued:
             self._uses_collections = False
             self._is_destructive = False
+            if not self._session.watched:
+                self._watch = WatchedTransaction(self._session) if command.name == "WATCH" else None
 
-        if command.group in COLLECTION_GROUPS or (command.name == "PUBLISH" and not in_script):
+        if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
             self._uses_collections = True
         if not command.writes:
             self.has_read |= returns_data(command)
-        elif is_destructive(self._session, command, arguments, is_nested=is_nested, follows_read=self.has_read):
+        elif is_destructive(command, arguments, is_nested=is_queued, follows_read=self.has_read):
             self._is_destructive = True
+        elif is_queued and self._watch is not None:
+            self._watch.on_write(command, arguments)
+
+    def on_script_reply(self, command: Command, arguments: Sequence[bytes], reply: Reply) -> None:
+        """A script has called `command`."""
+        if command.group in COLLECTION_GROUPS:
+            self._uses_collections = True
+        if self._script is None:
+            has_read_under_watch = self._watch is not None and self._watch.has_read
+            self._script = ScriptEffects(follows_read=self.has_read or has_read_under_watch)
+        self._script.on_reply(command, arguments, reply)
+
+    def on_data_read(self) -> None:
+        """The client gets data, which it may remove in a watched transaction."""
+        if self._watch is not None:
+            self._watch.has_read = True
 
     def on_batch_failed(self, commands: Sequence[tuple[Command, list[bytes]]]) -> None:
         """The current command has shared its write with `commands`, so a closed connection would repeat them all."""
         self._is_destructive = any(
-            is_destructive(self._session, command, arguments, is_nested=False, follows_read=self.has_read)
+            is_destructive(command, arguments, is_nested=False, follows_read=self.has_read)
             for command, arguments in commands
         )
 
@@ -109,6 +137,14 @@ class RetryPolicy:
         if not self.has_written and not command.only_reads:
             self.has_written = self._may_have_written(command, reply)
         self._has_submitted = False
+
+        if self._script is not None:
+            if self._script.has_read:
+                self.has_read = True
+                self.on_data_read()
+            self._script = None
+        elif self._watch is not None and returns_data(command) and not is_empty(reply):
+            self.on_data_read()
 
     def _may_have_written(self, command: Command, reply: Reply) -> bool:
         if command.name in ("EVAL", "EVALSHA", "EXEC") and not self._has_submitted:
@@ -135,5 +171,8 @@ class RetryPolicy:
                 self._refused_at_s = self._clock()
             return Error(b"%b %b" % (LOADING.encode(), error))
         if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._uses_collections:
-            return error if self._is_destructive else None
+            return error if self._may_have_taken_data() else None
         return error
+
+    def _may_have_taken_data(self) -> bool:
+        return self._is_destructive or any(part.is_destructive for part in (self._script, self._watch) if part)

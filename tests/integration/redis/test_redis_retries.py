@@ -165,6 +165,12 @@ async def test_unknown_outcome_of_a_push_closes_the_connection(server, redis):
     assert await redis.read_until_closed() == []
 
 
+def script(*commands):
+    """An inline EVAL that calls `commands` and returns their replies."""
+    calls = (",".join(f"[[{word}]]" for word in command.split()) for command in commands)
+    return "EVAL return{" + ",".join(f"redis.call({call})" for call in calls) + "} 0"
+
+
 async def last_reply_after_a_timeout(redis, monkeypatch, pipelines):
     """Send `pipelines`, separated by "|", while every atomic batch times out. None if the connection closes."""
     if "EVAL" in pipelines:
@@ -205,6 +211,18 @@ async def last_reply_after_a_timeout(redis, monkeypatch, pipelines):
         "EVAL return(redis.call([[LPOP]],[[q]])) 0",
         "EVAL return{redis.call([[HVALS]],[[h]]),redis.call([[DEL]],[[h]])} 0",
         "LLEN q | INCR n",
+        "LTRIM q 0 -2",
+        "MULTI; LRANGE q 1 -1; RPUSH q b; LTRIM q 0 0; EXEC",
+        "WATCH k | GET k | MULTI; DEL k; SREM s a; EXEC",
+        "WATCH z | ZRANGE z 0 0 | MULTI; ZREM z a; ZADD z 0 b; EXEC",
+        script("LPOP q", "RPUSH log popped"),
+        script("LPOP q", "SREM s a"),
+        script("LPOP q", "RPUSH working a", "HGET h f", "HDEL h f"),
+        script("HGET h f", "HSET h f 0"),
+        script(*["HGET h absent"] * 100, "HGET h f", "DEL h"),
+        script("KEYS s", "DEL s", "SADD other a"),
+        f"HGETALL h; {script('HDEL h f')}",
+        f"{script('HGETALL h')}; HDEL h f",
     ],
 )
 async def test_write_that_a_library_must_not_repeat_reports_its_unknown_outcome(redis, monkeypatch, pipelines):
@@ -227,6 +245,20 @@ async def test_write_that_a_library_must_not_repeat_reports_its_unknown_outcome(
         "MULTI; LPOP q; DISCARD; RPUSH q b",
         "WATCH s | SMEMBERS s | MULTI; ZREM z a; EXEC",
         "EVAL return(redis.call([[RPUSH]],[[q]],1)) 0",
+        "MULTI; LPUSH q b; LTRIM q 0 99; EXEC",
+        "MULTI; RPUSH q b; LTRIM q -100 -1; EXEC",
+        "MULTI; ZADD z 1 b; ZREMRANGEBYRANK z 0 -101; EXEC",  # RQ's cron history
+        "WATCH h | HGET h f | MULTI; ZREM z a; HDEL h f; LPUSH q b; EXEC",  # Celery requeues a job
+        "WATCH h | HGET h absent | MULTI; ZREM z a; HDEL h absent; EXEC",  # or finds it gone
+        "WATCH s | SMEMBERS s | MULTI; ZADD z 1 a; DEL s; EXEC",  # RQ releases dependent jobs
+        "WATCH h | HGET h f | UNWATCH | WATCH z | MULTI; ZREM z a; EXEC",
+        "WATCH job | EXISTS job | MULTI; PSETEX job 9000 a; ZADD z 1 job; EXEC",  # arq enqueues
+        script("ZPOPMIN z", "HMGET h f", "RPUSH q a", "HSET h f queued"),  # RQ's rate limit
+        script("RPOPLPUSH q working", "HGET h f", "HSET h f active"),
+        script("GET claim", "SADD s b", "SET claim mine"),  # Celery's chord
+        script("ZADD z 1 worker", "LPOP empty"),  # dramatiq polls
+        script("LPOP q", "SADD working a"),
+        script("ZRANGE z 0 -1", "HSET h g b"),
     ],
 )
 async def test_write_that_takes_nothing_for_good_closes_the_connection(redis, monkeypatch, pipelines):
