@@ -12,9 +12,7 @@ from kvjepsen.records import Observation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Agreement(Result):
-    """The result of the agreement check. `compared` counts the log indexes at which two or more nodes reported a
-    digest.
-    """
+    """The result of the agreement check. `compared` counts the log indexes with digests of two or more nodes."""
 
     observations: int
     terms: int
@@ -29,30 +27,34 @@ def check(observations: Iterable[Observation]) -> Agreement:
     leader and no observation could be compared with an earlier one.
     """
     findings = Findings()
-    count = checked = 0
-    leaders: dict[int, Observation] = {}
-    terms: dict[str, Observation] = {}
-    digests: dict[int, Observation] = {}
+    count = 0
+    checked = 0
+    leader_by_term: dict[int, Observation] = {}
+    latest_by_node: dict[str, Observation] = {}
+    first_by_index: dict[int, Observation] = {}
     compared: set[int] = set()
+
     for observation in observations:
         count += 1
         if observation.view.get("wiped"):
-            terms.pop(observation.node, None)
+            latest_by_node.pop(observation.node, None)
+
         term = observation.view.get("term")
         if term is not None:
-            before = terms.get(observation.node)
-            checked += before is not None
-            if before is not None and term < before.view["term"]:
+            previous = latest_by_node.get(observation.node)
+            checked += previous is not None
+            if previous is not None and term < previous.view["term"]:
                 findings.add(
                     "term went back",
-                    f"{observation.node} was in term {before.view['term']}, then {term}",
-                    before.i,
+                    f"{observation.node} was in term {previous.view['term']}, then {term}",
+                    previous.i,
                     observation.i,
                 )
-            terms[observation.node] = observation
+            latest_by_node[observation.node] = observation
+
             if observation.view.get("role") == "leader":
                 checked += 1
-                other = leaders.setdefault(term, observation)
+                other = leader_by_term.setdefault(term, observation)
                 if other.node != observation.node:
                     findings.add(
                         "two leaders",
@@ -60,21 +62,23 @@ def check(observations: Iterable[Observation]) -> Agreement:
                         other.i,
                         observation.i,
                     )
+
         digest = observation.view.get("digest")
         if digest is not None:
-            other = digests.setdefault(digest["index"], observation)
+            other = first_by_index.setdefault(digest["index"], observation)
             checked += other is not observation
             if other.node != observation.node:
                 compared.add(digest["index"])
             if other.view["digest"]["value"] != digest["value"]:
                 problem = f"{other.node} and {observation.node} differ at index {digest['index']}"
                 findings.add("divergence", problem, other.i, observation.i)
+
     return Agreement(
         verdict=findings.verdict(checked),
         broken=len(findings),
         findings=first_findings(findings),
         observations=count,
-        terms=len({observation.view["term"] for observation in terms.values()} | set(leaders)),
-        leaders=len({observation.node for observation in leaders.values()}),
+        terms=len({observation.view["term"] for observation in latest_by_node.values()} | set(leader_by_term)),
+        leaders=len({observation.node for observation in leader_by_term.values()}),
         compared=len(compared),
     )

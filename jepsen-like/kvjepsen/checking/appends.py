@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kvjepsen.checking.high_water_mark import HighWaterMark
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation, comparable
 
@@ -30,16 +31,25 @@ class Appends(Result):
 def check(history: History) -> Appends:
     """Check every list (key) in the history. Raises ValueError if clients appended the same element twice."""
     findings = Findings()
-    lists = appended = reads = shown = 0
+    lists = 0
+    appended = 0
+    reads = 0
+    shown = 0
+
     for operations in history.by_key().values():
         appends = [op for op in operations if op.f == "append"]
-        if appends:
-            checked = [op for op in operations if op.f == "read" and op.outcome == "ok"]
-            longest = max(checked, key=lambda op: len(op.shown or []), default=None)
-            lists, appended, reads = lists + 1, appended + len(appends), reads + len(checked)
-            if longest is not None:
-                shown += len(longest.shown or [])
-                _check_list(appends, checked, longest, findings)
+        if not appends:
+            continue
+        successful_reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
+        lists += 1
+        appended += len(appends)
+        reads += len(successful_reads)
+
+        if successful_reads:
+            longest = max(successful_reads, key=lambda op: len(op.shown or []))
+            shown += len(longest.shown or [])
+            _check_list(appends, successful_reads, longest, findings)
+
     return Appends(
         verdict=findings.verdict(reads),
         broken=len(findings),
@@ -58,11 +68,13 @@ def _check_list(
     for op in appends:
         if by_value.setdefault(comparable(op.value), op) is not op:
             raise ValueError(f"operations {by_value[comparable(op.value)].i} and {op.i} append the same element")
+
     order = [comparable(value) for value in longest.shown or []]
     for read in reads:
         values = [comparable(value) for value in read.shown or []]
         if values != order[: len(values)]:
             findings.add("order", "two reads show elements in different order", read, longest)
+
     _check_elements(order, by_value, reads, longest, findings)
     _check_real_time_order(order, by_value, findings)
     _check_reads(order, appends, reads, findings)
@@ -76,13 +88,15 @@ def _check_elements(
     findings: Findings,
 ) -> None:
     if len(set(order)) < len(order):
-        duplicate = next(value for at, value in enumerate(order) if value in order[:at])
+        duplicate = next(value for position, value in enumerate(order) if value in order[:position])
         findings.add("duplicated", "an element appears twice", by_value.get(duplicate), longest)
+
     unexpected = {value for value in order if value not in by_value or by_value[value].outcome == "fail"}
     for value in unexpected:
         findings.add(
             "unexpected", "an element is shown that was refused or never appended", by_value.get(value), longest
         )
+
     for read in reads:
         for value in read.shown or []:
             append = by_value.get(comparable(value))
@@ -92,38 +106,39 @@ def _check_elements(
 
 def _check_real_time_order(order: Sequence[Any], by_value: dict[Any, Operation], findings: Findings) -> None:
     """Check real-time order: an append must precede every append that was invoked after it completed."""
-    latest: Operation | None = None
+    last_invoked: Operation | None = None
     for value in order:
         op = by_value.get(value)
         if op is None:
             continue
-        if latest is not None and op.ended < latest.i:
-            findings.add("order", "an append is ordered after one that was invoked after it completed", op, latest)
-        if latest is None or op.i > latest.i:
-            latest = op
+        if last_invoked is not None and op.ended < last_invoked.i:
+            findings.add(
+                "order", "an append is ordered after one that was invoked after it completed", op, last_invoked
+            )
+        if last_invoked is None or op.i > last_invoked.i:
+            last_invoked = op
 
 
 def _check_reads(
     order: Sequence[Any], appends: Sequence[Operation], reads: Sequence[Operation], findings: Findings
 ) -> None:
-    position_of = {value: at for at, value in reversed(list(enumerate(order)))}
-    # For each completed operation, a lower bound on the length of the list when it completed.
-    acknowledged = [op for op in appends if op.outcome == "ok"]
-    ended = [(op.ended, position_of.get(comparable(op.value), len(order)) + 1, op) for op in acknowledged]
-    checked = [op for op in reads if op.linearizable]
-    ended += [(op.ended, len(op.shown or []), op) for op in checked]
-    ended.sort(key=lambda end: end[0])
-    at, min_length, witness = 0, 0, None
-    for read in checked:
-        while at < len(ended) and ended[at][0] < read.i:
-            if ended[at][1] > min_length:
-                _, min_length, witness = ended[at]
-            at += 1
-        if len(read.shown or []) < min_length and witness is not None:
-            kind = "lost" if witness.f == "append" else "stale"
-            findings.add(
-                kind,
-                f"a read shows {len(read.shown or [])} elements, {min_length} existed before it was invoked",
-                witness,
-                read,
-            )
+    """Check that a linearizable read is at least as long as the list was known to be when the read began."""
+    reads = [read for read in reads if read.linearizable]
+    length_with: dict[Any, int] = {}
+    for length, element in enumerate(order, start=1):
+        length_with.setdefault(element, length)
+
+    known_length = HighWaterMark(0)
+    for append in appends:
+        if append.outcome == "ok":
+            # An element that no read shows must lie beyond the longest read.
+            known_length.add(append, length_with.get(comparable(append.value), len(order) + 1))
+
+    for read in reads:
+        length = len(read.shown or [])
+        known_length.advance_to(read)
+        if known_length.witness is not None and length < known_length.value:
+            kind = "lost" if known_length.witness.f == "append" else "stale"
+            problem = f"a read shows {length} elements, {known_length.value} existed before it was invoked"
+            findings.add(kind, problem, known_length.witness, read)
+        known_length.add(read, length)

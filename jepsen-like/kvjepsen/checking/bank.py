@@ -39,26 +39,34 @@ def check(history: History) -> Bank:
     transfers: list[Operation] = []
     checked: list[Operation] = []
     complete = True
+
     for operations in history.by_key().values():
         creations = [op for op in operations if op.f == "create"]
-        possible = [op for op in creations if op.outcome != "fail"]
-        if not creations or (not possible and any(op.error == UNMET for op in creations)):
+        unrefused = [op for op in creations if op.outcome != "fail"]
+        if not creations or (not unrefused and any(op.error == UNMET for op in creations)):
             continue  # the accounts existed before this history, with balances that it does not know
+
         accounts: dict[str, int] = creations[0].value
         key_transfers = [op for op in operations if op.f == "transfer"]
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
+
+        # The first operation to complete that shows that the accounts exist.
         proof = min(filter(_proves_accounts, operations), key=lambda op: op.ended, default=None)
-        if proof is not None and not possible:
+        if proof is not None and not unrefused:
             findings.add("unexpected", "the accounts exist, although their creation was refused", creations[-1], proof)
         for read in reads:
             if read.shown:
                 _check_read(accounts, read, findings)
             elif proof is not None and proof.ended < read.i and (read.linearizable or read.client == FINAL):
                 findings.add("missing", "a read shows no accounts, although they had been created", proof, read)
-        shown = [read for read in reads if read.shown]
-        complete &= _check_final(accounts, key_transfers, [read for read in shown if read.client == FINAL], findings)
+
+        nonempty_reads = [read for read in reads if read.shown]
+        complete &= _check_final(
+            accounts, key_transfers, [read for read in nonempty_reads if read.client == FINAL], findings
+        )
         transfers += key_transfers
-        checked += shown
+        checked += nonempty_reads
+
     return Bank(
         verdict=findings.verdict(len(checked) if complete else 0),
         broken=len(findings),
@@ -81,14 +89,15 @@ def _proves_accounts(op: Operation) -> bool:
 
 
 def _check_read(accounts: dict[str, int], read: Operation, findings: Findings) -> None:
-    shown: dict[str, Any] = read.shown
-    if shown.keys() != accounts.keys():
-        problem = f"a read shows the accounts {sorted(shown)}; there are {sorted(accounts)}"
+    balances: dict[str, Any] = read.shown
+    if balances.keys() != accounts.keys():
+        problem = f"a read shows the accounts {sorted(balances)}; there are {sorted(accounts)}"
         findings.add("accounts", problem, read)
-    elif sum(shown.values()) != sum(accounts.values()):
-        problem = f"a read ({read.value}) shows {sum(shown.values())} in total, instead of {sum(accounts.values())}"
+    elif sum(balances.values()) != sum(accounts.values()):
+        problem = f"a read ({read.value}) shows {sum(balances.values())} in total, instead of {sum(accounts.values())}"
         findings.add("wrong total", problem, read)
-    for account, balance in shown.items():
+
+    for account, balance in balances.items():
         if balance < 0:
             findings.add("below zero", f"account {account} has {balance}", read)
 
@@ -104,10 +113,11 @@ def _check_final(
         if possible is None:
             complete = False
             continue
+
         for read in reads:
-            shown = read.shown.get(account, 0)
-            if shown - certain not in possible:
-                problem = f"account {account} has {shown} in the end; acknowledged transfers make {certain}"
+            balance = read.shown.get(account, 0)
+            if balance - certain not in possible:
+                problem = f"account {account} has {balance} in the end; acknowledged transfers make {certain}"
                 findings.add("wrong balance", problem, read)
     return complete
 

@@ -33,21 +33,27 @@ class Counter(Result):
 def check(history: History, *, exactly_once: bool = True) -> Counter:
     """Check every counter (key) in the history. With `exactly_once=False`, an increment may apply more than once."""
     findings = Findings()
-    acknowledged = unknown = checked = 0
+    acknowledged = 0
+    unknown = 0
+    checked = 0
     complete = True
+
     for operations in history.by_key().values():
         if not any(op.f == "increment" for op in operations):
             continue
+
         increments = [op for op in operations if op.f == "increment" and op.outcome != "fail"]
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok" and op.linearizable]
         acknowledged += sum(_amount(op) for op in increments if op.outcome == "ok")
         unknown += sum(_amount(op) for op in increments if op.outcome == "info")
         checked += len(reads)
+
         _check_bounds(increments, reads, findings, exactly_once)
         if exactly_once and all(_amount(op) > 0 for op in increments):
             _check_returned_values(increments, findings)
         if exactly_once:
             complete &= _check_final(increments, [op for op in reads if op.client == FINAL], findings)
+
     return Counter(
         verdict=findings.verdict(checked if complete else 0),
         broken=len(findings),
@@ -63,12 +69,17 @@ def _check_bounds(
 ) -> None:
     rises = [op for op in increments if _amount(op) > 0]
     falls = [op for op in increments if _amount(op) < 0]
-    certain_rises, certain_falls = _PrefixSums(rises, certain=True), _PrefixSums(falls, certain=True)
-    possible_rises, possible_falls = _PrefixSums(rises, certain=False), _PrefixSums(falls, certain=False)
+    certain_rises = _PrefixSums(rises, certain=True)
+    certain_falls = _PrefixSums(falls, certain=True)
+    possible_rises = _PrefixSums(rises, certain=False)
+    possible_falls = _PrefixSums(falls, certain=False)
+
     for read in reads:
         low = certain_rises.before(read.i) + possible_falls.before(read.ended)
         high = possible_rises.before(read.ended) + certain_falls.before(read.i)
         value = read.shown or 0
+
+        # If increments may apply repeatedly, one fall voids the lower bound, and one rise the upper bound.
         if value < low and (exactly_once or not falls):
             findings.add("too low", f"a read shows {value}; at least {low} was acknowledged before", read)
         elif value > high and (exactly_once or not rises):
@@ -76,16 +87,21 @@ def _check_bounds(
 
 
 def _check_returned_values(increments: Sequence[Operation], findings: Findings) -> None:
-    certain, possible = _PrefixSums(increments, certain=True), _PrefixSums(increments, certain=False)
+    certain = _PrefixSums(increments, certain=True)
+    possible = _PrefixSums(increments, certain=False)
     by_result: dict[int, Operation] = {}
+
     for op in increments:
         returned = _counter_value(op)
         if returned is None:
             continue
-        low, high = certain.before(op.i) + _amount(op), possible.before(op.ended)
+
+        low = certain.before(op.i) + _amount(op)
+        high = possible.before(op.ended)
         if not low <= returned <= high:
             kind = "too low" if returned < low else "too high"
             findings.add(kind, f"an increment returned {returned}; between {low} and {high} is possible", op)
+
         duplicate = by_result.setdefault(returned, op)
         if duplicate is not op:
             findings.add("told twice", f"two increments returned the same value, {returned}", duplicate, op)
@@ -116,6 +132,7 @@ def _check_final(increments: Sequence[Operation], reads: Sequence[Operation], fi
     possible = subset_sums(unknown_amounts)
     if possible is None:
         return not reads
+
     for read in reads:
         if (read.shown or 0) - certain not in possible:
             problem = (

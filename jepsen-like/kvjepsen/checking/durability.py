@@ -38,7 +38,9 @@ def check(history: History) -> Durability:
     findings = Findings()
     for violation in ledger.findings:
         findings.add(violation.kind, violation.detail, newest.get(_key_text(violation.key)))
-    checked = unjudged = 0
+
+    checked = 0
+    unjudged = 0
     for read in history.final_reads():
         if read.key in unordered or (read.shown is not None and read.revision is None):
             unjudged += 1
@@ -49,6 +51,7 @@ def check(history: History) -> Durability:
         )
         if finding is not None:
             findings.add(finding.kind, f"{finding.where}: {finding.detail}", newest.get(read.key), read)
+
     return Durability(
         verdict=findings.verdict(checked),
         broken=len(findings),
@@ -84,7 +87,9 @@ def _build_ledger(history: History) -> tuple[Ledger, dict[str | None, Operation]
 
 
 def _written_value(op: Operation) -> bytes | None:
-    value = op.value[1] if op.f == "cas" else op.value if op.f == "write" else None
+    if op.f == "delete":
+        return None
+    value = op.value[1] if op.f == "cas" else op.value
     return None if value is None else _encode_value(value)
 
 

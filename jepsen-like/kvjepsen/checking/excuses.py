@@ -103,7 +103,9 @@ class Excuse(Enum):
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:
-        self.label, self.sentence, self.section = label, sentence, section
+        self.label = label
+        self.sentence = sentence
+        self.section = section
 
     def use(self, case: Hashable = None) -> None:
         """Count one use. Those with the same `case` count once in a run."""

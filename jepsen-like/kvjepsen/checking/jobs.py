@@ -32,8 +32,9 @@ def check(history: History) -> Jobs:
     findings = Findings()
     pushes = {op.value: op for op in history.operations if op.f == "enqueue"}
     takes = [op for op in history.operations if op.f == "take" and op.outcome == "ok"]
+
     taken: dict[int, Operation] = {}
-    again = 0
+    repeats = 0
     for take in takes:
         job = take.shown
         if job is None:
@@ -41,25 +42,27 @@ def check(history: History) -> Jobs:
         if job not in pushes or pushes[job].outcome == "fail":
             findings.add("unexpected", f"job {job} was taken, but was refused or never enqueued", take)
         if job in taken:
-            again += 1
+            repeats += 1
             if not Excuse.POPPED_TWICE.covers(_fault_explains_repeat(history, taken[job], take)):
                 findings.add("repeated", f"job {job} was taken twice without a fault", taken[job], take)
         taken[job] = take
+
     acknowledged = [op for op in pushes.values() if op.outcome == "ok"]
     drained = any(take.client == FINAL and take.shown is None for take in takes)
-    for push in acknowledged if drained else ():
-        if push.value not in taken:
+    for push in acknowledged:
+        if drained and push.value not in taken:
             findings.add("lost", f"job {push.value} was acknowledged, and no worker got it", push)
+
     return Jobs(
         verdict=findings.verdict(len(taken) if drained else 0),
         broken=len(findings),
         findings=first_findings(findings),
         enqueued=len(acknowledged),
         taken=len(taken),
-        again=again,
+        again=repeats,
     )
 
 
-def _fault_explains_repeat(history: History, before: Operation, again: Operation) -> bool:
-    since_ns = (before.t_ns or 0) - _FAULT_EFFECT_NS
-    return any(fault.i < again.ended and (fault.t_ns or 0) >= since_ns for fault in history.faults)
+def _fault_explains_repeat(history: History, previous: Operation, repeat: Operation) -> bool:
+    since_ns = (previous.t_ns or 0) - _FAULT_EFFECT_NS
+    return any(fault.i < repeat.ended and (fault.t_ns or 0) >= since_ns for fault in history.faults)

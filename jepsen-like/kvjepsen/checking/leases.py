@@ -45,7 +45,8 @@ class _ServedTime:
         self._served = [0, *accumulate(step if step <= _GAP_NS_MAX else 0 for step in steps)]
 
     def between(self, start_ns: int, end_ns: int) -> int:
-        first, last = bisect_right(self._times, start_ns), bisect_right(self._times, end_ns) - 1
+        first = bisect_right(self._times, start_ns)
+        last = bisect_right(self._times, end_ns) - 1
         return self._served[last] - self._served[first] if first < last else 0
 
 
@@ -67,13 +68,14 @@ def check(history: History) -> Leases:
     """Check every leased key in the history."""
     served = _ServedTime(op for op in history.operations if op.linearizable)
     faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
-    terms = [(each.t_ns or 0, each.view["term"]) for each in history.observations if "term" in each.view]
+    terms = [(report.t_ns or 0, report.view["term"]) for report in history.observations if "term" in report.view]
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         since_ns = read_ns - _LEASE_GRACE_NS
         # A keepalive whose outcome is unknown may arrive at any time.
         if any(op.outcome == "info" or op.ended_ns is None or op.ended_ns > since_ns for op in renewals):
             return False
+
         leader_changes = len({term for seen_ns, term in terms if since_ns <= seen_ns <= read_ns}) - 1
         had_fault = any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
         had_outage = served.between(since_ns, read_ns) < _LEASE_GRACE_NS - _GAP_NS_MAX
@@ -83,9 +85,7 @@ def check(history: History) -> Leases:
 
 
 def check_deadlines(history: History) -> Leases:
-    """Check that no key with a time to live expired early or late. Each key is written once, by an
-    `attach` operation.
-    """
+    """Check that no key with a time to live expired early or late. Each key is written once, by an `attach`."""
     served = _ServedTime(op for op in history.operations if op.f == "attach")
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
@@ -105,7 +105,11 @@ def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation]
     key.
     """
     findings = Findings()
-    keys = keepalives = checked = expired = 0
+    keys = 0
+    keepalives = 0
+    checked = 0
+    expired = 0
+
     for operations in history.by_key().values():
         if not any(op.f == "attach" and op.outcome == "ok" for op in operations):
             continue
@@ -113,19 +117,25 @@ def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation]
         renewals = [op for op in operations if op.f in ("attach", "keep") and op.outcome == "ok"]
         probes = [op for op in operations if _is_probe(op)]
         keepalives += sum(op.f == "keep" for op in renewals)
+
         for probe in probes:
             renewal = _covering_renewal(renewals, probe)
             checked += renewal is not None
             if renewal is not None and _shows_expiry(probe):
                 findings.add("too early", "a key expired before its time to live had passed", renewal, probe)
+
         attempts = [op for op in operations if op.f in ("attach", "keep")]
-        shown = [probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL]
-        if shown and is_late(attempts, shown[-1].t_ns or 0):
-            findings.add("too late", "a key still exists long after its time to live", attempts[-1], shown[-1])
+        sightings = [
+            probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL
+        ]
+        if sightings and is_late(attempts, sightings[-1].t_ns or 0):
+            findings.add("too late", "a key still exists long after its time to live", attempts[-1], sightings[-1])
         expired += any(_shows_expiry(probe) for probe in probes)
+
         for read in operations:
             if read.f == "read" and read.client == FINAL and read.outcome == "ok" and read.shown is not None:
                 findings.add("stayed", f"a key that must have expired is still read at {read.level}", read)
+
     return Leases(
         verdict=findings.verdict(checked),
         broken=len(findings),

@@ -10,6 +10,7 @@ QUORUM reads of QUORUM writes are covered by the linearizability checker.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvjepsen.checking.high_water_mark import HighWaterMark
 from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import NEVER, History, Operation
@@ -30,10 +31,12 @@ def check(history: History) -> Levels:
     """Check that every read at level ONE or ALL shows the earlier writes that it must show."""
     findings = Findings()
     revision_index = RevisionIndex(history.operations)
-    one_after_all = all_after_one = 0
+    one_after_all = 0
+    all_after_one = 0
     for operations in history.by_key().values():
         one_after_all += _check_pair(operations, "all", "one", revision_index, findings)
         all_after_one += _check_pair(operations, "one", "all", revision_index, findings)
+
     return Levels(
         verdict=findings.verdict(one_after_all + all_after_one),
         broken=len(findings),
@@ -50,20 +53,20 @@ def _check_pair(
     revision_index: RevisionIndex,
     findings: Findings,
 ) -> int:
-    # A write at ALL is acknowledged once it has taken effect; a write at ONE as soon as a node has accepted it.
-    answered = sorted(
-        (op for op in operations if op.level == write_level and op.f in MUTATIONS and _took_effect(op)),
-        key=lambda op: op.answered,
-    )
-    at, checked = 0, 0
-    newest: Operation | None = None
+    """Check one key's reads at `read_level` against its writes at `write_level`. Return how many were checked."""
+    acknowledged = HighWaterMark(-1)
+    for op in operations:
+        if op.level == write_level and op.f in MUTATIONS and _took_effect(op):
+            # A write at ALL is acknowledged once it has taken effect; one at ONE as soon as a node has accepted it.
+            acknowledged.add(op, op.revision or 0, since=op.answered)
+
+    checked = 0
     for read in operations:
-        while at < len(answered) and answered[at].answered < read.i:
-            if newest is None or (answered[at].revision or 0) > (newest.revision or 0):
-                newest = answered[at]
-            at += 1
+        acknowledged.advance_to(read)
+        newest = acknowledged.witness
         if newest is None or read.f != "read" or read.level != read_level or read.outcome != "ok":
             continue
+
         checked += 1
         missed_write = revision_index.staleness_witness(read, newest.revision or 0)
         if missed_write is not None:

@@ -141,18 +141,27 @@ def step_versioned(state: VersionedState, call: Call) -> State:
         return state if state.value != call.old else ILLEGAL
     if kind == FAILED_CONDITION:
         return _step_failed_condition(state, call.condition or 0)
-    if (kind == CAS and state.value != call.old) or (
-        call.condition is not None and not _condition_can_hold(state, call.condition)
-    ):
+
+    if kind == CAS and state.value != call.old:
         return ILLEGAL
+    if call.condition is not None and not _condition_can_hold(state, call.condition):
+        return ILLEGAL
+
     value = _append(state.value, call.value) if kind == APPEND else call.value
-    version = None if state.version is None else 0 if value is None else state.version + 1
+    version = None
+    if state.version is not None:
+        version = 0 if value is None else state.version + 1
     if call.version is not None and call.version != version:
         return ILLEGAL
-    above = state.revision if call.condition is None or state.exact else max(call.condition, state.revision)
+
+    previous_revision = state.revision
+    if call.condition is not None and not state.exact:
+        previous_revision = max(call.condition, state.revision)  # the condition held, which reveals the revision
     if call.revision is None:
-        return VersionedState(value, above, False, version)
-    return VersionedState(value, call.revision, True, version) if call.revision > above else ILLEGAL
+        return VersionedState(value, previous_revision, exact=False, version=version)
+    if call.revision <= previous_revision:
+        return ILLEGAL
+    return VersionedState(value, call.revision, exact=True, version=version)
 
 
 def _step_read(state: VersionedState, call: Call) -> State:
@@ -161,6 +170,7 @@ def _step_read(state: VersionedState, call: Call) -> State:
     # A store may omit the version of an absent key, or report it as 0.
     if call.version is not None and call.value is not None and call.version != state.version:
         return ILLEGAL
+
     if call.revision is None or call.value is None:
         return state
     if state.exact:
@@ -187,8 +197,8 @@ def _condition_can_hold(state: VersionedState, condition: int) -> bool:
     return state.value is not None and condition > state.revision and condition not in state.excluded_revisions
 
 
-def _append(value: Any, more: str) -> Any:
-    return (value or "") + more if more else value
+def _append(value: Any, suffix: str) -> Any:
+    return (value or "") + suffix if suffix else value
 
 
 def _to_call(op: Operation) -> Call | None:
@@ -199,18 +209,19 @@ def _to_call(op: Operation) -> Call | None:
         if op.outcome != "ok":
             return None
         return Call(*position, True, READ, comparable(op.shown), None, op.revision, op.version)
-    changed = (op.revision, op.version, op.asked_revision)
+
+    versioning = (op.revision, op.version, op.asked_revision)
     if op.f == "write":
-        return Call(*position, op.took_effect, WRITE, comparable(op.value), None, *changed)
+        return Call(*position, op.took_effect, WRITE, comparable(op.value), None, *versioning)
     if op.f == "delete":
         # The version of a deleted key is 0, or not reported.
         return Call(*position, op.took_effect, WRITE, None, None, op.revision, None, op.asked_revision)
     if op.f == "cas":
         old, new = op.value
-        return Call(*position, op.took_effect, CAS, comparable(new), comparable(old), *changed)
+        return Call(*position, op.took_effect, CAS, comparable(new), comparable(old), *versioning)
     if not isinstance(op.value, str):
         raise UnknownOperation(f"operation {op.i} appends what is not a string")
-    return Call(*position, op.took_effect, APPEND, op.value, None, *changed)
+    return Call(*position, op.took_effect, APPEND, op.value, None, *versioning)
 
 
 def _failed_to_call(op: Operation) -> Call | None:
@@ -227,14 +238,14 @@ def _failed_to_call(op: Operation) -> Call | None:
 
 def history_prefix(calls: Sequence[Call], moment: int) -> list[Call]:
     """Return the history's prefix up to `moment`. Mutations still pending then get an unknown outcome."""
-    known = []
+    prefix = []
     for call in calls:
         if call.invoked <= moment:
             if call.ended <= moment:
-                known.append(call)
+                prefix.append(call)
             elif not call.is_read_only:
-                known.append(with_unknown_outcome(call))
-    return known
+                prefix.append(with_unknown_outcome(call))
+    return prefix
 
 
 def with_unknown_outcome(call: Call) -> Call:

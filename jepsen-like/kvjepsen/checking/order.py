@@ -31,7 +31,10 @@ def compare(operations: Iterable[Operation], findings: Findings) -> int:
 
     A cas is a create-if-absent. Returns the number of compared responses that depend on a write at ONE.
     """
-    value, last_write, after_one = None, None, 0
+    value = None
+    last_write = None
+    after_one = 0
+
     for op in operations:
         if op.level != "one" and op.f != "write":
             after_one += last_write is not None and last_write.level == "one"
@@ -40,8 +43,10 @@ def compare(operations: Iterable[Operation], findings: Findings) -> int:
                 problem = f"a {op.f} of {op.key} at {op.level} returned {response} after its client had left {value!r}"
                 findings.add("out of order", problem, last_write, op)
                 break
+
         if op.f != "read" and op.error not in (ABSENT, UNMET):
-            value, last_write = op.value[1] if op.f == "cas" else op.value, op
+            value = op.value[1] if op.f == "cas" else op.value
+            last_write = op
     return after_one
 
 
@@ -69,6 +74,7 @@ def _promised(operations: list[Operation], history: History) -> list[Operation]:
     answered = list(takewhile(lambda op: op.outcome == "ok" or op.error in (ABSENT, UNMET, "superseded"), operations))
     for position, op in enumerate(answered):
         if excuse := _excuse_for(op, answered[:position], history):
+            # Count the excuse only if it hides a mismatch.
             mismatches = Findings()
             compare(answered, mismatches)
             excuse.covers(mismatches and max(mismatches[0].ops) >= op.i)
@@ -82,7 +88,7 @@ def _excuse_for(op: Operation, earlier: list[Operation], history: History) -> Ex
         return Excuse.WRONG_CLOCKS
 
     # The last request at another level has waited for the writes before it.
-    holders = {write.node for write in takewhile(lambda each: each.level == "one", reversed(earlier))}
+    holders = {write.node for write in takewhile(lambda request: request.level == "one", reversed(earlier))}
     if not holders:
         return None
 
@@ -102,7 +108,7 @@ def _recent_faults(op: Operation, history: History) -> list[FaultEvent]:
         if not fault.f.endswith(" ends"):
             begun.append(fault)
         elif (fault.t_ns or 0) + _RECOVERY_NS < (op.t_ns or 0):
-            begun = [each for each in begun if f"{each.f} ends" != fault.f]
+            begun = [start for start in begun if f"{start.f} ends" != fault.f]
     return begun
 
 
@@ -132,18 +138,18 @@ def lost_peers(name: str, cut_links: Iterable[Collection[str]]) -> set[str]:
 def _leaders_during(fault: FaultEvent, op: Operation, history: History) -> set[str] | None:
     """The nodes that may have led between the start of `fault` and the end of `op`; None if one was not observed."""
     until_ns = (op.answered_ns or NEVER) + _RECOVERY_NS  # nodes are polled, so an election shows late
-    seen = [each for each in history.observations if "term" in each.view and (each.t_ns or 0) <= until_ns]
-    leaders = {each.view["term"]: each.node for each in seen if each.view.get("role") == "leader"}
+    reports = [report for report in history.observations if "term" in report.view and (report.t_ns or 0) <= until_ns]
+    leaders = {report.view["term"]: report.node for report in reports if report.view.get("role") == "leader"}
 
-    first_term = max((each.view["term"] for each in seen if each.i < fault.i), default=0)
-    last_term = max((each.view["term"] for each in seen), default=0)
+    first_term = max((report.view["term"] for report in reports if report.i < fault.i), default=0)
+    last_term = max((report.view["term"] for report in reports), default=0)
     terms = range(first_term, last_term + 1)
     return {leaders[term] for term in terms} if all(term in leaders for term in terms) else None
 
 
 def _had_full_disks(op: Operation, history: History) -> bool:
-    faults = [each for each in history.faults if each.f.startswith("disk-full")]
-    blocking = [each for each in faults if _leaves_no_majority(_targets(each), history)]
+    faults = [fault for fault in history.faults if fault.f.startswith("disk-full")]
+    blocking = [fault for fault in faults if _leaves_no_majority(_targets(fault), history)]
     begun = sum(fault.f == "disk-full" and fault.i < op.answered for fault in blocking)
     return begun > sum(fault.f == "disk-full ends" and fault.i < op.i for fault in blocking)
 
@@ -153,4 +159,4 @@ def _targets(fault: FaultEvent) -> list[str]:
 
 
 def _leaves_no_majority(failed: Collection[str], history: History) -> bool:
-    return 2 * len(failed) >= len({each.node for each in history.observations})
+    return 2 * len(failed) >= len({report.node for report in history.observations})

@@ -22,13 +22,14 @@ class Replicas(Result):
 
 def check(history: History) -> Replicas:
     """Compare each key's value, revision and version across nodes, using each node's last final read."""
-    shown: dict[str | None, dict[str, Operation]] = {}
+    reads_by_key: dict[str | None, dict[str, Operation]] = {}
     for read in history.final_reads():
         if read.level == "one" and read.node is not None:
-            shown.setdefault(read.key, {})[read.node] = read
-    nodes = {node for by_node in shown.values() for node in by_node}
+            reads_by_key.setdefault(read.key, {})[read.node] = read
+    nodes = {node for by_node in reads_by_key.values() for node in by_node}
+
     findings = Findings()
-    for key, by_node in shown.items():
+    for key, by_node in reads_by_key.items():
         states = Counter(_record_state(read) for read in by_node.values())
         if len(states) > 1:
             majority_state = states.most_common(1)[0][0]
@@ -36,13 +37,14 @@ def check(history: History) -> Replicas:
             others = [read for read in by_node.values() if _record_state(read) != majority_state]
             answers = ", ".join(f"{read.node} {read.shown!r} at {read.revision}" for read in [majority_read, *others])
             findings.add("divergence", f"key {key!r}: {answers}", majority_read, *others)
-    missing = sum(len(by_node) < len(nodes) for by_node in shown.values())
-    verdict = Verdict.UNKNOWN if not findings and (missing or len(nodes) < 2) else findings.verdict(len(shown))
+
+    missing = sum(len(by_node) < len(nodes) for by_node in reads_by_key.values())
+    verdict = Verdict.UNKNOWN if not findings and (missing or len(nodes) < 2) else findings.verdict(len(reads_by_key))
     return Replicas(
         verdict=verdict,
         broken=len(findings),
         findings=first_findings(findings),
-        keys=len(shown),
+        keys=len(reads_by_key),
         nodes=len(nodes),
         missing=missing,
     )

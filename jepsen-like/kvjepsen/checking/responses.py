@@ -79,25 +79,28 @@ class ResponseChecker:
 
     def _check_read(self, exchange: Exchange, query: _Query) -> str | None:
         key = key_of(exchange.target)
-        shown = exchange.body if exchange.status == 200 else None
-        if shown is not None and query.get("text") == b"true":
-            _, shown = _key_and_value(json.loads(shown))
-        if _shows_pending(query) and "ETag" not in exchange.headers and (key, shown) in exchange.sent_at_one:
+        value = exchange.body if exchange.status == 200 else None
+        if value is not None and query.get("text") == b"true":
+            _, value = _key_and_value(json.loads(value))
+
+        if _shows_pending(query) and "ETag" not in exchange.headers and (key, value) in exchange.sent_at_one:
             return None
         record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
-        return _compare("a read", shown, record and record.value)
+        return _compare("a read", value, record and record.value)
 
     def _check_range(self, exchange: Exchange, query: _Query) -> str | None:
         page = json.loads(exchange.body)
         last_key, revision = self._page_ends[query["cursor"]] if "cursor" in query else (None, None)
         shows_pending = revision is None and _shows_pending(query)
         revision = revision or int(query.get("revision") or page["revision"])
-        shown = [_key_and_value(record) for record in page["records"]]
+
+        returned = [_key_and_value(record) for record in page["records"]]
         if page["cursor"]:
-            self._page_ends[page["cursor"].encode()] = shown[-1][0], None if shows_pending else revision
+            self._page_ends[page["cursor"].encode()] = returned[-1][0], None if shows_pending else revision
 
         values = {key: record.value for key, record in self._state_at(revision).items() if _selects(query, key)}
         pending = [(key, value) for key, value in exchange.sent_at_one if shows_pending and _selects(query, key)]
+        # Each key with a pending write may change the count by one.
         if last_key is None and abs(page["count"] - len(values)) > len(dict(pending)):
             return _compare("a count", page["count"], len(values))
         if query.get("count_only") == b"true":
@@ -105,33 +108,38 @@ class ResponseChecker:
 
         _apply_pending(values, pending, page["records"])
         rows = _rows_after(last_key, values, query)
-        return _compare("a range", shown, rows[: len(shown)] if page["cursor"] else rows)
+        return _compare("a range", returned, rows[: len(returned)] if page["cursor"] else rows)
 
     def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
         revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
         state = self._state_at(revision - _ETCD_REVISION_OFFSET)
-        start, end = b64decode(request["key"]), b64decode(request.get("range_end", ""))
+        start = b64decode(request["key"])
+        end = b64decode(request.get("range_end", ""))
+        # In etcd, an empty end selects one key, and an end of "\0" all keys from `start` on.
         end = end or start + b"\0"
         in_range = [state[key] for key in sorted(state) if start <= key and (key < end or end == b"\0")]
 
-        selected = [] if request.get("count_only") else [each for each in in_range if _passes_filters(request, each)]
+        selected = (
+            [] if request.get("count_only") else [record for record in in_range if _passes_filters(request, record)]
+        )
         selected.sort(key=itemgetter(request.get("sort_target", 0)), reverse=request.get("sort_order") == _DESCEND)
         limit = max(request.get("limit", 0), 0) or len(selected)
-        expected = [(each.key, b"" if request.get("keys_only") else each.value) for each in selected[:limit]]
-        shown = [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in page.get("kvs", ())]
+        expected = [(record.key, b"" if request.get("keys_only") else record.value) for record in selected[:limit]]
+        returned = [(b64decode(record["key"]), b64decode(record.get("value", ""))) for record in page.get("kvs", ())]
         return (
-            _compare("a range", shown, expected)
+            _compare("a range", returned, expected)
             or _compare("a count", int(page.get("count", 0)), len(in_range))
             or _compare("the flag 'more'", page.get("more", False), limit < len(selected))
         )
 
     def _check_watch(self, exchange: Exchange, query: _Query) -> str | None:
-        found = re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body)
-        events = [(event["mod_revision"], *_key_and_value(event)) for event in map(json.loads, found)]
+        payloads = re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body)
+        events = [(event["mod_revision"], *_key_and_value(event)) for event in map(json.loads, payloads)]
         if not events:
             return None
-        last = exchange.sent_headers.get("Last-Event-ID")
-        start = int(last) + 1 if last else int(query.get("from", events[0][0]))
+
+        last_event_id = exchange.sent_headers.get("Last-Event-ID")
+        start = int(last_event_id) + 1 if last_event_id else int(query.get("from", events[0][0]))
         expected = [change for change in self._changes if change[0] >= start and _selects(query, change[1])]
         return _compare("a watch", events, expected[: len(events)])
 
@@ -144,24 +152,28 @@ class ResponseChecker:
 
     def _state_at(self, revision: int | str | bytes) -> dict[bytes, _Record]:
         state: dict[bytes, _Record] = {}
-        for changed, key, value in self._changes:
-            if changed > int(revision):
+        for changed_at, key, value in self._changes:
+            if changed_at > int(revision):
                 break
-            previous = state.pop(key, _Record(key, 0, changed, changed, b""))
+            previous = state.pop(key, _Record(key, 0, changed_at, changed_at, b""))
             if value is not None:
-                state[key] = _Record(key, previous.version + 1, previous.create_revision, changed, value)
+                state[key] = _Record(key, previous.version + 1, previous.create_revision, changed_at, value)
         return state
 
 
 def is_applied_twice(name: str, exchanges: Sequence[Exchange]) -> bool:
     """Whether two revisions were reported for the idempotency key `name`."""
-    named = (each for each in exchanges if each.sent_headers.get("Idempotency-Key") == name)
-    results = (json.loads(each.body) for each in named if each.status < 300 and "dry_run=true" not in each.target)
-    return len({each.get("revision") or each.get("auth_revision") for each in results} - {None}) > 1
+    named = (exchange for exchange in exchanges if exchange.sent_headers.get("Idempotency-Key") == name)
+    results = (
+        json.loads(exchange.body)
+        for exchange in named
+        if exchange.status < 300 and "dry_run=true" not in exchange.target
+    )
+    return len({result.get("revision") or result.get("auth_revision") for result in results} - {None}) > 1
 
 
-def _compare(what: str, shown: object, expected: object) -> str | None:
-    return None if shown == expected else f"{what} shows {shown!r:.300}, but the store had {expected!r:.300}"
+def _compare(what: str, returned: object, expected: object) -> str | None:
+    return None if returned == expected else f"{what} shows {returned!r:.300}, but the store had {expected!r:.300}"
 
 
 def key_of(target: str) -> bytes:
@@ -175,11 +187,11 @@ def _shows_pending(query: _Query) -> bool:
 
 def _apply_pending(values: dict[bytes, bytes], writes: Iterable[Write], records: Sequence[_Json]) -> None:
     """Apply to `values` those of the `writes` at level ONE that the `records` of a range show as pending."""
-    shown = dict(map(_key_and_value, records))
+    returned = dict(map(_key_and_value, records))
     pending = {_key_and_value(record) for record in records if record["mod_revision"] == 0}
     for key, value in writes:
         if value is None:
-            if key not in shown:
+            if key not in returned:
                 values.pop(key, None)
         elif (key, value) in pending or (key, None) in pending:  # a range of keys only has no values
             values[key] = value

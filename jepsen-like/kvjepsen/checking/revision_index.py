@@ -18,10 +18,11 @@ class RevisionIndex:
     """An index of the revisions that responses have reported for each key."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
+        # For each key, (revision, invocation, operation) in ascending order.
         self._by_key: dict[str | None, list[tuple[int, int, Operation]]] = {}
-        self._first_unknown_delete: dict[
-            str | None, int
-        ] = {}  # when the first delete with unknown revision was invoked
+        # For each key, when its first delete with unknown revision was invoked.
+        self._first_unknown_delete: dict[str | None, int] = {}
+
         for op in operations:
             if op.outcome == "fail":
                 continue
@@ -29,6 +30,7 @@ class RevisionIndex:
                 self._by_key.setdefault(op.key, []).append((op.revision, op.i, op))
             elif op.revision is None and is_removal(op):
                 self._first_unknown_delete.setdefault(op.key, op.i)
+
         for entries in self._by_key.values():
             entries.sort(key=lambda entry: entry[:2])
 
@@ -39,12 +41,15 @@ class RevisionIndex:
         pending write, which has no revision yet, is never stale.
         """
         entries = self._by_key.get(read.key, [])
-        at = bisect.bisect_right(entries, floor, key=lambda entry: entry[0]) - 1
-        if at < 0:
+        position = bisect.bisect_right(entries, floor, key=lambda entry: entry[0]) - 1
+        if position < 0:
             return None
-        revision, _, newest = entries[at]
+
+        revision, _, newest = entries[position]
         if read.shown is not None:
             return newest if read.revision is not None and read.revision < revision else None
+
+        # The read found no key. A delete with unknown revision explains that, and so does one from `newest` on.
         if self._first_unknown_delete.get(read.key, NEVER) < read.ended:
             return None
-        return None if any(is_removal(op) for _, _, op in entries[at:]) else newest
+        return None if any(is_removal(op) for _, _, op in entries[position:]) else newest

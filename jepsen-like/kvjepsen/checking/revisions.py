@@ -18,11 +18,11 @@ Across keys, revisions must increase in real time, and a read must reflect every
 """
 
 import bisect
-import heapq
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from kvjepsen.checking.high_water_mark import HighWaterMark
 from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
 from kvjepsen.checking.verdict import Finding, Findings, Result, Verdict, first_findings
 from kvjepsen.records import ABSENT, NEVER, UNMET, History, Operation, comparable
@@ -56,7 +56,8 @@ def check(history: History) -> Revisions:
             findings.append(key_result.finding)
         undecided += key_result.verdict is Verdict.UNKNOWN
     _check_across_keys(history.operations, findings)
-    verdict = Verdict.INVALID if findings else Verdict.UNKNOWN if undecided or not by_key else Verdict.VALID
+
+    verdict = findings.verdict(0 if undecided else len(by_key))
     with_revision = [op for op in history.operations if op.revision is not None and op.outcome != "fail"]
     reads = sum(op.f == "read" for op in with_revision)
     return Revisions(
@@ -72,19 +73,21 @@ def check(history: History) -> Revisions:
 
 def check_key(operations: Sequence[Operation]) -> KeyResult:
     """Check one key for linearizability. The verdict is UNKNOWN if its revisions alone cannot decide."""
-    key = _KeyChecker()
+    checker = _KeyChecker()
     try:
         for operation in operations:
-            key.add(operation)
-        key.match_reads_to_writes()
-        key.check_preconditions()
-        key.check_real_time_order()
-        key.check_observations()
+            checker.add(operation)
+        checker.match_reads_to_writes()
+        checker.check_preconditions()
+        checker.check_real_time_order()
+        checker.check_observations()
     except _NeedsSearch:
         return KeyResult(Verdict.UNKNOWN)
     except _Violation as violation:
+        if checker.ambiguous:
+            return KeyResult(Verdict.UNKNOWN)
         finding = Finding("not linearizable", violation.problem, tuple(sorted({op.i for op in violation.ops})))
-        return KeyResult(Verdict.UNKNOWN if key.ambiguous else Verdict.INVALID, finding if not key.ambiguous else None)
+        return KeyResult(Verdict.INVALID, finding)
     return KeyResult(Verdict.VALID)
 
 
@@ -126,10 +129,10 @@ class _KeyChecker:
     """Checks one key. It sorts the operations that have a revision by that revision, then fits in the others."""
 
     def __init__(self) -> None:
-        self.ambiguous = False
+        self.ambiguous = False  # whether another matching of reads to writes might avoid a violation
         self._revisions: dict[int, _Revision] = {}
-        self._indeterminate: list[Operation] = []
-        self._unobserved: list[Operation] = []
+        self._indeterminate: list[Operation] = []  # mutations with unknown outcome and revision
+        self._unobserved: list[Operation] = []  # those of them that can still explain a skipped version
         self._unobserved_max = 0
         self._first_unobserved = NEVER  # invocation of the first mutation that may have taken effect unobserved
         self._refused: list[Operation] = []
@@ -186,34 +189,36 @@ class _KeyChecker:
         A revision that no write reported must come from a mutation with unknown outcome, so match it to one.
         """
         self._order = [_Revision(0), *sorted(self._revisions.values(), key=lambda entry: entry.revision)]
-        needs: dict[Any, list[_Revision]] = {}
+        unexplained: dict[Any, list[_Revision]] = {}
         for entry in self._order:
             self._check_reads(entry)
             if entry.reads and entry.mutation is None:
-                needs.setdefault(entry.value, []).append(entry)
-        for value, entries in needs.items():
+                unexplained.setdefault(entry.value, []).append(entry)
+
+        for value, entries in unexplained.items():
             candidates = [op for op in self._indeterminate if _written_value(op) == value]
             if len(candidates) < len(entries):
                 raise self._unwritten_value_violation(entries[len(candidates)])
-            blind = all(op.f != "cas" and op.asked_revision is None for op in candidates)
+            blind = all(_is_unconditional(op) for op in candidates)
             self.ambiguous |= len(candidates) > 1 and not blind
             # Match the earliest invocation to the lowest revision. If this matching does not fit, none does.
             for entry, op in zip(entries, sorted(candidates, key=lambda op: op.i), strict=False):
                 entry.mutation = op
-        given = {id(entry.mutation) for entry in self._order}
-        self._unobserved_max = sum(id(op) not in given for op in self._indeterminate)
-        unseen = {_written_value(op) for op in self._indeterminate if id(op) not in given}
-        # Unconditional mutations can be placed anywhere.
-        self._unobserved = [
-            op for op in self._indeterminate if id(op) not in given and op.f != "cas" and op.asked_revision is None
-        ]
+
+        matched_ids = {id(entry.mutation) for entry in self._order}
+        unmatched = [op for op in self._indeterminate if id(op) not in matched_ids]
+        self._unobserved_max = len(unmatched)
+        self._unobserved = [op for op in unmatched if _is_unconditional(op)]  # these can be placed anywhere
+
+        unseen = {_written_value(op) for op in unmatched}
         # Among mutations that write the same value, any one may be the unobserved one.
         self._first_unobserved = min(
             (op.i for op in self._indeterminate if _written_value(op) in unseen), default=NEVER
         )
 
     def _check_reads(self, entry: _Revision) -> None:
-        value, version = entry.value, entry.reported_version
+        value = entry.value
+        version = entry.reported_version
         for op in entry.reads:
             if comparable(op.shown) != value:
                 other = entry.mutation or entry.reads[0]
@@ -222,42 +227,46 @@ class _KeyChecker:
                 raise _Violation(f"revision {entry.revision} has two versions", entry.mutation or entry.reads[0], op)
 
     def _unwritten_value_violation(self, entry: _Revision) -> _Violation:
-        value, read = entry.value, entry.reads[0]
-        shown = f"a read shows {read.shown!r} at revision {entry.revision}"
+        value = entry.value
+        read = entry.reads[0]
+        problem = f"a read shows {read.shown!r} at revision {entry.revision}"
         for other in self._order:
             if other is not entry and other.mutation is not None and _written_value(other.mutation) == value:
-                return _Violation(f"{shown}; it was written at {other.revision}", other.mutation, read)
+                return _Violation(f"{problem}; it was written at {other.revision}", other.mutation, read)
         for op in self._refused:
             if _written_value(op) == value:
-                return _Violation(f"{shown}, a write that was refused ({op.error})", op, read)
-        return _Violation(f"{shown}; no write can have produced it", read)
+                return _Violation(f"{problem}, a write that was refused ({op.error})", op, read)
+        return _Violation(f"{problem}; no write can have produced it", read)
 
     def check_preconditions(self) -> None:
         """Check each mutation's precondition and version against the previous revision."""
         _, ends = self._real_time_bounds()
         version = 0
-        for at, (before, entry) in enumerate(zip(self._order, self._order[1:], strict=False)):
+        for position, (previous, entry) in enumerate(zip(self._order, self._order[1:], strict=False)):
             op = entry.mutation
             assert op is not None
-            if op.f == "cas" and before.value != comparable(op.value[0]):
-                self._fail_precondition(f"a cas from {op.value[0]!r} found {_describe_revision(before)}", before, op)
-            if op.asked_revision is not None and not _condition_holds(before, op.asked_revision):
+            if op.f == "cas" and previous.value != comparable(op.value[0]):
                 self._fail_precondition(
-                    f"a write on condition of revision {op.asked_revision} found {_describe_revision(before)}",
-                    before,
+                    f"a cas from {op.value[0]!r} found {_describe_revision(previous)}", previous, op
+                )
+            if op.asked_revision is not None and not _condition_holds(previous, op.asked_revision):
+                self._fail_precondition(
+                    f"a write on condition of revision {op.asked_revision} found {_describe_revision(previous)}",
+                    previous,
                     op,
                 )
+
             version = 0 if entry.value is None else version + 1
             reported = entry.reported_version
             if reported is not None and reported != version:
                 problem = f"version {reported} at revision {entry.revision}, it should be {version}"
                 # An unobserved delete may also precede earlier writes, if they reported no version.
-                restarted_earlier = 1 < reported < version and before.reported_version is None
+                restarted_earlier = 1 < reported < version and previous.reported_version is None
                 if reported < 1 or restarted_earlier or op.f == "cas" or op.asked_revision is not None:
-                    self._fail_precondition(problem, before, op)
+                    self._fail_precondition(problem, previous, op)
                 # Either unobserved writes were overwritten, or the key was deleted and written again.
                 writes, removals = (reported - version, 0) if reported > version else (reported - 1, 1)
-                self._explain_unobserved(writes, removals, ends[at], _Violation(problem, before.mutation, op))
+                self._explain_unobserved(writes, removals, ends[position], _Violation(problem, previous.mutation, op))
                 version = reported
 
     def _explain_unobserved(self, writes: int, removals: int, deadline: int, violation: _Violation) -> None:
@@ -268,6 +277,7 @@ class _KeyChecker:
         self._unobserved_max -= writes + removals
         if self._unobserved_max < 0:
             raise violation
+
         for count, removing in ((writes, False), (removals, True)):
             fitting = [op for op in self._unobserved if op.i < deadline and (_written_value(op) is None) is removing]
             if len(fitting) < count:
@@ -276,29 +286,32 @@ class _KeyChecker:
             for op in fitting[:count]:
                 self._unobserved.remove(op)
 
-    def _fail_precondition(self, problem: str, before: _Revision, op: Operation) -> None:
+    def _fail_precondition(self, problem: str, previous: _Revision, op: Operation) -> None:
         if self._first_unobserved < op.ended:
             raise _NeedsSearch
-        raise _Violation(problem, before.mutation, op)
+        raise _Violation(problem, previous.mutation, op)
 
     def check_real_time_order(self) -> None:
         """Check that revision order agrees with real-time order."""
-        latest: Operation | None = None
+        last_invoked: Operation | None = None
         for entry in self._order[1:]:
             op = entry.mutation
             assert op is not None
-            if latest is not None and op.ended < latest.i:
-                raise _Violation(f"revision {entry.revision} was given before a lower one was requested", op, latest)
-            if latest is None or op.i > latest.i:
-                latest = op
+            if last_invoked is not None and op.ended < last_invoked.i:
+                raise _Violation(
+                    f"revision {entry.revision} was given before a lower one was requested", op, last_invoked
+                )
+            if last_invoked is None or op.i > last_invoked.i:
+                last_invoked = op
+
             for read in entry.reads:
-                if read.ended < latest.i:
+                if read.ended < last_invoked.i:
                     raise _Violation(
-                        f"a read shows revision {entry.revision} before a lower one was there", read, latest
+                        f"a read shows revision {entry.revision} before a lower one was there", read, last_invoked
                     )
             for read in entry.reads:
-                if read.i > latest.i:
-                    latest = read
+                if read.i > last_invoked.i:
+                    last_invoked = read
 
     def check_observations(self) -> None:
         """Check the operations that reveal the key's state without a revision: reads of an absent key, and failed
@@ -308,18 +321,18 @@ class _KeyChecker:
         which leaves the most room for later operations.
         """
         begun, ends = self._real_time_bounds()
-        floor = 0  # highest position of the observations that completed before this one was invoked
-        pending: list[tuple[int, int]] = []
+        reached = HighWaterMark(0)  # the positions that earlier observations have taken
         for op, fits in sorted(self._observations, key=lambda observation: observation[0].i):
-            while pending and pending[0][0] < op.i:
-                floor = max(floor, heapq.heappop(pending)[1])
+            reached.advance_to(op)
             low = bisect.bisect_right(ends, op.i)
             high = bisect.bisect_left(begun, op.ended) - 1
-            chosen = next((at for at in range(max(low, floor), high + 1) if fits(self._order[at])), None)
-            if chosen is None:
-                self._fail_observation(op, low)
+
+            for position in range(max(low, reached.value), high + 1):
+                if fits(self._order[position]):
+                    reached.add(op, position)
+                    break
             else:
-                heapq.heappush(pending, (op.ended, chosen))
+                self._fail_observation(op, low)
 
     def _fail_observation(self, op: Operation, low: int) -> None:
         if self._first_unobserved < op.ended:
@@ -336,12 +349,15 @@ class _KeyChecker:
         The first has the latest invocation among the operations before that position. The second has the earliest
         completion among the operations after it.
         """
-        begun, latest = [], -1
+        begun = []
+        latest = -1
         for entry in self._order:
             latest = max(latest, entry.mutation.i if entry.mutation is not None else -1)
             begun.append(latest)
             latest = max([latest, *(read.i for read in entry.reads)])
-        ends, soonest = [], NEVER
+
+        ends = []
+        soonest = NEVER
         for entry in reversed(self._order):
             ends.append(soonest)
             soonest = min([soonest, *(read.ended for read in entry.reads)])
@@ -351,39 +367,47 @@ class _KeyChecker:
 
 def _check_across_keys(operations: Sequence[Operation], findings: Findings) -> None:
     """Check across keys that revisions are unique and increase in real time, and that no read is stale."""
-    given: dict[int, Operation] = {}
+    write_by_revision: dict[int, Operation] = {}
     for op in operations:
         if op.f in MUTATIONS and op.outcome != "fail" and op.revision is not None:
-            duplicate = given.setdefault(op.revision, op)
+            duplicate = write_by_revision.setdefault(op.revision, op)
             if duplicate is not op and duplicate.key != op.key:
                 findings.add("repeated revision", f"two writes were given revision {op.revision}", duplicate, op)
+
     revision_index = RevisionIndex(operations)
-    acknowledged = sorted((op for op in operations if op.outcome == "ok" and op.revision), key=lambda op: op.ended)
-    at, floor, known = 0, 0, None
+    known = HighWaterMark(0)
     for op in operations:
-        while at < len(acknowledged) and acknowledged[at].ended < op.i:
-            if (acknowledged[at].revision or 0) > floor:
-                floor, known = acknowledged[at].revision or 0, acknowledged[at]
-            at += 1
         if op.outcome != "ok":
             continue
+
+        known.advance_to(op)
+        floor = known.value
         if op.f == "read":
             missed_write = revision_index.staleness_witness(op, floor) if op.linearizable else None
             if missed_write is not None:
                 problem = f"a read misses revision {missed_write.revision}, although {floor} was known before it began"
-                findings.add("stale read", problem, missed_write, known, op)
+                findings.add("stale read", problem, missed_write, known.witness, op)
         elif op.f in MUTATIONS and op.revision is not None and op.revision <= floor:
             problem = f"revision {op.revision} was given to a write that began when {floor} was known"
-            findings.add("revision went back", problem, known, op)
+            findings.add("revision went back", problem, known.witness, op)
+        known.add(op, op.revision or 0)
 
 
 def _written_value(op: Operation) -> Any:
-    return comparable(op.value[1]) if op.f == "cas" else comparable(op.value) if op.f == "write" else None
+    if op.f == "cas":
+        return comparable(op.value[1])
+    return comparable(op.value) if op.f == "write" else None
+
+
+def _is_unconditional(mutation: Operation) -> bool:
+    return mutation.f != "cas" and mutation.asked_revision is None
 
 
 def _condition_holds(entry: _Revision, condition: int) -> bool:
     """Whether `entry` has the revision that a conditional write expects. Condition 0 expects an absent key."""
-    return entry.value is None if condition == 0 else entry.value is not None and entry.revision == condition
+    if condition == 0:
+        return entry.value is None
+    return entry.value is not None and entry.revision == condition
 
 
 def _describe_revision(entry: _Revision) -> str:

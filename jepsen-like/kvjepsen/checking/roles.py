@@ -24,7 +24,9 @@ class Roles(Result):
 def check(history: History) -> Roles:
     """Check every user in the history."""
     findings = Findings()
-    served = checked = 0
+    served = 0
+    checked = 0
+
     for operations in history.by_key().values():
         revocation: Operation | None = None
         for op in operations:
@@ -36,6 +38,7 @@ def check(history: History) -> Roles:
                 checked += 1
                 if op.shown:
                     findings.add("revoked", f"a {op.value} was served after its role had been revoked", revocation, op)
+
     verdict = findings.verdict(min(served, checked))
     return Roles(
         verdict=verdict, broken=len(findings), findings=first_findings(findings), served=served, judged=checked

@@ -15,6 +15,10 @@ if some path reaches a configuration that contains all required calls. These red
    might as well not have happened. Calls whose result no call could need are dropped at the start. This does not apply
    to histories with versions, because the version counts every mutation.
 5. Known revisions determine the order of calls.
+
+Throughout, `j` is the index of a required call and `k` that of an optional one. `done` and `used` are the bitmasks of
+the required and the optional calls that are linearized. `frontier` lists the required calls that may come next, and
+`moment` is the earliest completion among those that remain.
 """
 
 import math
@@ -71,8 +75,9 @@ class SearchResult(NamedTuple, Generic[C]):
 
 
 # The path to a configuration: the path to its parent, the read-only calls linearized there (a bitmask), the next call.
+# That call is `j` if it is required, and `~k` (which is negative) if it is optional.
 SearchPath = tuple["SearchPath", int, int] | None
-Configuration = tuple[int, int, State, SearchPath]
+Configuration = tuple[int, int, State, SearchPath]  # done, used, the state, and how the search got there
 
 
 def search(
@@ -96,26 +101,33 @@ def linearize(
     clock: Callable[[], float] = time.monotonic,
 ) -> SearchResult[C]:
     """Search `space` for a linearization from the state `first`. The verdict is UNKNOWN if a bound is exceeded."""
+    # For each (done, state), the values of `used` with which it was reached.
     seen: dict[tuple[int, State], list[int]] = {}
     stack: list[Configuration] = [(0, 0, first, None)]
-    until = clock() + seconds_max
-    reached = popped = states = 0
+    deadline = clock() + seconds_max
+    reached = 0
+    popped = 0
+    states = 0
+
     while stack:
         popped += 1
-        if popped % _CLOCK_CHECK_INTERVAL == 0 and clock() > until:
+        if popped % _CLOCK_CHECK_INTERVAL == 0 and clock() > deadline:
             return SearchResult(Verdict.UNKNOWN, states=states, reason=f"not decided within {seconds_max:g} s")
         if states > states_max:
             return SearchResult(Verdict.UNKNOWN, states=states, reason=f"more than {states_max:,} configurations")
+
         before, used, state, path = stack.pop()
         done, frontier, moment = space.advance(before, state)
         if done == space.all_required:
             return SearchResult(Verdict.VALID, states=states, linearization=space.linearization(path, done & ~before))
         reached = max(reached, moment)
-        for move in space.successors((done, used, state, path), done & ~before, frontier, moment):
-            known = seen.setdefault((move[0], move[2]), [])
-            if not any(fewer & ~move[1] == 0 for fewer in known):
-                known.append(move[1])
-                stack.append(move)
+
+        for successor in space.successors((done, used, state, path), done & ~before, frontier, moment):
+            next_done, next_used, next_state, _ = successor
+            visits = seen.setdefault((next_done, next_state), [])
+            if not any(visit & ~next_used == 0 for visit in visits):  # no visit used a subset: reduction 1
+                visits.append(next_used)
+                stack.append(successor)
                 states += 1
     return SearchResult(Verdict.INVALID, reached, states)
 
@@ -154,9 +166,14 @@ class SearchSpace(Generic[C]):
         Return three values: the new bitmask of linearized calls, the calls that may come next, and the earliest
         completion among the remaining calls.
         """
-        required, before, step = self._required, self._before, self._step
-        invoked, ended, read_only = self._invoked, self._ended, self._read_only
+        required = self._required
+        before = self._before
+        step = self._step
+        invoked = self._invoked
+        ended = self._ended
+        read_only = self._read_only
         count = len(required)
+
         while True:
             frontier: list[int] = []
             moment = NEVER
@@ -176,6 +193,7 @@ class SearchSpace(Generic[C]):
                     reads |= bit
                 else:
                     frontier.append(j)
+
             if not reads:
                 return done, frontier, moment
             done |= reads
@@ -183,8 +201,10 @@ class SearchSpace(Generic[C]):
     def successors(self, at: Configuration, reads_done: int, frontier: list[int], moment: int) -> list[Configuration]:
         """Return the successor configurations, the most promising last."""
         done, used, state, path = at
-        step, required = self._step, self._required
+        step = self._step
+        required = self._required
         successors: list[Configuration] = []
+
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
@@ -195,6 +215,7 @@ class SearchSpace(Generic[C]):
                 continue
             if self.is_result_needed(after, used | 1 << k, frontier, moment):
                 successors.append((done, used | 1 << k, after, (path, reads_done, ~k)))
+
         for j in reversed(frontier):
             after = step(state, required[j])
             if after is not ILLEGAL:
@@ -235,6 +256,7 @@ class _RegisterSpace(SearchSpace[Call]):
         """
         if not self._prune_unobserved:
             return True
+
         step = self._step
         for j in frontier:
             call = self._required[j]
@@ -266,16 +288,17 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
     wanted: set[object] = set()
     if not all(_add_required_value(call, wanted) for call in required):
         return optional
-    kept: list[Call] = []
-    left = optional
+
+    useful: list[Call] = []
+    remaining = optional
     while True:
-        useful = [call for call in left if call.kind == APPEND or call.value in wanted]
-        if not useful:
-            return kept
-        if not all(_add_required_value(call, wanted) for call in useful):
+        newly_useful = [call for call in remaining if call.kind == APPEND or call.value in wanted]
+        if not newly_useful:
+            return useful
+        if not all(_add_required_value(call, wanted) for call in newly_useful):
             return optional
-        kept += useful
-        left = [call for call in left if call not in useful]
+        useful += newly_useful
+        remaining = [call for call in remaining if call not in newly_useful]
 
 
 def _add_required_value(call: Call, wanted: set[object]) -> bool:
@@ -296,14 +319,16 @@ def _add_required_value(call: Call, wanted: set[object]) -> bool:
 
 def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
     """For each call, return a bitmask of the calls that precede it by revision; None if no call has a revision."""
-    known = [j for j, call in enumerate(required) if call.revision is not None]
-    if not known:
+    with_revision = [j for j, call in enumerate(required) if call.revision is not None]
+    if not with_revision:
         return None
+
     before = [0] * len(required)
     below = 0  # bitmask of the calls with a lower revision
     by_revision: dict[int, list[int]] = {}
-    for j in known:
+    for j in with_revision:
         by_revision.setdefault(required[j].revision or 0, []).append(j)
+
     for revision in sorted(by_revision):
         group = by_revision[revision]
         mutations = sum(1 << j for j in group if not required[j].is_read_only)
@@ -315,10 +340,10 @@ def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
 
 def _previous_identical_calls(optional: Sequence[Call]) -> list[int]:
     """For each call, return the index of the previous identical call, or -1."""
-    last: dict[tuple[object, ...], int] = {}
+    last_index: dict[tuple[object, ...], int] = {}
     previous = []
     for k, call in enumerate(optional):
-        same = (call.kind, call.value, call.old, call.revision, call.version, call.condition)
-        previous.append(last.get(same, -1))
-        last[same] = k
+        signature = (call.kind, call.value, call.old, call.revision, call.version, call.condition)
+        previous.append(last_index.get(signature, -1))
+        last_index[signature] = k
     return previous

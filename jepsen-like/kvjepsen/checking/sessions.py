@@ -10,11 +10,10 @@ Reads at QUORUM and ALL guarantee the first two. A read at ONE guarantees only w
 revision means reflecting all lower revisions too, across all keys.
 """
 
-import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
+from kvjepsen.checking.high_water_mark import HighWaterMark
 from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
@@ -29,27 +28,21 @@ class Sessions(Result):
     writes: int
 
 
-class _KnownRevision(NamedTuple):
-    """The highest revision that a session knows, and the operation that reported it."""
-
-    revision: int = 0
-    op: Operation | None = None
-
-    def updated_by(self, op: Operation) -> "_KnownRevision":
-        return _KnownRevision(op.revision, op) if op.revision is not None and op.revision > self.revision else self
-
-
 def check(history: History) -> Sessions:
     """Check each session separately."""
     by_session: dict[int | str, list[Operation]] = {}
     for op in history.operations:
         by_session.setdefault(op.session, []).append(op)
+
     revision_index = RevisionIndex(history.operations)
     findings = Findings()
-    reads = writes = 0
+    reads = 0
+    writes = 0
     for operations in by_session.values():
-        checked = _check_session(operations, revision_index, findings)
-        reads, writes = reads + checked[0], writes + checked[1]
+        session_reads, session_writes = _check_session(operations, revision_index, findings)
+        reads += session_reads
+        writes += session_writes
+
     return Sessions(
         verdict=findings.verdict(reads + writes),
         broken=len(findings),
@@ -63,40 +56,55 @@ def check(history: History) -> Sessions:
 def _check_session(
     operations: Sequence[Operation], revision_index: RevisionIndex, findings: Findings
 ) -> tuple[int, int]:
-    read = written = _KnownRevision()
-    pending: list[tuple[int, int, Operation]] = []
-    reads = writes = 0
+    """Check one session's operations. Return the numbers of reads and of writes that were checked."""
+    read = HighWaterMark(0)  # the revisions that the session has read
+    written = HighWaterMark(0)
+    checked_reads = 0
+    checked_writes = 0
+
     for op in operations:
-        while pending and pending[0][0] < op.i:
-            ended = heapq.heappop(pending)[2]
-            if ended.f == "read":
-                read = read.updated_by(ended)
-            elif ended.f in MUTATIONS:
-                written = written.updated_by(ended)
         if op.outcome != "ok":
             continue
-        heapq.heappush(pending, (op.ended, op.i, op))
+        read.advance_to(op)
+        written.advance_to(op)
+
         if op.f == "read":
-            reads += _check_read(op, read, written, revision_index, findings)
-        elif op.f in MUTATIONS and op.revision is not None and op.level != "one":
-            writes += 1
-            for kind, floor in (("monotonic writes", written), ("writes follow reads", read)):
-                if op.revision <= floor.revision:
-                    problem = f"{kind}: a write got revision {op.revision}, the session knew {floor.revision}"
-                    findings.add(kind, problem, floor.op, op)
-    return reads, writes
+            checked_reads += _check_read(op, read, written, revision_index, findings)
+            read.add(op, op.revision or 0)
+        elif op.f in MUTATIONS:
+            checked_writes += _check_write(op, read, written, findings)
+            written.add(op, op.revision or 0)
+    return checked_reads, checked_writes
+
+
+def _check_write(op: Operation, read: HighWaterMark[int], written: HighWaterMark[int], findings: Findings) -> bool:
+    """Check that a write's revision is above all that its session knew. Return whether a guarantee applies."""
+    if op.revision is None or op.level == "one":
+        return False
+
+    for kind, floor in (("monotonic writes", written), ("writes follow reads", read)):
+        if op.revision <= floor.value:
+            problem = f"{kind}: a write got revision {op.revision}, the session knew {floor.value}"
+            findings.add(kind, problem, floor.witness, op)
+    return True
 
 
 def _check_read(
-    op: Operation, read: _KnownRevision, written: _KnownRevision, revision_index: RevisionIndex, findings: Findings
+    op: Operation,
+    read: HighWaterMark[int],
+    written: HighWaterMark[int],
+    revision_index: RevisionIndex,
+    findings: Findings,
 ) -> bool:
-    if not op.linearizable:
-        floors = [("minimal revision", _KnownRevision(op.asked_revision or 0, None))]
-    else:
+    """Check that a read reflects the revisions that it must. Return whether a guarantee applies."""
+    if op.linearizable:
         floors = [("monotonic reads", read), ("read your writes", written)]
+    else:
+        floors = [("minimal revision", HighWaterMark(op.asked_revision or 0))]
+
     for kind, floor in floors:
-        missed_write = revision_index.staleness_witness(op, floor.revision)
+        missed_write = revision_index.staleness_witness(op, floor.value)
         if missed_write is not None:
-            problem = f"{kind}: a read misses revision {missed_write.revision}, the session knew {floor.revision}"
-            findings.add(kind, problem, floor.op, missed_write, op)
+            problem = f"{kind}: a read misses revision {missed_write.revision}, the session knew {floor.value}"
+            findings.add(kind, problem, floor.witness, missed_write, op)
     return op.linearizable or op.asked_revision is not None

@@ -52,16 +52,21 @@ def check(history: History) -> SetFull:
     duplicated = 0
     for operations in history.by_key().values():
         if any(op.f == "add" for op in operations):
-            in_set, twice = _track_elements(operations, findings)
+            in_set, reads_with_duplicates = _track_elements(operations, findings)
             elements += in_set
-            duplicated += twice
-    stable = never_read = recovered = 0
+            duplicated += reads_with_duplicates
+
+    stable = 0
+    never_read = 0
+    recovered = 0
     for element in elements:
-        add, shown, missed = element.add, element.shown, element.last_absent
+        add = element.add
+        last_present = element.shown
+        last_absent = element.last_absent
         if add is None or add.outcome == "fail":
-            if shown is not None:
-                findings.add("unexpected", "an element is shown that was refused or never added", add, shown)
-        elif shown is not None and (missed is None or missed.i < shown.i):
+            if last_present is not None:
+                findings.add("unexpected", "an element is shown that was refused or never added", add, last_present)
+        elif last_present is not None and (last_absent is None or last_absent.i < last_present.i):
             stable += 1
             recovered += add.outcome == "info"
             if element.stale_read is not None:
@@ -71,10 +76,11 @@ def check(history: History) -> SetFull:
                     add,
                     element.stale_read,
                 )
-        elif missed is not None and element.known_at < missed.i:
-            findings.add("lost", f"{add.value!r} was known, and is gone", add, shown, missed)
+        elif last_absent is not None and element.known_at < last_absent.i:
+            findings.add("lost", f"{add.value!r} was known, and is gone", add, last_present, last_absent)
         else:
             never_read += 1
+
     adds = [element.add for element in elements if element.add is not None]
     return SetFull(
         verdict=findings.verdict(stable),
@@ -93,20 +99,23 @@ def check(history: History) -> SetFull:
 
 
 def _track_elements(operations: Sequence[Operation], findings: Findings) -> tuple[list[_Element], int]:
+    """Return what the operations reveal about each element of one set, and the number of reads with a duplicate."""
     elements: dict[Any, _Element] = {}
     for op in operations:
         if op.f == "add":
-            known = op.ended if op.outcome == "ok" else NEVER
-            before = elements.setdefault(comparable(op.value), _Element(op, known))
-            if before.add is not None and before.add.outcome == "fail":
-                before.add = op
-            before.known_at = min(before.known_at, known)
+            known_at = op.ended if op.outcome == "ok" else NEVER
+            tracked = elements.setdefault(comparable(op.value), _Element(op, known_at))
+            if tracked.add is not None and tracked.add.outcome == "fail":
+                tracked.add = op
+            tracked.known_at = min(tracked.known_at, known_at)
+
     reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
     duplicated = 0
     for read in sorted(reads, key=lambda op: op.ended):
         for value in read.shown or []:
             element = elements.setdefault(comparable(value), _Element(None))
             element.known_at = min(element.known_at, read.ended)
+
     for read in reads:
         seen = {comparable(value) for value in read.shown or []}
         if len(seen) < len(read.shown or []):

@@ -28,9 +28,7 @@ _END_SUFFIX: Final = " ends"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stability(Result):
-    """The result of the stability check. `operations` counts the heavy operations; the other fields
-    count violations.
-    """
+    """The result of the stability check. `operations` counts the heavy operations, and the rest count violations."""
 
     operations: int
     elections: int
@@ -47,10 +45,12 @@ def check(history: History) -> Stability:
     """Check stability. Each finding names the latest heavy operation; the verdict is UNKNOWN if there is none."""
     findings = Findings()
     events: list[FaultEvent | Observation] = [*history.faults, *history.observations]
-    operations = faults_open = 0
+    operations = 0
+    faults_open = 0
     settled_ns = 0
     load = ""
     term: int | None = None
+
     for event in sorted(events, key=lambda event: event.i):
         if isinstance(event, Observation):
             if load:
@@ -61,11 +61,14 @@ def check(history: History) -> Stability:
             if "term" in event.view:
                 term = max(term or 0, event.view["term"])
         elif event.f == OVERLOAD:
-            operations, load = operations + 1, event.value["detail"]
+            operations += 1
+            load = event.value["detail"]
         elif not event.f.endswith(_END_SUFFIX):
             faults_open += 1
         elif event.f != OVERLOAD + _END_SUFFIX:
-            faults_open, settled_ns = faults_open - 1, (event.t_ns or 0) + SETTLE_NS
+            faults_open -= 1
+            settled_ns = (event.t_ns or 0) + SETTLE_NS
+
     return Stability(
         verdict=findings.verdict(operations),
         broken=len(findings),
@@ -78,7 +81,8 @@ def check(history: History) -> Stability:
 
 
 def _violations(observation: Observation, term: int | None, load: str) -> Iterator[tuple[str, str]]:
-    node, view = observation.node, observation.view
+    node = observation.node
+    view = observation.view
     if term is not None and view.get("term", term) > term:
         yield "election", f"term {term} to {view['term']} under {load}"
     if LOST_LEASE in view:

@@ -41,6 +41,7 @@ def check(history: History) -> Staleness:
                 continue
             if read.shown is not None and read.revision is None:
                 continue  # a write of this node that is not in effect yet
+
             age_ms, write = writes.age_ms(read)
             ages.append(age_ms)
             if read.max_staleness_ms is not None:
@@ -48,6 +49,7 @@ def check(history: History) -> Staleness:
                 if age_ms > read.max_staleness_ms:
                     problem = f"a read is at least {age_ms:.1f} ms old; it allowed {read.max_staleness_ms} ms at most"
                     findings.add("too stale", problem, write, read)
+
     ages.sort()
     return Staleness(
         verdict=findings.verdict(bounded),
@@ -68,20 +70,24 @@ class _WriteIndex:
     def __init__(self, mutations: Sequence[Operation]) -> None:
         timed_writes = sorted((op for op in mutations if _is_timed_write(op)), key=lambda op: op.revision or 0)
         self._revisions = [op.revision or 0 for op in timed_writes]
+
+        # Item n is the write that completed first among `timed_writes[n:]`.
         self._first_completed: list[Operation] = []
         for op in reversed(timed_writes):
-            last = self._first_completed[-1] if self._first_completed else op
-            self._first_completed.append(op if op.ended <= last.ended else last)
+            earliest = self._first_completed[-1] if self._first_completed else op
+            self._first_completed.append(op if op.ended <= earliest.ended else earliest)
         self._first_completed.reverse()
+
         self._removals = [op for op in mutations if is_removal(op)]
 
     def age_ms(self, read: Operation) -> tuple[float, Operation | None]:
         """Return the age of the read's result, and the write that proves it."""
-        shown = read.revision or 0 if read.shown is not None else self._absent_since(read)
-        at = bisect.bisect_right(self._revisions, shown)
-        if at == len(self._revisions):
+        read_revision = (read.revision or 0) if read.shown is not None else self._absent_since(read)
+        first_newer = bisect.bisect_right(self._revisions, read_revision)
+        if first_newer == len(self._revisions):
             return 0.0, None
-        write = self._first_completed[at]
+
+        write = self._first_completed[first_newer]
         if write.ended > read.i or write.ended_ns is None or read.t_ns is None:
             return 0.0, None
         return (read.t_ns - write.ended_ns) / 1e6, write

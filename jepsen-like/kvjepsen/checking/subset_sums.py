@@ -21,6 +21,8 @@ def subset_sums(amounts: Sequence[int]) -> SubsetSums | None:
     """Return the sums of all subsets of `amounts`, or None if their range exceeds CHECK_SUBSET_SUMS_MAX."""
     if sum(map(abs, amounts)) > limits.CHECK_SUBSET_SUMS_MAX:
         return None
+
+    # The lowest sum has just the negative amounts. Leaving one of those out raises it, like adding a positive one.
     bits = 1
     for amount in amounts:
         bits |= bits << abs(amount)

@@ -55,7 +55,9 @@ class Findings(list[Finding]):
 
     def verdict(self, checked: int) -> Verdict:
         """Return INVALID if there is a finding, UNKNOWN if nothing was checked, and VALID otherwise."""
-        return Verdict.INVALID if self else Verdict.VALID if checked else Verdict.UNKNOWN
+        if self:
+            return Verdict.INVALID
+        return Verdict.VALID if checked else Verdict.UNKNOWN
 
 
 def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:

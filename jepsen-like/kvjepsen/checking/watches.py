@@ -52,11 +52,13 @@ def check(history: History) -> Watches:
     changes = [op for op in history.operations if op.f == "change"]
     watchers = _collect_watchers(history.operations, findings)
     acknowledged = {op.revision: op for op in changes if op.outcome == "ok" and op.revision is not None}
+
     for name, watcher in watchers.items():
         _check_acknowledged(name, watcher, acknowledged, findings)
         _check_received(name, watcher, {op.value["n"]: op for op in changes}, findings)
     _check_watchers_agree(watchers, findings)
     _check_final(watchers, history.final_reads(), findings)
+
     return Watches(
         verdict=findings.verdict(len(acknowledged) if watchers else 0),
         broken=len(findings),
@@ -101,6 +103,7 @@ def _check_acknowledged(name: str, watcher: _Watcher, acknowledged: dict[int, Op
 
 
 def _check_received(name: str, watcher: _Watcher, changes: dict[int, Operation], findings: Findings) -> None:
+    """Check that each revision that the watcher received is one whole change, and that no change came twice."""
     received_at: dict[int, int] = {}
     for revision, events in watcher.received.items():
         numbers = {n for _, n in events if n is not None}
@@ -111,6 +114,7 @@ def _check_received(name: str, watcher: _Watcher, changes: dict[int, Operation],
                     f"{name}: change {n} was received at {received_at[n]} and {revision}",
                     watcher.operation_by_revision[revision],
                 )
+
         if len(numbers) == 1:
             change = changes.get(next(iter(numbers)))
             problem = _describe_mismatch(change, revision, events)
@@ -132,6 +136,7 @@ def _describe_mismatch(change: Operation | None, revision: int, events: Sequence
         return "a change that was refused, or never requested"
     if change.outcome == "ok" and change.revision != revision:
         return f"the change was acknowledged at {change.revision}"
+
     put = {key for key, n in events if n is not None}
     deleted = {key for key, n in events if n is None}
     if put != set(change.value["put"]):
@@ -143,8 +148,8 @@ def _describe_mismatch(change: Operation | None, revision: int, events: Sequence
 
 def _check_watchers_agree(watchers: dict[str, _Watcher], findings: Findings) -> None:
     for revision in sorted({revision for watcher in watchers.values() for revision in watcher.received}):
-        covering = {name: each for name, each in watchers.items() if not each.is_in_gap(revision)}
-        by_watcher = {name: each.received.get(revision) for name, each in covering.items()}
+        covering = {name: watcher for name, watcher in watchers.items() if not watcher.is_in_gap(revision)}
+        by_watcher = {name: watcher.received.get(revision) for name, watcher in covering.items()}
         reference = next((name for name, events in by_watcher.items() if events), None)
         for name, events in by_watcher.items():
             if reference is not None and events != by_watcher[reference]:
@@ -155,17 +160,20 @@ def _check_watchers_agree(watchers: dict[str, _Watcher], findings: Findings) -> 
 
 
 def _check_final(watchers: dict[str, _Watcher], reads: Sequence[Operation], findings: Findings) -> None:
+    """Check that the final QUORUM reads match each key's last event, for every watcher without a gap."""
     for name, watcher in watchers.items():
         if watcher.gaps:
             continue
-        last: dict[str, int | None] = {}
+
+        last_values: dict[str, int | None] = {}
         for revision in sorted(watcher.received):
-            last.update(watcher.received[revision])
+            last_values.update(watcher.received[revision])
+
         for read in reads:
-            last_value = last.get(str(read.key), _NOT_RECEIVED)
+            last_value = last_values.get(str(read.key), _NOT_RECEIVED)
             if read.level != "quorum" or (last_value is _NOT_RECEIVED and read.shown is None):
                 continue
             if last_value is _NOT_RECEIVED or last_value != read.shown:
-                shown: Any = None if last_value is _NOT_RECEIVED else last_value
-                problem = f"{read.key} is {read.shown} in the end; {name} received {shown} last"
+                received: Any = None if last_value is _NOT_RECEIVED else last_value
+                problem = f"{read.key} is {read.shown} in the end; {name} received {received} last"
                 findings.add("end", problem, read, watcher.operation)

@@ -44,27 +44,33 @@ def find_witness(
 
     `reached` is the history index at which the search for a linearization got stuck (`SearchResult.reached`).
     """
-    until = clock() + seconds_max
+    deadline = clock() + seconds_max
 
     def trial(candidate: Sequence[Call]) -> SearchResult[Call]:
-        left = min(_TRIAL_S_MAX, until - clock())
-        return search(candidate, seconds_max=left, clock=clock) if left > 0 else SearchResult(Verdict.UNKNOWN)
+        seconds_left = min(_TRIAL_S_MAX, deadline - clock())
+        return (
+            search(candidate, seconds_max=seconds_left, clock=clock)
+            if seconds_left > 0
+            else SearchResult(Verdict.UNKNOWN)
+        )
 
     def fails(candidate: Sequence[Call]) -> bool:
         return trial(candidate).verdict is Verdict.INVALID
 
     prefix = history_prefix(calls, reached)
-    known = prefix if fails(prefix) else list(calls)
-    needed = {call.i for call in known if call.required}
-    uncounted = [call._replace(version=None) for call in known]
-    if fails(uncounted):
-        known = uncounted
-        mutations = {call.i for call in known if call.required and not call.is_read_only}
+    failing = prefix if fails(prefix) else list(calls)
+    needed = {call.i for call in failing if call.required}
+
+    without_versions = [call._replace(version=None) for call in failing]
+    if fails(without_versions):
+        failing = without_versions
+        mutations = {call.i for call in failing if call.required and not call.is_read_only}
         needed = (
-            _grow_witness(known, reached, set(), trial) or _grow_witness(known, reached, mutations, trial) or needed
+            _grow_witness(failing, reached, set(), trial) or _grow_witness(failing, reached, mutations, trial) or needed
         )
-    kept = _shrink_witness(known, needed, fails)
-    return sorted((call for call in known if call.i in kept), key=lambda call: call.invoked)
+
+    witness = _shrink_witness(failing, needed, fails)
+    return sorted((call for call in failing if call.i in witness), key=lambda call: call.invoked)
 
 
 def _loosen_others(calls: Iterable[Call], needed: set[int]) -> list[Call]:
@@ -97,6 +103,7 @@ def _grow_witness(
         outcome = trial(_loosen_others(calls, needed))
         if outcome.verdict is not Verdict.VALID:
             return needed if outcome.verdict is Verdict.INVALID else None
+
         order = [originals[call.i] for call in outcome.linearization]
         rest = [call for call in calls if call.required and call not in order]
         conflicting = _first_contradicted_call(order, needed, initial_state, step) or _first_uninsertable_call(
@@ -109,17 +116,18 @@ def _grow_witness(
 
 def _first_contradicted_call(order: list[Call], needed: set[int], initial_state: State, step: Step) -> Call | None:
     """Return a call outside `needed` whose place in `order` contradicts its recorded timing or result, or None."""
-    state, suspect = initial_state, None
-    latest = -1
+    state = initial_state
+    suspect = None
+    last_invocation = -1
     for call in order:
         if call.i not in needed and call.required:
             suspect = call
-            if call.ended < latest:
+            if call.ended < last_invocation:
                 return call
         state = step(state, call)
         if state is ILLEGAL:
             return suspect
-        latest = max(latest, call.invoked)
+        last_invocation = max(last_invocation, call.invoked)
     return None
 
 
@@ -128,6 +136,7 @@ def _first_uninsertable_call(order: list[Call], rest: Sequence[Call], initial_st
     states = [initial_state]
     for call in order:
         states.append(step(states[-1], call))
+
     for call in sorted(rest, key=lambda call: call.invoked):
         for position in _allowed_positions(order, call):
             new_states = _states_after_insert(order, states, position, call, step)
@@ -142,7 +151,8 @@ def _first_uninsertable_call(order: list[Call], rest: Sequence[Call], initial_st
 
 def _allowed_positions(order: Sequence[Call], call: Call) -> range:
     """Return the positions in `order` that real time allows for `call`, last first."""
-    low, high = 0, len(order)
+    low = 0
+    high = len(order)
     for position, other in enumerate(order):
         if other.ended < call.invoked:
             low = position + 1
@@ -162,12 +172,12 @@ def _states_after_insert(
     """
     state = step(states[position], call)
     new_states = [state]
-    for at in range(position, len(order) + 1):
+    for index in range(position, len(order) + 1):
         if state is ILLEGAL:
             return None
-        if state == states[at] or at == len(order):
+        if state == states[index] or index == len(order):
             return new_states
-        state = step(state, order[at])
+        state = step(state, order[index])
         new_states.append(state)
     return new_states
 
@@ -177,15 +187,16 @@ def _shrink_witness(calls: Sequence[Call], needed: set[int], fails: Callable[[Se
 
     Tries to remove halves of the set, then quarters, and finally single calls.
     """
-    counted = any(call.version is not None for call in calls)
-    size = max(1, len(needed) // 2)
+    has_versions = any(call.version is not None for call in calls)
+    chunk_size = max(1, len(needed) // 2)
     while True:
-        candidates = sorted(call.i for call in calls if call.i in needed and (call.is_read_only or not counted))
-        before = len(needed)
-        for start in range(0, len(candidates), size):
-            fewer = needed - set(candidates[start : start + size])
+        candidates = sorted(call.i for call in calls if call.i in needed and (call.is_read_only or not has_versions))
+        size_before = len(needed)
+        for start in range(0, len(candidates), chunk_size):
+            fewer = needed - set(candidates[start : start + chunk_size])
             if len(fewer) < len(needed) and fails(_loosen_others(calls, fewer)):
                 needed = fewer
-        if size == 1 and len(needed) == before:
+
+        if chunk_size == 1 and len(needed) == size_before:
             return needed
-        size = max(1, size // 2)
+        chunk_size = max(1, chunk_size // 2)

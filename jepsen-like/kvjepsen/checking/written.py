@@ -28,21 +28,25 @@ def check(history: History) -> Written:
     for op in history.operations:
         if op.f in ("write", "cas"):
             writes[op.key, comparable(op.value[1] if op.f == "cas" else op.value)].append(op)
+
     findings = Findings()
-    reads = values = 0
+    reads = 0
+    values = 0
     for read in history.operations:
         if read.f != "read" or read.level != "one" or read.outcome != "ok":
             continue
         reads += 1
         if read.shown is None:
             continue
+
         values += 1
-        before = [op for op in writes[read.key, comparable(read.shown)] if op.i < read.ended]
-        if not before:
+        candidates = [op for op in writes[read.key, comparable(read.shown)] if op.i < read.ended]
+        if not candidates:
             findings.add("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
-        elif all(op.outcome == "fail" for op in before):
-            problem = f"a read at ONE shows {read.shown!r}, a write that was refused ({before[0].error})"
-            findings.add("refused", problem, before[0], read)
+        elif all(op.outcome == "fail" for op in candidates):
+            problem = f"a read at ONE shows {read.shown!r}, a write that was refused ({candidates[0].error})"
+            findings.add("refused", problem, candidates[0], read)
+
     return Written(
         verdict=findings.verdict(reads),
         broken=len(findings),

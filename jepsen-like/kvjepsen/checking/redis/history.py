@@ -67,16 +67,18 @@ def check(history: Sequence[Exchange]) -> Result:
     The verdict is UNKNOWN, with a finding that says why, if the search gives up.
     """
     calls = _Calls(history).calls
-    found = linearize(_Space(calls, strict=True), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
-    if found.verdict is not Verdict.VALID:
-        found = linearize(_Space(calls, strict=False), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
-        Excuse.UNCHANGED_KEY.covers(found.verdict is Verdict.VALID)
-    if found.verdict is Verdict.VALID:
+    # The strict search comes first, so that the excuse counts only where it is needed.
+    outcome = linearize(_Space(calls, strict=True), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
+    if outcome.verdict is not Verdict.VALID:
+        outcome = linearize(_Space(calls, strict=False), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
+        Excuse.UNCHANGED_KEY.covers(outcome.verdict is Verdict.VALID)
+
+    if outcome.verdict is Verdict.VALID:
         return Result(verdict=Verdict.VALID)
-    if found.verdict is Verdict.UNKNOWN:
-        problem = f"the search for an order of {len(calls)} Redis commands gave up: {found.reason}"
+    if outcome.verdict is Verdict.UNKNOWN:
+        problem = f"the search for an order of {len(calls)} Redis commands gave up: {outcome.reason}"
         return Result(verdict=Verdict.UNKNOWN, findings=(Finding("undecided", problem, ()),))
-    stuck = next(call.source for call in calls if call.ended == found.reached)
+    stuck = next(call.source for call in calls if call.ended == outcome.reached)
     problem = f"no order of the Redis commands explains {describe(stuck)}"
     return Result(verdict=Verdict.INVALID, broken=1, findings=(Finding("not-linearizable", problem, (stuck.sent,)),))
 
@@ -125,30 +127,36 @@ def _step(state: _State, call: _Call, *, strict: bool) -> State:
     if call.watch is not None:
         if call.source.command[0] == "WATCH":
             return _State(state.entries, watches | {_Watch(call.watch, key) for key in call.source.command[1:]})
-        own = {each for each in watches if each.watch == call.watch}
+        own = {watched for watched in watches if watched.watch == call.watch}
         watches -= own
         if call.replies is None:
-            may_abort = any(each.changed if strict else each.written for each in own)
+            may_abort = any(watched.changed if strict else watched.written for watched in own)
             return _State(state.entries, watches) if may_abort else ILLEGAL
-        if any(each.changed for each in own):
+        if any(watched.changed for watched in own):
             return ILLEGAL
+
     if call.replies is None or len(call.replies) != len(call.commands):
         return ILLEGAL
     db = Database(state.entries)
     for command, reply in zip(call.commands, call.replies, strict=True):
-        expected = execute(db, command)
-        if expected != reply and reply is not _ANY and (reply is not _NO_STRING or expected == "string"):
+        if not _matches(reply, execute(db, command)):
             return ILLEGAL
     if not db.written:
         return _State(state.entries, watches)
+
     entries = frozenset(db.entries.items())
     changed = {key for key, _ in entries ^ state.entries}
+    # A plain SET counts as a change even if it writes the same value again.
     changed |= {command[1] for command in call.commands if command[0] == "SET" and len(command) == 3}
-    marked = (
-        each._replace(written=True, changed=each.changed or each.key in changed) if each.key in db.written else each
-        for each in watches
-    )
-    return _State(entries, frozenset(marked))
+    touched = {watched for watched in watches if watched.key in db.written}
+    marked = {watched._replace(written=True, changed=watched.changed or watched.key in changed) for watched in touched}
+    return _State(entries, (watches - touched) | marked)
+
+
+def _matches(reply: Reply, model_reply: Reply) -> bool:
+    if reply is _NO_STRING:
+        return bool(model_reply != "string")
+    return reply is _ANY or bool(reply == model_reply)
 
 
 class _Space(SearchSpace[_Call]):
@@ -164,18 +172,21 @@ class _Space(SearchSpace[_Call]):
         self._before_optional: list[int] = []
         earlier: dict[int, int] = {}  # for each connection, a bitmask of its required calls so far
         listing = 0  # the bits of the current exchange's EXISTS calls, which have no order among themselves
+
         for call in sorted(calls, key=lambda call: call.invoked):
             mask = earlier.get(call.source.connection, 0)
             if call.ended == NEVER:
                 optional.append(call)
                 self._before_optional.append(mask)
                 continue
+
             if not (required and required[-1].source is call.source and call.is_read_only):
                 listing = 0
             before.append(mask & ~listing)
             listing |= 1 << len(required)
             earlier[call.source.connection] = mask | 1 << len(required)
             required.append(call)
+
         super().__init__(required, optional, partial(_step, strict=strict), before)
 
     def may_take(self, k: int, done: int, used: int) -> bool:
@@ -208,7 +219,8 @@ class _Calls:
         elif name in ("EXEC", "DISCARD"):
             if name == "EXEC":
                 self._add_atomic(exchange, connection.queued or [], exchange.reply, connection.watch)
-            connection.queued = connection.watch = None
+            connection.queued = None
+            connection.watch = None
         elif connection.queued is not None:
             connection.queued.append(exchange.command)
         elif name in ("WATCH", "UNWATCH"):
@@ -231,9 +243,12 @@ class _Calls:
                 return
             replies = [_ANY] * len(commands)
         elif isinstance(replies, list) and len(replies) == len(commands):
-            replies = [self._comparable(exchange, commands[: at + 1], reply) for at, reply in enumerate(replies)]
+            replies = [
+                self._comparable(exchange, commands[: position + 1], reply) for position, reply in enumerate(replies)
+            ]
         elif replies is not None:
             replies = [_ANY] * (len(commands) + 1)  # a malformed reply of EXEC, which no state explains
+
         if watch is not None:
             self.calls.append(_Call(watch, watch.sent, watch.answered, (), (), watch.sent))
         ended = NEVER if exchange.reply == UNKNOWN_OUTCOME else exchange.answered
@@ -254,6 +269,7 @@ class _Calls:
             # EXISTS never replies 2 or -1, so a name that is listed twice, or does not match, is a violation.
             count = listed.count(name) if name in matching else -1
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, [("EXISTS", name)], [count]))
+
         if exchange.command[0] == "KEYS":
             unlisted = [("TYPE", name) for name in sorted(matching.difference(listed))]
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, unlisted, [_NO_STRING] * len(unlisted)))
@@ -268,6 +284,7 @@ class _Calls:
         if isinstance(exchange.reply, Error):
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, (), None))
             return
+
         if exchange.command[1] == "0":
             pages.clear()
         pages.append(exchange)

@@ -195,8 +195,8 @@ def _getex(db: Database, key: str, option: str, seconds: str = "") -> Reply:
     return value
 
 
-def _append(db: Database, key: str, more: str) -> Reply:
-    value = (db.read(key, "string") or "") + more
+def _append(db: Database, key: str, suffix: str) -> Reply:
+    value = (db.read(key, "string") or "") + suffix
     db.update(key, "string", value)
     return len(value)
 
@@ -239,7 +239,7 @@ def _lmove(db: Database, source: str, target: str, from_end: str, to_end: str) -
 def _lrem(db: Database, key: str, count: str, item: str) -> Reply:
     assert count == "0"
     items = db.read(key, "list")
-    db.update(key, "list", tuple(each for each in items if each != item))
+    db.update(key, "list", tuple(element for element in items if element != item))
     return items.count(item)
 
 
@@ -270,9 +270,9 @@ def _merge(kind: str, db: Database, key: str, pairs: Iterable[tuple[str, object]
 
 def _remove(kind: str, db: Database, key: str, *names: str) -> Reply:
     pairs = db.read(key, kind)
-    kept = frozenset(pair for pair in pairs if pair[0] not in names)
-    db.update(key, kind, kept)
-    return len(pairs) - len(kept)
+    remaining = frozenset(pair for pair in pairs if pair[0] not in names)
+    db.update(key, kind, remaining)
+    return len(pairs) - len(remaining)
 
 
 def _hmget(db: Database, key: str, *fields: str) -> Reply:
@@ -344,7 +344,8 @@ def _spop(db: Database, key: str, count: str) -> Reply:
 def _smove(db: Database, source: str, target: str, member: str) -> Reply:
     if source not in db.entries:
         return 0
-    members, _ = db.read(source, "set"), db.read(target, "set")
+    members = db.read(source, "set")
+    db.read(target, "set")  # fails if the target has another type
     if member in members and source != target:
         _srem(db, source, member)
         _sadd(db, target, member)
@@ -366,13 +367,14 @@ def _sunionstore(db: Database, target: str, *keys: str) -> Reply:
 
 def _xadd(db: Database, key: str, wanted: str, *fields: str) -> Reply:
     """The id has the form `MILLISECONDS-*`, which needs no clock."""
-    last, events = db.read(key, "stream")
+    (last_ms, last_sequence), events = db.read(key, "stream")
     milliseconds = int(wanted.removesuffix("-*"))
-    if milliseconds < last[0]:
+    if milliseconds < last_ms:
         raise CommandFailed("ERR")
-    last = (milliseconds, last[1] + 1 if milliseconds == last[0] else 0)
-    event_id = f"{last[0]}-{last[1]}"
-    db.update(key, "stream", (last, (*events, (event_id, fields))))
+
+    sequence = last_sequence + 1 if milliseconds == last_ms else 0
+    event_id = f"{milliseconds}-{sequence}"
+    db.update(key, "stream", ((milliseconds, sequence), (*events, (event_id, fields))))
     return event_id
 
 
@@ -383,9 +385,9 @@ def _xrange(db: Database, key: str, start: str, end: str) -> Reply:
 
 def _xdel(db: Database, key: str, *ids: str) -> Reply:
     last, events = db.read(key, "stream")
-    kept = tuple(event for event in events if event[0] not in ids)
-    db.update(key, "stream", (last, kept))
-    return len(events) - len(kept)
+    remaining = tuple(event for event in events if event[0] not in ids)
+    db.update(key, "stream", (last, remaining))
+    return len(events) - len(remaining)
 
 
 def _xtrim(db: Database, key: str, strategy: str, length: str) -> Reply:
