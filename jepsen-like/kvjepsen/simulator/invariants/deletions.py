@@ -107,21 +107,25 @@ class Deletions:
     def is_forgotten(self, key: bytes, since: float, until: float) -> bool:
         """Whether `key` was deleted at the revision `since` or later, and that was rightly forgotten by `until`."""
         return any(
-            not self._has_tombstone(each, until) and not self._has_mark(each, until)
-            for each in self._deletions
-            if each.key == key and since <= each.revision < until
+            not self._has_tombstone(deletion, until) and not self._has_mark(deletion, until)
+            for deletion in self._deletions
+            if deletion.key == key and since <= deletion.revision < until
         )
 
     def _has_tombstone(self, deletion: _Deletion, until: float) -> bool:
-        removals = (each for each in self._deletions if each.is_removal)
-        later = {each.key for each in removals if deletion.revision <= each.revision <= until}
+        """Whether the store must still know `deletion` by its tombstone, at the revision `until`."""
+        removals = (other for other in self._deletions if other.is_removal)
+        keys_removed_since = {other.key for other in removals if deletion.revision <= other.revision <= until}
         is_dropped = self.dropped_tombstones.include(deletion.key, deletion.revision, until)
-        return deletion.is_removal and not (is_dropped and len(later) > self._tombstones_max)
+        return deletion.is_removal and not (is_dropped and len(keys_removed_since) > self._tombstones_max)
 
     def _has_mark(self, deletion: _Deletion, until: float) -> bool:
-        later = (count for index, before, count in self._requests if index >= deletion.log_index and before <= until)
+        """Whether the store must still know `deletion` by its delete mark, at the revision `until`."""
+        deletes_since = (
+            count for index, before, count in self._requests if index >= deletion.log_index and before <= until
+        )
         is_dropped = self._dropped_marks.include(deletion.key, deletion.revision, until)
-        return deletion.is_marked and not (is_dropped and sum(later) > self._tombstones_max)
+        return deletion.is_marked and not (is_dropped and sum(deletes_since) > self._tombstones_max)
 
 
 def _marked_deletes(entry: AppliedEntry, status: int) -> Iterator[tuple[bytes, int]]:

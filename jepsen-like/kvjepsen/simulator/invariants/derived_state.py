@@ -51,8 +51,8 @@ class DerivedState(Observer):
         self._compare(_derived_from_machine(machine), _derived_from_machine(loader.finish()))
         self._next_index = self._draw_next_index()
 
-    def _compare(self, kept: dict[str, object], recomputed: dict[str, object]) -> None:
-        for name, value in kept.items():
+    def _compare(self, cached: dict[str, object], recomputed: dict[str, object]) -> None:
+        for name, value in cached.items():
             if value != recomputed[name]:
                 self.fail(_RULE, f"has {value} as {name}, but a recomputation gives {recomputed[name]}")
 

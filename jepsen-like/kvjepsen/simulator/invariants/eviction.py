@@ -39,14 +39,17 @@ class EvictionWorkload(SimWorkload):
 
     async def run(self) -> None:
         """Write until the end of the run. The bound is set at a random time, and changes."""
-        rng, cluster = self._rng, self._cluster
+        rng = self._rng
+        cluster = self._cluster
         settings = [commands.set_setting(eviction_setting_name(_FULL_DATABASE), self._policy)]
+
         while cluster.time.now < _UNTIL_S:
             await asyncio.sleep(rng.uniform(0.0, 0.15))
             if rng.random() < 0.2:
                 settings.append(commands.set_setting(database_bytes_max(_FULL_DATABASE), rng.choice((6_000, 9_000))))
             if settings and await try_write(cluster, rng.choice(cluster.endpoints), settings[0]):
                 del settings[0]
+
             writes = self._write_spared_key() if rng.random() < 0.15 else self._write_page() + self._write_page()
             read = steps.Touch((self._any_page(),))  # it also has the batch refused below feature level 9
             await try_write(cluster, rng.choice(cluster.endpoints), commands.atomic_batch((), [*writes, read]))
@@ -55,7 +58,8 @@ class EvictionWorkload(SimWorkload):
         return _FULL + b"page%d" % self._rng.randrange(20)
 
     def _write_page(self) -> list[Step]:
-        names, value = (self._any_page(),), bytes(self._rng.randrange(600))
+        names = (self._any_page(),)
+        value = bytes(self._rng.randrange(600))
         writes: list[Step] = [
             steps.Replace(names, value, 0),
             steps.Push(names, 0, (value,), 0),
@@ -88,6 +92,7 @@ class EvictionWorkload(SimWorkload):
         for name in _SPARED_NAMES[self._policy]:
             if machine.get(_MARKERS + name) is not None and machine.kind_of(_FULL + name) is None:
                 raise AssertionError(f"the spared key {name.decode()!r} was evicted")
+
         if (cache := machine.caches.get(_FULL_DATABASE)) is not None:
             usage = machine.database_usage()[_FULL_DATABASE]
             if usage.size >= usage.bytes_max and len(cache.evictable) != 1:  # the newest key may exceed it

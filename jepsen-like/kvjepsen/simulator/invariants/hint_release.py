@@ -25,7 +25,8 @@ class HintRelease(Observer):
         self._applied_index = self.node.machine.applied_index
         self._applied: _HintNumber = self.node.machine.hint_progress(self.node.name)
         self._durably_applied = self._applied
-        self._applied_in_memory: deque[tuple[int, _HintNumber]] = deque()  # each after the lowest index it may have
+        # The applied hints whose entries may not be durably committed yet: (lowest possible log index, hint number).
+        self._applied_in_memory: deque[tuple[int, _HintNumber]] = deque()
         process.before_sync.append(self._before_sync)
 
     def on_change(self) -> None:
@@ -59,7 +60,7 @@ class HintRelease(Observer):
         if (hint.epoch, hint.sequence) <= self._durably_applied:
             return
 
-        later = (record for at, record in read_records(self._hints) if at > position)
+        later = (record for record_position, record in read_records(self._hints) if record_position > position)
         if any(isinstance(record, WriteRecord) and record.op == hint.op for record in later):
             return  # it was moved to a new epoch, and its new record is checked in turn
 

@@ -5,6 +5,10 @@
 3. Each hint is applied once, before any later request at level ALL, and its receipt reports its result.
 4. The stamps of a key's values never decrease, not even across a deletion. A write has its earliest copy's stamp.
 5. The rules of `kvjepsen.simulator.level_one` hold for the exact revision at which each hint was decided.
+
+A write at level ONE that is retried at other nodes reaches the log as several hints with one name. These are its
+*copies*. The first in the log decides the write; a copy with an earlier stamp can still *backdate* it. The *old rules*
+are those below the feature level ONLY_WRITES_SUPERSEDE, where a renewal or an expiry could supersede a hint.
 """
 
 import math
@@ -37,19 +41,21 @@ _EARLIEST_COPY_COUNTS: Final = 12
 
 
 class _Hint(NamedTuple):
-    """A write at level ONE in the log, with fields of `Outcome`. `value` is None for a delete.
-
-    After the revision `backdates_after`, its stamp counts instead of that of a later copy. `position` is the number
-    of hints in the log before its first copy.
-    """
+    """A write at level ONE, as the log shows it."""
 
     key: bytes
     value: bytes | None
+    """None for a delete."""
     revision: int | None
+    """None if it was not applied."""
     decided_by: int
+    """The last revision that can have superseded it."""
     by_copy: bool
+    """Whether another copy came first in the log, and so has decided the write."""
     backdates_after: float
+    """After this revision, its stamp counts instead of that of a later copy."""
     position: int
+    """The number of hints in the log before its first copy."""
 
 
 class LogInvariants(Evidence):
@@ -59,6 +65,7 @@ class LogInvariants(Evidence):
         super().__init__(history, faults)
         contents = Contents()
         self.machine = Machine(contents)
+
         self._written: dict[int, tuple[bytes, bytes | None]] = {}  # puts and deletes, by revision
         self._hints: dict[str, _Hint] = {}  # by receipt
         self._first_copies: dict[bytes, tuple[str, int]] = {}  # receipt and `decided_by`, by idempotency key
@@ -74,27 +81,29 @@ class LogInvariants(Evidence):
 
     def check_responses(self, log: CommittedLog) -> None:
         """Replay `log`, and check what must hold even while writes are in flight."""
-        reads: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
+        reads_by_revision: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
         for read in self.history.completed():
             if read.shown:
-                reads[read.revision].append(read)
+                reads_by_revision[read.revision].append(read)
+
         entries = log.replay(self.machine)
-        self._check_reads(reads.pop(self.machine.revision, []))
+        self._check_reads(reads_by_revision.pop(self.machine.revision, []))
         for entry in entries:
             self._record_writes(entry)
             self._record_changes(entry)
             self._record_deletions(entry)
             self._record_hints(entry)
-            self._check_reads(reads.pop(self.machine.revision, []))
-        for unexplained in reads.values():
+            self._check_reads(reads_by_revision.pop(self.machine.revision, []))
+        for unexplained in reads_by_revision.values():
             raise Violation(f"a read of a state that the store never had: {unexplained[0]}")
+
         self._check_writes()
         self._check_stamps()
 
     def check_hints(self) -> None:
         """Check the writes at level ONE. Call it after `check_responses`, once none is pending."""
-        requests: dict[float, RecordedOperation] = {
-            each.revision: each for each in self.history.completed() if each.is_write and each.revision
+        request_by_revision: dict[float, RecordedOperation] = {
+            request.revision: request for request in self.history.completed() if request.is_write and request.revision
         }
         for write in self.history.acknowledged_at_level_one():
             hint = self._hint_of(write)
@@ -103,9 +112,11 @@ class LogInvariants(Evidence):
             elif write.kind == "put" or write.receipt in self._hints:  # a renumbered delete cannot be identified
                 self._check_hint(write, hint)
                 self.outcomes[write] = Outcome(hint.revision, hint.decided_by, write.node_revision, hint.by_copy)
-                requests[hint.revision or 0] = write
+                request_by_revision[hint.revision or 0] = write
+
+        # The replay has found each write's revision. Now add the request that made it.
         for writes in self.writes.values():
-            writes[:] = [Write(revision, requests.get(revision or 0)) for revision, _ in writes]
+            writes[:] = [Write(revision, request_by_revision.get(revision or 0)) for revision, _ in writes]
         check_level_one(self)
 
     # -- the evidence
@@ -126,6 +137,7 @@ class LogInvariants(Evidence):
             self._old_rules_until = self.machine.revision
         if entry.feature_level_before < REPLACED_WRITES_COUNT:
             self._old_backdating_until = self.machine.revision
+
         for revision, key, record, previous in entry.changes:
             # Clients never write one value twice, so a change that keeps the value is a renewal.
             has_new_value = record is not None and (previous is None or previous.value != record.value)
@@ -140,6 +152,7 @@ class LogInvariants(Evidence):
         self._deletions.record(entry)
         for key, place in deletes_of_nothing(entry):
             self.writes[key].append(Write(place, None))
+
         for op, result, feature_level in entry.operations():
             if feature_level < DELETES_LEAVE_MARKS and isinstance(op, Delete) and result.status == NOT_FOUND:
                 self._ignored_deletes.add(op.key)
@@ -153,6 +166,7 @@ class LogInvariants(Evidence):
         for position, (op, result) in enumerate(zip(entry.command.hints, entry.results, strict=True)):
             if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
                 continue
+
             receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
             if receipt in self._hints:
                 raise Violation(f"the hint {receipt} was applied twice")
@@ -180,10 +194,11 @@ class LogInvariants(Evidence):
         """
         if not self.faults.rollbacks:
             return None
-        known = {each.receipt for each in self.history.acknowledged_at_level_one()}
+
+        issued_receipts = {acknowledged.receipt for acknowledged in self.history.acknowledged_at_level_one()}
         for receipt, hint in self._hints.items():
             is_alike = receipt.startswith(f"{write.node}.") and (hint.key, hint.value) == write.effect
-            if Excuse.RENUMBERED.covers(is_alike and receipt not in known, write):
+            if Excuse.RENUMBERED.covers(is_alike and receipt not in issued_receipts, write):
                 return hint
         return None
 
@@ -191,9 +206,10 @@ class LogInvariants(Evidence):
         return self._deletions.is_forgotten(key, since, until)
 
     def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
+        # The first copy in the log is the one that was applied. It was late if another has an earlier stamp.
         return any(
-            written == key and after < revision < before and min(stamps) < stamps[0]
-            for (written, revision), stamps in self._copy_stamps.items()
+            written_key == key and after < revision < before and min(stamps) < stamps[0]
+            for (written_key, revision), stamps in self._copy_stamps.items()
         )
 
     def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
@@ -214,6 +230,7 @@ class LogInvariants(Evidence):
         hint = self._hint_of(write)
         if hint is None or hint.revision is None or not hint.by_copy:
             return False
+
         # At a low feature level, a delete is backdated only through its tombstone.
         needs_tombstone = hint.revision <= self._old_backdating_until
         has_lost_tombstone = self._deletions.dropped_tombstones.include(hint.key, hint.revision, hint.backdates_after)
@@ -243,37 +260,41 @@ class LogInvariants(Evidence):
         # The stamp of a dropped tombstone used to count for every absent key.
         if after < self._old_rules_until and self._drops_tombstones_from <= min(until, self._old_rules_until):
             return True
-        return any(changed == key and after < revision <= until for revision, changed in self._old_rule_changes)
+        return any(changed_key == key and after < revision <= until for revision, changed_key in self._old_rule_changes)
 
     # -- the rules
 
     def _check_reads(self, reads: list[RecordedOperation]) -> None:
+        """Rule 2, for the reads at the revision that the replay has reached."""
         for read in reads:
             for key, record in read.shown.items():
                 expected = self.machine.get(key)
                 if record == expected:
                     continue
+
                 may_be_pending = read.level == "one" and (record is None or not record.mod_revision)
                 local = [each.effect for each in self.history.sent_at_level_one(read.node, key)]
                 if not may_be_pending or (key, None if record is None else record.value) not in local:
                     raise Violation(f"a read showed {record}, the log says {expected}: {read}")
 
     def _check_writes(self) -> None:
-        times = Counter(self._written.values())
+        """Rule 1. Only puts can be counted, because only their values are unique."""
+        times_applied = Counter(self._written.values())
         for write in self.history.operations:
             if write.kind in ("put", "delete") and write.revision and self._written.get(write.revision) != write.effect:
                 raise Violation(f"an acknowledged write was lost: {write}")
             if write.kind != "put":
                 continue
-            if write.outcome == "not_applied" and not write.unanswered and times[write.effect]:
+            if write.outcome == "not_applied" and not write.unanswered and times_applied[write.effect]:
                 raise Violation(f"a write that was refused took effect: {write}")
-            if times[write.effect] > 1:
-                raise Violation(f"a write took effect {times[write.effect]} times: {write}")
+            if times_applied[write.effect] > 1:
+                raise Violation(f"a write took effect {times_applied[write.effect]} times: {write}")
 
     def _check_stamps(self) -> None:
         for key in dict.fromkeys(each.key for each in self.history.all_writes()):
             for older, newer in pairwise(self._stamps[key]):
                 self._check_stamp(key, *older, *newer)
+
         for read in self.history.completed():
             for key, record in read.shown.items():
                 if record is not None and not record.mod_revision:
@@ -284,7 +305,7 @@ class LogInvariants(Evidence):
     def _has_received_copy(self, node: str, key: bytes, revision: int) -> bool:
         """Whether `node` may know an earlier stamp of the write at `revision` than the log has."""
         received = self.history.sent_at_level_one(node, key)
-        return any(len(each.sent) > 1 and each.effect == self._written.get(revision) for each in received)
+        return any(len(write.sent) > 1 and write.effect == self._written.get(revision) for write in received)
 
     def _check_stamp(self, key: bytes, since: int, previous: Stamp, revision: int, stamp: Stamp) -> None:
         previous = min([previous, *self._copy_stamps.get((key, since), ())])
@@ -296,13 +317,15 @@ class LogInvariants(Evidence):
             raise Violation(f"{key!r} went back to the stamp {stamp} at revision {revision}")
 
     def _check_hint(self, write: RecordedOperation, hint: _Hint) -> None:
+        """Rule 3, for one acknowledged write and its hint in the log."""
         if (hint.key, hint.value) != write.effect:
             raise Violation(f"a receipt names another write: {write}")
         if hint.revision is not None and self._written.get(hint.revision) != write.effect:
             raise Violation(f"a write at level one is not where its result says: {write}")
         if hint.decided_by > next_revision_at_all(self.history, write) and not self.faults.excuse_loss(write):
             raise Violation(f"a request at level all has not waited for an earlier write at level one: {write}")
+
         receipt = self.history.receipts.get(write)
-        expected = "superseded" if hint.revision is None else "committed", hint.revision
+        expected = ("superseded" if hint.revision is None else "committed", hint.revision)
         if receipt is not None and (receipt.state, receipt.revision) != expected:
             raise Violation(f"the receipt says {receipt}, the log {expected}: {write}")

@@ -22,8 +22,11 @@ def check_long_turns(cluster: SimCluster, voters: tuple[str, ...]) -> None:
     leader = cluster.leader()
     if leader is None or len(voters) < 3 or not _is_fully_connected(cluster, voters):
         return
+
     rng = random.Random(f"{cluster.seed} long turns")
     elections = cluster.invariants.elections_total
+
+    # Check 1: the leader stays.
     turns_s = {name: rng.uniform(0.6, 1.5) for name in rng.sample(voters, rng.randint(1, len(voters)))}
     for name, seconds in turns_s.items():
         LongTurn(cluster, name, seconds)
@@ -31,6 +34,7 @@ def check_long_turns(cluster: SimCluster, voters: tuple[str, ...]) -> None:
     if cluster.invariants.elections_total != elections or cluster.leader() != leader:
         raise Violation(f"a long turn has deposed the leader {leader}: that of {', '.join(turns_s)}")
 
+    # Check 2: the leader fails in the middle of a long turn.
     turn = LongTurn(cluster, leader, _REPLACED_S_MAX + _SETTLE_S)
     failures: dict[str, Callable[[], None]] = {
         "is frozen": lambda: cluster.pause(leader),
@@ -38,7 +42,9 @@ def check_long_turns(cluster: SimCluster, voters: tuple[str, ...]) -> None:
         "has lost its own connections": turn.disconnect_node,
         "has lost its reporter's connections": turn.disconnect_reporter,
     }
-    failure, until_s = rng.choice(list(failures)), cluster.time.now + _REPLACED_S_MAX
+    failure = rng.choice(list(failures))
+    until_s = cluster.time.now + _REPLACED_S_MAX
+
     cluster.run_for(rng.uniform(0.0, _SETTLE_S))
     failures[failure]()
     while cluster.invariants.elections_total == elections:

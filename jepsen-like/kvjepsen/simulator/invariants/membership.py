@@ -75,27 +75,27 @@ class MembershipRules(Observer):
             expected = self._configurations[info.index, info.term]
             self._compare(f"has a snapshot up to entry {info.index} with", info.configuration, expected)
 
-    def _compare(self, verb: str, found: Configuration, expected: Configuration) -> None:
+    def _compare(self, verb: str, actual: Configuration, expected: Configuration) -> None:
         # Before the first change, each node has the members from its own settings.
-        if found != expected and max(found.index, expected.index) > self._first_index:
-            self.fail("M1", f"{verb} {found} instead of {expected}")
+        if actual != expected and max(actual.index, expected.index) > self._first_index:
+            self.fail("M1", f"{verb} {actual} instead of {expected}")
 
     def _configuration_at(self, index: int) -> Configuration:
         """The configuration as of an entry of this log. A change that no log has held before is checked."""
         log = self.journal.log
-        known = index
-        while (configuration := self._configurations.get((known, log.term_at(known) or 0))) is None:
-            if known == log.first_index:
+        known_index = index
+        while (configuration := self._configurations.get((known_index, log.term_at(known_index) or 0))) is None:
+            if known_index == log.first_index:
                 return self.journal.configuration  # an empty directory that joins a restored cluster
-            known -= 1
+            known_index -= 1
 
-        for new in range(known + 1, index + 1):
-            entry = log[new - log.first_index]
+        for new_index in range(known_index + 1, index + 1):
+            entry = log[new_index - log.first_index]
             if entry.command.startswith(CONFIGURATION):
                 changed = decode_configuration(entry.command)
                 self._check_change(configuration, changed, entry.term)
                 configuration = changed
-            self._configurations[new, entry.term] = configuration
+            self._configurations[new_index, entry.term] = configuration
         return configuration
 
     def _check_change(self, before: Configuration, after: Configuration, term: int) -> None:
@@ -120,15 +120,19 @@ class MembershipRules(Observer):
 
         monitors = (*self.cluster.monitors.values(), *self.cluster.lost_disks)
         journals = [
-            each.journal for each in monitors if (each.member_name, each.identity) == (after.name, after.identity)
+            monitor.journal
+            for monitor in monitors
+            if (monitor.member_name, monitor.identity) == (after.name, after.identity)
         ]
         if after.identity != before.identity and (before.identity or not journals):
             self.fail("M5", f"registers {after} in place of {before}")
 
         if after.voter and not before.voter:
-            durable = ((each.durable_index, each.log.term_at(each.durable_index) or 0) for each in journals)
+            durable = ((journal.durable_index, journal.log.term_at(journal.durable_index) or 0) for journal in journals)
             stored = (self._configurations[entry] for entry in durable if entry in self._configurations)
-            if not any(member.identity == after.identity for each in stored for member in each.members):
+            if not any(
+                member.identity == after.identity for configuration in stored for member in configuration.members
+            ):
                 self.fail("M7", f"promotes {after.name}, which has not stored its registration")
 
     def _check_right_to_vote(self, *, campaigns: bool) -> None:

@@ -47,7 +47,8 @@ def _disk_lost_as_voter(cluster: SimCluster, name: str, since_s: float) -> NodeM
     """The disk that `name` has lost since `since_s`, unless a successor has taken its place among the members."""
     if cluster.wiped_at_s.get(name, -math.inf) <= since_s:
         return None
-    lost = next((each for each in reversed(cluster.lost_disks) if each.name == name), None)
+
+    lost = next((disk for disk in reversed(cluster.lost_disks) if disk.name == name), None)
     leader = cluster.node(cluster.leader() or "")
     member = None if leader is None else leader.engine.configuration.member(name)
     if lost is None or member is None:
@@ -74,6 +75,7 @@ async def check_clock_jumps(cluster: SimCluster, clocks: ClockJumps, name: str, 
     node = cluster.node(name)
     if node is None:
         return
+
     while True:
         repeated = await clocks.repeat_append(name)
         await asyncio.sleep(0.3)
@@ -82,6 +84,7 @@ async def check_clock_jumps(cluster: SimCluster, clocks: ClockJumps, name: str, 
             break
         if cluster.time.now > until_s:
             raise Violation(f"log time stays {off_ms} ms from the wall clocks")
+
     stream = node.machine.streams.get(STREAM_KEY)
     if stream is None or len(stream) != stream.added:
         raise Violation("an event was dropped for its age after a clock jump")

@@ -53,9 +53,10 @@ def attach(process: SimProcess, observers: Sequence[Observer]) -> None:
     assert process.monitor is not None
     receive = process.node.engine.peer_message
     send = process.transport.send
+
     # Messages are frequent, and most observers ignore them.
-    receivers = [each.on_receive for each in observers if type(each).on_receive is not Observer.on_receive]
-    senders = [each.on_send for each in observers if type(each).on_send is not Observer.on_send]
+    receivers = [observer.on_receive for observer in observers if type(observer).on_receive is not Observer.on_receive]
+    senders = [observer.on_send for observer in observers if type(observer).on_send is not Observer.on_send]
 
     def observed_receive(name: str, message: Message, more: bool = False) -> None:
         if not isinstance(message, (Call, Return)):

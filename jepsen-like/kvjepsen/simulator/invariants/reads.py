@@ -65,7 +65,7 @@ class ReadRules(Observer):
     def _checked_request(self, peer: str, identity: str, term: int) -> int | None:
         index = self._read_by_request(peer, identity, term)
         if index is not None:
-            directories = [(each.name, each.identity) for each in self.journal.configuration.members]
+            directories = [(member.name, member.identity) for member in self.journal.configuration.members]
             confirms = term == self.engine.term and (peer, identity) in directories
             self._check_confirmed(index, [peer] if confirms else [])
         return index

@@ -62,7 +62,9 @@ class Recoveries:
         committed = set(self._cluster.invariants.committed)
         for name in names:
             for entry in _missing_entries(intact, self._log_after_restart(disk, name, vault)):
-                is_reported = any(each.endswith(f"of term {entry.term} in {name}") for each in intact.log.conflicts)
+                is_reported = any(
+                    conflict.endswith(f"of term {entry.term} in {name}") for conflict in intact.log.conflicts
+                )
                 if entry in committed and not is_reported:
                     raise Violation(f"a recovery has lost a committed entry: {entry.index} of {name}, from {names}")
 

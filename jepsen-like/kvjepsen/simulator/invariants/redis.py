@@ -41,6 +41,7 @@ def _check_master(redis: RedisHosts, node: str, master: dict[str, str]) -> None:
     leader = cluster.invariants.leader_of(int(master["config-epoch"]))
     if master["flags"] != "master" or (master["ip"], master["port"]) == (leader, str(PORT)):
         return
+
     # A node whose log does not list the leader as a member has no address of it.
     names_itself = (master["ip"], master["port"]) == (node, str(PORT))
     has_joined = node not in cluster.first_names or node in cluster.wiped  # it began with an empty log
@@ -50,7 +51,7 @@ def _check_master(redis: RedisHosts, node: str, master: dict[str, str]) -> None:
 
 
 def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:
-    """Raises Violation."""
+    """Check each workload against the log, by the rules above. Raises Violation."""
     for workload in workloads:
         if isinstance(workload, JobsWorkload):
             _check_jobs(workload, log)
@@ -63,20 +64,22 @@ def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:
 def _logged_changes(log: CommittedLog) -> list[tuple[int, bytes, bytes | None]]:
     """(revision, key, value) of each change, including those of the cluster from which this one was restored."""
     earlier = CommittedLog([entry for entry in log.entries if entry.index <= log.restored_index])
-    changes = (change for each in (earlier, log) for entry in each.replay(Machine()) for change in entry.changes)
+    changes = (change for part in (earlier, log) for entry in part.replay(Machine()) for change in entry.changes)
     return [(revision, key, record.value if record else None) for revision, key, record, _ in changes]
 
 
 def _repeated_after_ms(log: CommittedLog) -> dict[bytes, int]:
     """The log time between the first and the last entry of each name. A step of log time ages no name."""
     machine = Machine()
-    last_ms = stepped_ms = 0
+    last_ms = 0
+    stepped_ms = 0
     logged_ms: dict[bytes, list[int]] = {}
     for entry in log.replay(machine):
         if entry.command.kind == KIND_CLOCK:
             stepped_ms += machine.last_stamp.ms - last_ms
         entry_ms = max(last_ms, entry.command.stamp.ms)
         last_ms = machine.last_stamp.ms  # above `entry_ms` after a hint from a node whose clock is ahead
+
         for name in [plain(op).token for op in entry.command.ops] + [op.idempotency_key for op in entry.command.hints]:
             if isinstance(name, bytes):
                 logged_ms.setdefault(unscoped_key(name), []).append(entry_ms - stepped_ms)
@@ -92,24 +95,33 @@ def _logged_messages(log: CommittedLog) -> list[tuple[bytes, int]]:
 
 
 def _check_jobs(workload: JobsWorkload, log: CommittedLog) -> None:
-    machine, present, left = Machine(), set[bytes](), set[bytes]()
-    held: dict[int, set[bytes]] = {}
+    """Rules 1 and 2."""
+    machine = Machine()
+    present: set[bytes] = set()
+    left: set[bytes] = set()  # the jobs that have left the store
+    held: dict[int, set[bytes]] = {}  # the jobs of each hand-out, after the previous entry
     popped_at_level: dict[bytes, int] = {}
+
     for entry in log.replay(machine):
-        index, handouts = entry.log_index, machine.collections.handouts
+        index = entry.log_index
+        handouts = machine.collections.handouts
         leases = (lease for step in entry.steps if isinstance(step, steps.Release) for lease in step.handouts)
         released = {job for lease in leases for job in held.get(lease, ())}
         held = {lease: set(jobs_in(list(handout.elements))) for lease, handout in handouts.items()}
-        before, present = present, _stored_jobs(machine, index)
+
+        before = present
+        present = _stored_jobs(machine, index)
         if lost := before - present - released:
             raise Violation(f"a job was lost at entry {index}: {min(lost)!r}")
-        if again := present & left:
-            raise Violation(f"a job that had left is back at entry {index}: {min(again)!r}")
+        if returned := present & left:
+            raise Violation(f"a job that had left is back at entry {index}: {min(returned)!r}")
         left |= before - present
+
         for handout in handouts.values():
             if handout.name.startswith(EXPIRING_PREFIX):
                 popped_at_level.setdefault(handout.name, machine.feature_level)
         _check_deadlines(machine, index, popped_at_level)
+
     workload.check_replies(present | left, left)
 
 

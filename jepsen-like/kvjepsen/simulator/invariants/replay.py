@@ -48,11 +48,11 @@ class CommittedLog(NamedTuple):
 
     def replay(self, machine: Machine) -> Iterator[AppliedEntry]:
         """Bring the new `machine` to the cluster's first state. The result applies and yields each later command."""
-        earlier = max(self.restored_index - 1, 0)
-        if earlier:
-            list(self._apply(machine, self.entries[:earlier]))
+        restored_count = max(self.restored_index - 1, 0)
+        if restored_count:
+            list(self._apply(machine, self.entries[:restored_count]))
             machine.reset_for_new_cluster()
-        return self._apply(machine, self.entries[earlier:])
+        return self._apply(machine, self.entries[restored_count:])
 
     @staticmethod
     def _apply(machine: Machine, entries: Sequence[LogEntry]) -> Iterator[AppliedEntry]:
@@ -60,8 +60,10 @@ class CommittedLog(NamedTuple):
             if data[:1] != REGULAR_ENTRY:
                 machine.skip(index, term)
                 continue
+
             command = commands.decode(data[1:])
-            revision, feature_level = machine.revision, machine.feature_level
+            revision = machine.revision
+            feature_level = machine.feature_level
             results = machine.apply(index, term, command)
             yield AppliedEntry(index, revision, feature_level, command, results, _last_changes(machine, revision))
 
@@ -75,8 +77,8 @@ class CommittedLog(NamedTuple):
 
 def _last_changes(machine: Machine, revision_before: int) -> list[Change]:
     """The changes of the last entry, including those that it has also dropped from the history."""
-    kept = machine.changes(max(revision_before, machine.compacted), limits.REVISION_MAX)
+    in_history = machine.changes(max(revision_before, machine.compacted), limits.REVISION_MAX)
     return [
         Change(revision, key, record_of(after) if after else None, record_of(before) if before else None)
-        for revision, key, after, before, _ in (*machine.changes_set_aside, *kept)
+        for revision, key, after, before, _ in (*machine.changes_set_aside, *in_history)
     ]

@@ -96,10 +96,12 @@ class ReplicationRules(Observer):
 
         leader = self.cluster.monitors.get(self.cluster.invariants.leader_of(term) or peer)
         if leader is not None and leader.journal.term == term:
-            own = journal.log.term_at(index)
-            leaders = leader.journal.log.term_at(index)
-            if None not in (own, leaders) and own != leaders:
-                self.fail("R4", f"acknowledges entry {index} of term {own}, but that of {peer} is of term {leaders}")
+            own_term = journal.log.term_at(index)
+            leaders_term = leader.journal.log.term_at(index)
+            if None not in (own_term, leaders_term) and own_term != leaders_term:
+                self.fail(
+                    "R4", f"acknowledges entry {index} of term {own_term}, but that of {peer} is of term {leaders_term}"
+                )
 
     def on_change(self) -> None:
         self._check_truncation()

@@ -53,11 +53,13 @@ class StorageRun(SimWorkload):
     def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
         self._cluster = cluster
         self._features = schedule.storage
-        self._rng = rng = random.Random(f"{schedule.seed} storage")
+        rng = random.Random(f"{schedule.seed} storage")
+        self._rng = rng
         self._backup_disks: dict[str, SimDisk] = {}
         self._newest_key = len(cluster.names)
         self._counts: Counter[str] = Counter()
         self._recoveries = Recoveries(cluster) if DAMAGE in self._features else None
+
         cluster.on_boot.append(self._on_boot)
         if ENCRYPTION in self._features:
             for number, name in enumerate(cluster.names, 1):
@@ -72,6 +74,7 @@ class StorageRun(SimWorkload):
             return put(temporary, info)
 
         opened.snapshots.put = check_and_put  # type: ignore[method-assign]
+
         if ROTATION in self._features:
             process.tasks.start(self._rotate_keys(process, process.node, opened))
         if BACKUPS in self._features:
@@ -100,11 +103,13 @@ class StorageRun(SimWorkload):
 
     async def _rotate_keys(self, process: SimProcess, node: Node, opened: DataDirectory) -> None:
         """Add keys at random times, and remove each as soon as the node reports no file with it."""
-        vault, rng = opened.vault, self._rng
+        vault = opened.vault
+        rng = self._rng
         while not process.ended:
             if set(vault.numbers) - {vault.active, *node.renewal.in_use()}:
                 vault.replace(_key_ring(vault.active, *node.renewal.in_use()))
                 self._check_restart(process.name, opened)
+
             if self._cluster.time.now < _UNTIL_S and rng.random() < 0.05:
                 self._newest_key += 1
                 vault.replace(_key_ring(PLAIN if rng.random() < 0.2 else self._newest_key, *vault.numbers))
@@ -118,21 +123,26 @@ class StorageRun(SimWorkload):
 
     def _reopen(self, disk: SimDisk, opened: DataDirectory) -> object:
         """Open and close the copy of a data directory on `disk`, and return a summary of it. Raises LocalError."""
-        bootstrap, vault = Bootstrap(opened.identity.name, {}, ""), opened.vault
+        bootstrap = Bootstrap(opened.identity.name, {}, "")
+        vault = opened.vault
         copy = open_directory(disk, opened.path, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=vault)
         with closing(copy.journal) as journal, closing(copy.hints) as hints:
             return copy.machine.digest, journal.term, journal.voted_for, journal.last_term_and_index, hints.last_index
 
     def _check_damaged_copies(self, host: str, opened: DataDirectory) -> None:
-        rng, intact = self._rng, self._disk_after_power_loss(host)
-        whole = self._reopen(intact, opened)
-        for folder in (f"{opened.path}/{each}" for each in ("journal", "intents", "snapshots")):
+        """Rule 5: damage each segment and snapshot in turn, anywhere or near one of its ends."""
+        rng = self._rng
+        intact = self._disk_after_power_loss(host)
+        intact_summary = self._reopen(intact, opened)
+
+        for folder in (f"{opened.path}/{name}" for name in ("journal", "intents", "snapshots")):
             for path in (f"{folder}/{name}" for name in intact.list(folder) if name.endswith((".seg", ".snap"))):
-                disk, size = intact.after_crash(KEPT), len(intact.read(path))
+                disk = intact.after_crash(KEPT)
+                size = len(intact.read(path))
                 offset = rng.choice((rng.randrange(size), rng.randrange(50), size - rng.randint(1, 50)))
                 rng.choice((disk.flip, disk.cut))(path, offset)
                 with suppress(CorruptData):
-                    if self._reopen(disk, opened) != whole:
+                    if self._reopen(disk, opened) != intact_summary:
                         self._fail(f"damage goes unnoticed: {path} of {host}, at offset {offset}")
 
     def _check_restart(self, host: str, opened: DataDirectory) -> None:
@@ -144,7 +154,8 @@ class StorageRun(SimWorkload):
 
     async def finish(self, voters: tuple[str, ...]) -> None:
         """Wait until all files of `voters` have their active key. Raises Violation."""
-        cluster, until_s = self._cluster, self._cluster.time.now + _ROTATION_S_MAX
+        cluster = self._cluster
+        until_s = self._cluster.time.now + _ROTATION_S_MAX
         for name in voters if ROTATION in self._features else ():
             while (node := cluster.node(name)) is not None and not node.renewal.done:
                 if cluster.time.now > until_s:
@@ -163,8 +174,11 @@ class StorageRun(SimWorkload):
 
     async def _back_up(self, process: SimProcess, node: Node, opened: DataDirectory) -> None:
         """Run scheduled backups onto a second disk of the host, which is full now and then."""
-        host, rng = process.name, self._rng
-        disk = self._backup_disks[host] = self._backup_disks.get(host, SimDisk()).after_crash(rng.randrange)
+        host = process.name
+        rng = self._rng
+        disk = self._backup_disks.get(host, SimDisk()).after_crash(rng.randrange)
+        self._backup_disks[host] = disk
+
         schedule = backup_schedule.Schedule(_BACKUP_DIR, rng.choice((1, 3)), rng.randint(1, 2), rng.randint(0, 1))
         no_thread = SimpleNamespace(submit=partial(process.loop.run_in_executor, None), close=lambda _timeout_s: None)
         with mock.patch.object(backup_schedule, "_DaemonWorker", return_value=no_thread):
@@ -181,6 +195,7 @@ class StorageRun(SimWorkload):
                 vault=opened.vault,
             )
         backups.start()
+
         checked = 0
         while not process.ended and self._cluster.time.now < _UNTIL_S:
             disk.fill(rng.choice((500, 1 << 30, 1 << 30, 1 << 30)))
@@ -200,7 +215,8 @@ class StorageRun(SimWorkload):
 
     async def _bound_data(self, node: Node) -> None:
         """Move `data_bytes_max` around the size of the data, and let the node run low on memory."""
-        rng, unbounded = self._rng, node.quota.bytes_max
+        rng = self._rng
+        unbounded = node.quota.bytes_max
         while self._cluster.time.now < _UNTIL_S:
             node.quota.bytes_max = rng.choice((unbounded, int(node.machine.data_bytes * rng.uniform(0.8, 1.3))))
             await node.low_memory.report("simulated" if rng.random() < 0.05 else None)
@@ -213,16 +229,21 @@ class StorageRun(SimWorkload):
 
         Only the page cache is damaged, because a node rightly refuses to start from a damaged file.
         """
-        cluster, rng, create_writer = self._cluster, self._rng, snapshots.writer
-        damaged, full_until_s = None, 0.0
+        cluster = self._cluster
+        rng = self._rng
+        create_writer = snapshots.writer
+        damaged = None
+        full_until_s = 0.0
 
         def damage_and_open(open_latest: Callable[[], object]) -> object:
             nonlocal damaged, full_until_s
             newest = snapshots.latest()
             if newest is not None and damaged is None and rng.random() < 0.7:
                 cluster.disks[host].flip_cached(newest.path, rng.randrange(newest.size))
-                damaged, full_until_s = newest, cluster.time.now + rng.choice((0.0, 2.5))
+                damaged = newest
+                full_until_s = cluster.time.now + rng.choice((0.0, 2.5))
                 self._counts["damaged_snapshots"] += 1
+
             opened = open_latest()
             if opened and newest is damaged and any(alarm.code == SNAPSHOT_DAMAGED for alarm in node.alarms):
                 self._fail(f"a damaged snapshot is used again, although {host} has reported it")
