@@ -162,7 +162,9 @@ class ElectionRules(Observer):
         if self._is_in_contact():
             self.fail("R14", f"campaigns within an election timeout of a message of {leader}")
 
-        for stream in self.cluster.network.streams if term == self.journal.term else ():
+        if term != self.journal.term:
+            return
+        for stream in self.cluster.network.streams:
             is_from_leader = stream.loop is loop and stream.other.host == leader
             if is_from_leader and loop.local(stream.unread_since_s) < self._contact_ends_s():
                 self.fail("R14", f"campaigns before it has read what {leader} sent in time")

@@ -29,9 +29,9 @@ from kvjepsen.simulator.level_one import (
     check_level_one,
     next_revision_at_all,
 )
-from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
+from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, HintedWrite, Put, PutTtl
 from kvstore.model.primitives import ZERO_STAMP, Stamp
-from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH
+from kvstore.model.results import APPLIED, DUPLICATE, GAP, NOT_FOUND, WRONG_EPOCH, OpResult
 from kvstore.state.contents import Contents
 from kvstore.state.machine import Machine
 
@@ -58,6 +58,13 @@ class _Hint(NamedTuple):
     """The number of hints in the log before its first copy."""
 
 
+class _StampedValue(NamedTuple):
+    """The stamp of the value that a key had at `revision`."""
+
+    revision: int
+    stamp: Stamp
+
+
 class LogInvariants(Evidence):
     """The evidence in the log. Every check raises Violation. `machine` has the state after the replay."""
 
@@ -68,16 +75,18 @@ class LogInvariants(Evidence):
 
         self._written: dict[int, tuple[bytes, bytes | None]] = {}  # puts and deletes, by revision
         self._hints: dict[str, _Hint] = {}  # by receipt
-        self._first_copies: dict[bytes, tuple[str, int]] = {}  # receipt and `decided_by`, by idempotency key
-        self._stamps: defaultdict[bytes, list[tuple[int, Stamp]]] = defaultdict(list)
+        self._first_copies: dict[bytes, _Hint] = {}  # by the write's name
+        self._stamps: defaultdict[bytes, list[_StampedValue]] = defaultdict(list)  # by key, one for each new value
         self._copy_stamps: defaultdict[tuple[bytes, int], list[Stamp]] = defaultdict(list)  # by key and revision
         self._deletions = Deletions(contents, faults.tombstones_max)
+        self._clock_steps: list[int] = []  # the revisions at which log time was stepped
+
+        # What may excuse a violation at a low feature level.
         self._drops_tombstones_from = math.inf  # a revision
-        self._old_rule_changes: list[tuple[int, bytes]] = []
-        self._old_rules_until = 0
+        self._old_rule_changes: list[tuple[int, bytes]] = []  # revision and key of what counted as a write only then
+        self._old_rules_until = 0  # the last revision below the level ONLY_WRITES_SUPERSEDE
         self._old_backdating_until = 0  # the last revision below the level REPLACED_WRITES_COUNT
         self._ignored_deletes: set[bytes] = set()
-        self._clock_steps: list[int] = []
 
     def check_responses(self, log: CommittedLog) -> None:
         """Replay `log`, and check what must hold even while writes are in flight."""
@@ -142,10 +151,13 @@ class LogInvariants(Evidence):
             # Clients never write one value twice, so a change that keeps the value is a renewal.
             has_new_value = record is not None and (previous is None or previous.value != record.value)
             if record is not None and has_new_value:
-                self._stamps[key].append((revision, record.stamp))
-            if has_new_value or self._written.get(revision) == (key, None):
+                self._stamps[key].append(_StampedValue(revision, record.stamp))
+
+            is_client_delete = self._written.get(revision) == (key, None)
+            counts_as_write_below = _EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE
+            if has_new_value or is_client_delete:
                 self.writes[key].append(Write(revision, None))
-            elif entry.feature_level_before < (_EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE):
+            elif entry.feature_level_before < counts_as_write_below:
                 self._old_rule_changes.append((revision, key))
 
     def _record_deletions(self, entry: AppliedEntry) -> None:
@@ -163,26 +175,39 @@ class LogInvariants(Evidence):
         origin = entry.command.origin
         if origin is None:
             return
-        for position, (op, result) in enumerate(zip(entry.command.hints, entry.results, strict=True)):
+
+        hints_and_results = zip(entry.command.hints, entry.results, strict=True)
+        for sequence, (op, result) in enumerate(hints_and_results, start=origin.first_sequence):
             if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
                 continue
-
-            receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
+            receipt = f"{origin.node}.{origin.epoch:x}.{sequence}"
             if receipt in self._hints:
                 raise Violation(f"the hint {receipt} was applied twice")
-            # Its own entry has only writes of its own node, which cannot have superseded it.
-            first, decided_by = receipt, entry.revision_before
+
+            hint = self._describe_hint(entry, op, result)
+            self._hints[receipt] = hint
             if op.idempotency_key is not None:
-                first, decided_by = self._first_copies.setdefault(op.idempotency_key, (first, decided_by))
-            value = op.value if isinstance(op, HintedPut) else None
-            revision = result.revision if result.status == APPLIED else None
-            backdates_after = entry.revision_before if entry.feature_level_before >= _EARLIEST_COPY_COUNTS else math.inf
-            by_copy = first != receipt
-            log_position = self._hints[first].position if by_copy else len(self._hints)
-            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, by_copy, backdates_after, log_position)
-            if revision is not None and op.idempotency_key is not None:
-                stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
-                self._copy_stamps[op.key, revision].append(stamp)
+                self._first_copies.setdefault(op.idempotency_key, hint)
+                if hint.revision is not None:
+                    self._copy_stamps[op.key, hint.revision].append(Stamp(op.ms, op.counter, origin.node, sequence))
+
+    def _describe_hint(self, entry: AppliedEntry, op: HintedWrite, result: OpResult) -> _Hint:
+        """Describe the next hint of the log. A further copy of a write inherits the place of the first."""
+        hint = _Hint(
+            key=op.key,
+            value=op.value if isinstance(op, HintedPut) else None,
+            revision=result.revision if result.status == APPLIED else None,
+            # Its own entry has only writes of its own node, which cannot have superseded it.
+            decided_by=entry.revision_before,
+            by_copy=False,
+            backdates_after=entry.revision_before if entry.feature_level_before >= _EARLIEST_COPY_COUNTS else math.inf,
+            position=len(self._hints),
+        )
+        if op.idempotency_key is None or op.idempotency_key not in self._first_copies:
+            return hint
+
+        first_copy = self._first_copies[op.idempotency_key]
+        return hint._replace(decided_by=first_copy.decided_by, by_copy=True, position=first_copy.position)
 
     def _hint_of(self, write: RecordedOperation) -> _Hint | None:
         return self._hints.get(write.receipt or "") or self._renumbered_hint(write)
@@ -273,8 +298,9 @@ class LogInvariants(Evidence):
                     continue
 
                 may_be_pending = read.level == "one" and (record is None or not record.mod_revision)
-                local = [each.effect for each in self.history.sent_at_level_one(read.node, key)]
-                if not may_be_pending or (key, None if record is None else record.value) not in local:
+                value = None if record is None else record.value
+                local_writes = [write.effect for write in self.history.sent_at_level_one(read.node, key)]
+                if not may_be_pending or (key, value) not in local_writes:
                     raise Violation(f"a read showed {record}, the log says {expected}: {read}")
 
     def _check_writes(self) -> None:
@@ -291,25 +317,32 @@ class LogInvariants(Evidence):
                 raise Violation(f"a write took effect {times_applied[write.effect]} times: {write}")
 
     def _check_stamps(self) -> None:
-        for key in dict.fromkeys(each.key for each in self.history.all_writes()):
+        """Rule 4, for the values in the log and for the pending values that reads have shown."""
+        for key in dict.fromkeys(write.key for write in self.history.all_writes()):
             for older, newer in pairwise(self._stamps[key]):
-                self._check_stamp(key, *older, *newer)
+                self._check_stamp(key, older, newer)
 
         for read in self.history.completed():
             for key, record in read.shown.items():
-                if record is not None and not record.mod_revision:
-                    applied = [each for each in self._stamps[key] if each[0] <= read.revision]
-                    if applied and not self._has_received_copy(read.node, key, applied[-1][0]):
-                        self._check_stamp(key, *applied[-1], read.revision, record.stamp)
+                if record is None or record.mod_revision:
+                    continue  # not a pending value, which has no revision yet
+                applied = [value for value in self._stamps[key] if value.revision <= read.revision]
+                if applied and not self._has_received_copy(read.node, key, applied[-1].revision):
+                    self._check_stamp(key, applied[-1], _StampedValue(read.revision, record.stamp))
 
     def _has_received_copy(self, node: str, key: bytes, revision: int) -> bool:
         """Whether `node` may know an earlier stamp of the write at `revision` than the log has."""
         received = self.history.sent_at_level_one(node, key)
         return any(len(write.sent) > 1 and write.effect == self._written.get(revision) for write in received)
 
-    def _check_stamp(self, key: bytes, since: int, previous: Stamp, revision: int, stamp: Stamp) -> None:
-        previous = min([previous, *self._copy_stamps.get((key, since), ())])
-        if stamp >= previous or Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
+    def _check_stamp(self, key: bytes, older: _StampedValue, newer: _StampedValue) -> None:
+        """Check that `newer` has no lower stamp than the earliest copy of `older`, or has an excuse."""
+        since = older.revision
+        revision, stamp = newer
+        if stamp >= min([older.stamp, *self._copy_stamps.get((key, since), ())]):
+            return
+
+        if Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
             return
         if Excuse.HELD_LEVEL.covers(self.may_have_backdated_too_far(key, since, revision + 1), stamp):
             return

@@ -63,10 +63,9 @@ class MembershipRules(Observer):
         leadership = self.engine.leadership
         if leadership is not None:
             own = {self.node.name}
-            if (
-                leadership.progress.keys() != {*in_effect.names} - own
-                or {*leadership.peers} != {*in_effect.voters} - own
-            ):
+            replicates_to_members = leadership.progress.keys() == {*in_effect.names} - own
+            counts_voters = {*leadership.peers} == {*in_effect.voters} - own
+            if not (replicates_to_members and counts_voters):
                 self.fail("M1", f"replicates to {[*leadership.progress]} and counts {leadership.peers} in {in_effect}")
 
     def _check_snapshot(self) -> None:

@@ -154,9 +154,12 @@ class StorageRun(SimWorkload):
 
     async def finish(self, voters: tuple[str, ...]) -> None:
         """Wait until all files of `voters` have their active key. Raises Violation."""
+        if ROTATION not in self._features:
+            return
+
         cluster = self._cluster
-        until_s = self._cluster.time.now + _ROTATION_S_MAX
-        for name in voters if ROTATION in self._features else ():
+        until_s = cluster.time.now + _ROTATION_S_MAX
+        for name in voters:
             while (node := cluster.node(name)) is not None and not node.renewal.done:
                 if cluster.time.now > until_s:
                     raise Violation(f"a key rotation does not end: {name} has files with {node.renewal.in_use()}")
