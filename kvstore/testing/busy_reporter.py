@@ -24,13 +24,16 @@ class LongTurn:
         self._connections: list[asyncio.Transport] = []
         self._dialers = Tasks("busy reporter", self._loop)
         self._cpu_time = 0.0
+
         process = cluster.processes.get(name)
         if process is None or process.node is None or process.transport is None or process.loop.state != RUNNING:
             return
+
         cluster.note(f"{name} computes for {seconds:.3f} s")
         self._node_loop = process.loop
         self._until_s = cluster.time.now + seconds
         process.loop.blocked_until = max(process.loop.blocked_until, self._until_s)
+
         if (report := process.node.engine.busy_reports.own) is not None:
             hello = framing.encode_greeting(process.transport.reporter_hello)
             for address in process.transport.reporter_addresses().values():
@@ -65,6 +68,7 @@ class LongTurn:
         if state == DEAD or (state == RUNNING and self._cluster.time.now >= self._until_s):
             self.disconnect_reporter()
             return
+
         if detector.is_busy(has_ticked=False):
             for connection in self._connections:
                 connection.write(report)

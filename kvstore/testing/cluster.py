@@ -183,7 +183,7 @@ class SimCluster:
         spares: Sequence[str] = (),
         trace: Callable[[str], None] | None = None,
     ) -> None:
-        """`seed` determines every random choice. `spares` are hosts that are not initial members: see `start`.
+        """`seed` determines every random choice. `spares` are hosts that are not founders: see `start`.
 
         `trace` receives one timestamped line per event.
         """
@@ -191,26 +191,31 @@ class SimCluster:
         self.names = (*names, *spares)
         self.endpoints = self.first_names  # the hosts to which workloads send their requests
         self.seed = seed
+
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="outside")  # type: ignore[abstract]
         self.loop.on_error = self._record_error
         self.tasks = Tasks("clients and faults", self.loop)  # a failure of one ends the simulation
         self.network = SimNetwork(self.time, self._rng("network"))
         self.invariants = Invariants()
+
         self.disks = {name: SimDisk(disk_bytes) for name in self.names}
         self.processes: dict[str, SimProcess] = {}
         self.starts = dict.fromkeys(self.names, 0)
         self.monitors: dict[str, NodeMonitor] = {}
         self.watches = self.monitors  # the name in earlier releases
+
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
         self.wiped_disks: dict[str, SimDisk] = {}  # the last disk that each has lost
         self.wiped_at_s: dict[str, float] = {}  # the last time for each
+
         self.flags: dict[str, dict[str, Any]] = {name: {} for name in self.names}  # overrides of `config`, by member
         self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
+
         self.sync_s: dict[str, float] = {}  # how long each sync takes on a host, before any fault
         self.sync_jitter = 0.0  # the fraction by which a single sync may differ from that
         self.disk_bytes_per_s: dict[str, float] = {}  # hosts on which a sync also takes the time to write its bytes
@@ -219,10 +224,12 @@ class SimCluster:
         self._sync_delays: dict[str, list[tuple[float, float]]] = {}  # host -> (delay, until when)
         self.apply_s: dict[str, float] = {}  # hosts that take this long to apply every tenth entry
         self._hung_until_s: dict[str, float] = {}
+
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.periodic_checks = False  # nodes run those of `kv serve`, such as the poll of peers; read at each start
         self.redis: ClientServer | None = None  # set it before the nodes start
         self.feature_levels_max: dict[str, int] = {}  # `feature_level_max` by member; read at each start
+
         self.revisions: dict[tuple[int, int], int] = {}  # (index, term) of an applied entry -> the revision after it
         self.crashes_total = 0
         self.error: BaseException | None = None
@@ -230,11 +237,13 @@ class SimCluster:
         self.settings = settings
         self.segment_bytes = segment_bytes
         self._trace = trace
+
         self._fates = {name: self._rng(f"disk {name}") for name in self.names}
         self._clock_rng = self._rng("clocks")
         self._offload_rng = self._rng("offload")
         self._sync_rng = self._rng("syncs")
         self._steps_rng = self._rng("steps")
+
         self._copies: dict[str, str] = {}  # host -> the member whose directory it runs
         self.twins: dict[str, str] = {}  # member -> the host that runs a duplicate of it
         self._rates = {name: 1.0 + self._clock_rng.uniform(-2e-4, 2e-4) for name in self.names}
@@ -281,7 +290,7 @@ class SimCluster:
     # -- nodes
 
     def start_all(self) -> None:
-        """Start every initial member that is not running."""
+        """Start every founder that is not running."""
         for name in self.first_names:
             self.start(name)
 
@@ -295,6 +304,7 @@ class SimCluster:
             return
         if name in self.twins:  # it replaces the copy without knowing the copy's votes and acknowledgements
             self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
+
         self.starts[name] += 1
         incarnation = self.starts[name]
         # The monotonic clock of a host begins anew with each of its boots.
@@ -304,10 +314,12 @@ class SimCluster:
         process = SimProcess(name, incarnation, loop, clock)
         loop.on_error = lambda error: self._process_error(process, error)
         self.processes[name] = process
+
         self.network.up(name, loop)
         self.disks[name].power_lost = lambda: self.power_off(name)
         self.disks[name].syncing = partial(self._on_sync, process)
         self.disks[name].transferring = partial(self._on_transfer, process)
+
         self.note(f"{name} starts ({incarnation})")
         config = self.config(name)
         if must_join(config, self.disks[name]):
@@ -320,14 +332,14 @@ class SimCluster:
         return Address(host, self.network.ports.get(host, PORT))
 
     def config(self, host: str) -> ServerConfig:
-        """The settings with which `host` starts next: `peers` for an initial member, and `join` for any other."""
+        """The settings with which `host` starts next: `peers` for a founder, and `join` for any other."""
         name = self._copies.get(host, host)
-        founds = name in self.first_names and name not in self.wiped
+        is_founder = name in self.first_names and name not in self.wiped
         flags: dict[str, Any] = {
             "name": name,
             "listen_peer": self.peer_address(host),
-            "peers": {each: Address(each, PORT) for each in self.first_names if founds and each != name},
-            "join": "" if founds else ",".join(each for each in self.disks if each != host),
+            "peers": {other: Address(other, PORT) for other in self.first_names if is_founder and other != name},
+            "join": "" if is_founder else ",".join(other for other in self.disks if other != host),
             "leader_priority": self.priorities.get(name, self.settings.priority),
         }
         return replace(_DEFAULT_CONFIG, **flags | self.flags[name])
@@ -352,19 +364,22 @@ class SimCluster:
         raise CannotConnect("no member responds")
 
     def _boot(self, process: SimProcess, config: ServerConfig, bootstrap: Bootstrap) -> None:
-        host, name = process.name, config.name
-        rng, vault = self._rng(f"{host} {process.incarnation}"), self.vaults.get(name, NO_KEYS)
+        host = process.name
+        name = config.name
+        rng = self._rng(f"{host} {process.incarnation}")
+        vault = self.vaults.get(name, NO_KEYS)
         opened = open_directory(
             self.disks[host], config.data_dir, bootstrap, rng, segment_bytes=self.segment_bytes, vault=vault
         )
         self._check_recovered(host, opened)
-        member = process.member = LocalMember(
-            config, opened, partial(self._create_node, process, config, opened, rng), rng
-        )
+
+        member = LocalMember(config, opened, partial(self._create_node, process, config, opened, rng), rng)
+        process.member = member
         assert process.node is not None
         hello = member.hello(f"http://{host}")
         if self.redis is not None:
             hello = hello._replace(redis=self.redis.start(process, process.node))
+
         if host in self.monitors:
             self.monitors[host].on_restart()
         process.monitor = self.monitors[host] = NodeMonitor(
@@ -379,6 +394,7 @@ class SimCluster:
             lambda term: self.note(f"{host} leads term {term}"),
         )
         process.loop.after = process.monitor.check
+
         process.transport = member.start(hello, SimPeerTls() if config.tls else None, DirectConnector)
         process.tasks.start(member.connect(partial(self._fetch, process)))
         if self.periodic_checks:
@@ -405,9 +421,10 @@ class SimCluster:
             self.disk_thread_delay_s_max,
             self._disk_queues[host],
         )
+
         # Some nodes run without Raft's fast path (lean steps); this must not change their behaviour.
         lean_steps = self.settings.lean_steps and self._steps_rng.random() < 0.7
-        node = process.node = SimNode(
+        node = SimNode(
             opened=opened,
             settings=self.settings._replace(priority=config.leader_priority, lean_steps=lean_steps),
             clock=process.clock,
@@ -420,6 +437,7 @@ class SimCluster:
             on_failure=lambda error: self._process_error(process, error),
             feature_level_max=self.feature_levels_max.get(config.name),
         )
+        process.node = node
         node.report_digest = partial(self._on_applied, process)
         return node
 
@@ -431,13 +449,13 @@ class SimCluster:
             process.loop.block(self.apply_s[process.name])
 
     def _check_recovered(self, name: str, opened: DataDirectory) -> None:
-        before = self.monitors.get(name)
-        if before is None:
+        previous_monitor = self.monitors.get(name)
+        if previous_monitor is None:
             return
         journal = opened.journal
         self.invariants.check_recovery(
             name,
-            before.durable(),
+            previous_monitor.durable(),
             journal.term,
             journal.voted_for,
             journal.last_index,
@@ -452,8 +470,10 @@ class SimCluster:
             if future.done():
                 return
             with loop.thread():
-                before, result = loop.blocked_until, loop.run_in_executor(None, work)
-            took_s, loop.blocked_until = loop.now - self.time.now, before  # a slow disk delays the thread, not the loop
+                blocked_until = loop.blocked_until
+                result = loop.run_in_executor(None, work)
+            took_s = loop.now - self.time.now
+            loop.blocked_until = blocked_until  # a slow disk delays the thread, not the loop
             if took_s:
                 loop.call_later(took_s, finish, result)
             else:
@@ -492,6 +512,7 @@ class SimCluster:
         process = self.processes.pop(name, None)
         if process is None:
             return
+
         self.note(f"{name} is killed")
         self.network.process_ended(name)
         if self.redis is not None:
@@ -530,9 +551,11 @@ class SimCluster:
         if process is None or process.node is None or process.loop.state:
             ended.set_result(None)
             return ended
+
         process.ended.append(ended)
         self.note(f"{name} is stopped")
-        node, member = process.node, process.member
+        node = process.node
+        member = process.member
 
         async def close() -> None:
             assert member is not None
@@ -577,9 +600,10 @@ class SimCluster:
         return self.time.now < self._hung_until_s.get(name, 0.0)
 
     def _on_sync(self, process: SimProcess) -> None:
-        lead = None if process.node is None else process.node.engine.leadership
-        if not process.loop.in_thread and lead is not None and lead.is_current:
+        leadership = None if process.node is None else process.node.engine.leadership
+        if not process.loop.in_thread and leadership is not None and leadership.is_current:
             self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))
+
         for hook in process.before_sync:
             hook()
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
@@ -613,6 +637,7 @@ class SimCluster:
                             self.network.block(source, target)
 
     def _random_fate(self, name: str) -> Fate:
+        """Draw what survives a power loss: nothing or everything in a quarter of all cases each, else a mixture."""
         rng = self._fates[name]
         extreme = rng.randrange(4)
         if extreme == 0:
@@ -626,7 +651,10 @@ class SimCluster:
         # Swap the disk first, so that writes made while its tasks are torn down are discarded.
         disk = self.disks[process.name]
         self.disks[process.name] = survived
-        disk.power_lost = disk.crash_at = disk.syncing = disk.transferring = None
+        disk.power_lost = None
+        disk.crash_at = None
+        disk.syncing = None
+        disk.transferring = None
         disk.failing = {}
         self._end_process(process)
 
@@ -636,7 +664,8 @@ class SimCluster:
         for ended in process.ended:
             if not ended.done():
                 ended.set_result(None)
-        waiting, process.waiting = process.waiting, {}
+        waiting = process.waiting
+        process.waiting = {}
         for future in waiting:
             if not future.done():
                 future.set_exception(ConnectionLost(f"{process.name} ended"))
@@ -696,10 +725,13 @@ class SimCluster:
         host = self.twins.pop(name)
         self.kill(name)
         self.kill(host)
-        copy, monitor = self.disks.pop(host), self.monitors.pop(host)
+
+        copy = self.disks.pop(host)
+        monitor = self.monitors.pop(host)
         if keep:
             self._record_disk_restore(name)
-            self.disks[name], self.monitors[name] = copy, monitor
+            self.disks[name] = copy
+            self.monitors[name] = monitor
         else:
             self.lost_disks.append(monitor)
             self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
@@ -707,8 +739,11 @@ class SimCluster:
     def start_on(self, host: str, name: str, disk: SimDisk) -> str:
         """Start the member `name` from `disk` on another host, which other methods then address as `host`."""
         assert host not in self.processes
-        self.disks[host], self.starts[host], self._copies[host] = disk, self.starts[name], name
-        self._rates[host], self._wall_offsets_ms[host] = self._rates[name], self._wall_offsets_ms[name]
+        self.disks[host] = disk
+        self.starts[host] = self.starts[name]
+        self._copies[host] = name
+        self._rates[host] = self._rates[name]
+        self._wall_offsets_ms[host] = self._wall_offsets_ms[name]
         self._fates[host] = self._rng(f"disk {host}")
         self.start(host)
         return host
@@ -789,7 +824,7 @@ class SimCluster:
         }
 
     def linked(self) -> bool:
-        """Whether every initial member is running and connected to all others."""
+        """Whether every founder is running and connected to all others."""
         transports = [self.processes[name].transport for name in self.first_names if name in self.processes]
         return len(transports) == len(self.first_names) and all(
             transport is not None and all(name == own or transport.peer(name) for name in self.first_names)
@@ -797,7 +832,7 @@ class SimCluster:
         )
 
     def converged(self, names: Sequence[str] | None = None) -> bool:
-        """Whether all of `names` (default: the initial members) are running, with equal applied index and digest."""
+        """Whether all of `names` (default: the founders) are running, with equal applied index and digest."""
         digests = self.digests()
         wanted = self.first_names if names is None else names
         return all(name in digests for name in wanted) and len({digests[name] for name in wanted}) == 1

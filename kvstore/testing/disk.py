@@ -53,9 +53,9 @@ class _Inode:
     def __init__(self) -> None:
         self.data = bytearray()
         self._durable = bytearray()
-        self._sizes = [0]
-        self._states: dict[int, list[bytearray]] = {}
-        self._dirty: set[int] = set()
+        self._sizes = [0]  # the durable size, and each one since
+        self._states: dict[int, list[bytearray]] = {}  # the unsynced versions, by sector
+        self._dirty: set[int] = set()  # the sectors that the next sync writes
         self._is_cache_damaged = False
 
     def write(self, data: bytes, offset: int) -> None:
@@ -69,13 +69,13 @@ class _Inode:
             self._dirty.add(sector)
 
     def resize(self, size: int) -> None:
-        seen = len(self.data)
-        if size < seen:
-            self.write(bytes(seen - size), size)
+        old_size = len(self.data)
+        if size < old_size:
+            self.write(bytes(old_size - size), size)
             del self.data[size:]
-        elif size > seen:
-            self.data += bytes(size - seen)
-        if size != seen:
+        elif size > old_size:
+            self.data += bytes(size - old_size)
+        if size != old_size:
             self._sizes.append(size)
 
     def dirty_bytes(self) -> int:
@@ -98,20 +98,25 @@ class _Inode:
 
     def after_crash(self, fate: Fate) -> "_Inode":
         size = self._sizes[fate(len(self._sizes))]
-        result = self._durable[:size]
-        result += bytes(size - len(result))
+        survived = self._durable[:size]
+        survived += bytes(size - len(survived))
+
         for sector, unsynced in sorted(self._states.items()):
             start = sector * SECTOR_BYTES
             durable = self._durable[start : start + SECTOR_BYTES]
             states = [state.ljust(SECTOR_BYTES, b"\0") for state in (durable, *unsynced)]
             chosen = fate(len(states))
             content = states[chosen]
+            # Tear one write in nine. 4 is neither extreme, so LOST and KEPT tear none.
             if chosen and fate(9) == 4:
                 torn = 1 + fate(SECTOR_BYTES - 1)
                 content = content[:torn] + states[chosen - 1][torn:]
-            result[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
+            survived[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
+
         inode = _Inode()
-        inode.data, inode._durable, inode._sizes = result, bytearray(result), [size]
+        inode.data = survived
+        inode._durable = bytearray(survived)
+        inode._sizes = [size]
         return inode
 
     def __deepcopy__(self, _memo: object) -> "_Inode":
@@ -178,6 +183,7 @@ class _Directory:
         for source, target, entry in self._changes:
             if fate(2) and (source is None or names.get(source) is entry):
                 self._apply(names, source, target, entry)
+
         result = _Directory()
         result.names = {name: entry.after_crash(fate) for name, entry in names.items()}
         result._durable = dict(result.names)
@@ -295,14 +301,14 @@ class SimDisk:
 
     def mkdir(self, directory: str) -> None:
         self.take_step("mkdir")
-        here = self._root
+        parent = self._root
         for name in self._split_path(directory):
-            if name not in here.names:
-                here.change(None, name, _Directory())
-            below = here.names[name]
-            if not isinstance(below, _Directory):
+            if name not in parent.names:
+                parent.change(None, name, _Directory())
+            child = parent.names[name]
+            if not isinstance(child, _Directory):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
-            here = below
+            parent = child
 
     def rename(self, source: str, target: str) -> None:
         directory, name = self._parent(source)
@@ -341,16 +347,16 @@ class SimDisk:
 
         This disk is unchanged, so a test can try several outcomes.
         """
-        result = SimDisk(self.capacity_bytes)
-        result._root = self._root.after_crash(fate)
-        return result
+        disk = SimDisk(self.capacity_bytes)
+        disk._root = self._root.after_crash(fate)
+        return disk
 
     def after_kill(self) -> "SimDisk":
         """Return a new disk as a killed process leaves it: unsynced data is still visible, and still not durable."""
-        result = SimDisk(self.capacity_bytes)
-        result._root = copy.deepcopy(self._root)
-        result._root.repair_cache()
-        return result
+        disk = SimDisk(self.capacity_bytes)
+        disk._root = copy.deepcopy(self._root)
+        disk._root.repair_cache()
+        return disk
 
     def fill(self, free_bytes: int = 0) -> None:
         """Lower the capacity so that only `free_bytes` are left. Removing files still frees space."""
@@ -416,24 +422,24 @@ class SimDisk:
         return tuple(part for part in PurePosixPath(path).parts if part not in ("/", "."))
 
     def _find(self, path: str) -> _Inode | _Directory:
-        here: _Inode | _Directory = self._root
+        entry: _Inode | _Directory = self._root
         for name in self._split_path(path):
-            if not isinstance(here, _Directory) or name not in here.names:
+            if not isinstance(entry, _Directory) or name not in entry.names:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            here = here.names[name]
-        return here
+            entry = entry.names[name]
+        return entry
 
     def _inode(self, path: str) -> _Inode:
-        result = self._find(path)
-        if not isinstance(result, _Inode):
+        entry = self._find(path)
+        if not isinstance(entry, _Inode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-        return result
+        return entry
 
     def _directory(self, path: str) -> _Directory:
-        result = self._find(path)
-        if not isinstance(result, _Directory):
+        entry = self._find(path)
+        if not isinstance(entry, _Directory):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-        return result
+        return entry
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
         directory, name = _split_off_name(path)

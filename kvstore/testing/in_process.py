@@ -79,7 +79,8 @@ class InProcessStore:
 
     def client(self, **options: Any) -> Client:
         """A `Client` with these options. It is closed with the store."""
-        self._clients.append(client := Client(self.endpoint, **options))
+        client = Client(self.endpoint, **options)
+        self._clients.append(client)
         return client
 
     def async_client(self, **options: Any) -> AsyncClient:
@@ -125,10 +126,12 @@ class InProcessStore:
         self.close()
 
     async def _start(self) -> None:
-        loop, rng = asyncio.get_running_loop(), random.SystemRandom()
+        loop = asyncio.get_running_loop()
+        rng = random.SystemRandom()
         self._exit_stack.callback(_mute_this_thread())
+
         bootstrap = Bootstrap(_NAME, {_NAME: f"{_HOST}:0"}, "", None)
-        node = self._node = Node(
+        node = Node(
             opened=open_directory(SimDisk(), "data", bootstrap, rng, segment_bytes=_SEGMENT_BYTES),
             settings=RaftSettings(),
             clock=self._clock,
@@ -140,15 +143,19 @@ class InProcessStore:
             on_members=lambda _configuration: None,
             on_failure=lambda _error: None,  # the node has logged it, and fails all further requests
         )
+        self._node = node
         self._exit_stack.push_async_callback(node.close)
+
         authenticator = Authenticator(node, clock=node.clock)
         self._exit_stack.callback(authenticator.close)
         metrics = Metrics()
         options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
-        self._http, self._redis = FaultyHttpServer(node, metrics, **options), _RedisServer(node, metrics, **options)
+        self._http = FaultyHttpServer(node, metrics, **options)
+        self._redis = _RedisServer(node, metrics, **options)
         for server in (self._http, self._redis):
             await server.start()
             self._exit_stack.push_async_callback(server.close)
+
         node.start(_NoPeers(), f"http://{_HOST}:{self._http.address[1]}")
         await _wait_until(lambda: node.machine.feature_level == LEVEL)
 
@@ -163,8 +170,10 @@ class InProcessStore:
             await self._write(commands.revoke(limits.REVISION_MAX))
 
     async def _settle_pops(self) -> None:
-        """On a cluster, a pop is settled long before its element would return to the queue. Only a reply that its
-        client does not accept stays unsettled.
+        """Wait until the clients' pops are settled, so that a jump of the clock returns no element to its queue.
+
+        On a cluster that happens long before an element would return. Only a reply that its client does not accept
+        stays unsettled.
         """
         for _ in range(_POP_POLLS_MAX):
             if not self._node.machine.collections.handouts:
@@ -251,7 +260,8 @@ class _InlineDisk:
         self.finish()
 
     def finish(self) -> None:
-        done, self._done = self._done, None
+        done = self._done
+        self._done = None
         if done is not None:
             done()
 

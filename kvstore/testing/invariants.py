@@ -105,10 +105,10 @@ class Invariants:
 
     def record_vote(self, node: str, identity: str, term: int, candidate: str) -> None:
         """Record the vote in `term` of `node`, whose data directory is `identity`."""
-        known, voter = self._votes.setdefault((identity, term), (candidate, node))
-        if known != candidate:
+        first_candidate, voter = self._votes.setdefault((identity, term), (candidate, node))
+        if first_candidate != candidate:
             raise InvariantBroken(
-                ONE_VOTE, f"in term {term}, {node} votes for {candidate}, and {voter} has voted for {known}"
+                ONE_VOTE, f"in term {term}, {node} votes for {candidate}, and {voter} has voted for {first_candidate}"
             )
 
     def record_leader(self, node: str, incarnation: int, term: int, identity: str = "") -> bool:
@@ -121,6 +121,7 @@ class Invariants:
             self._leaders[term] = (node, identity, incarnation)
             self.elections_total += 1
             return True
+
         if known != (node, identity, incarnation):
             # Two processes on copies of one data directory have each cast that directory's vote for themselves.
             rule = ONE_VOTE if identity and known[1] == identity else "election safety"
@@ -149,7 +150,8 @@ class Invariants:
 
     def check_log_matching(self, node: str, entries: Sequence[LogEntry], start: int) -> None:
         """Check log matching for `entries[start:]`, which `node` appended after `entries[start - 1]`."""
-        known, before = self._entries, entries[start - 1].term
+        known = self._entries
+        before = entries[start - 1].term
         for position in range(start, len(entries)):
             command, index, term = entries[position]
             found = known.setdefault((index, term), (command, before))
@@ -181,7 +183,8 @@ class Invariants:
         `holders` is called for each newly committed entry. It returns None if a majority has the entry on disk, and
         otherwise a description of the problem.
         """
-        first, committed = entries[0].index, self.committed
+        first = entries[0].index
+        committed = self.committed
         known = len(committed) + 1
         for position in range(max(known + 1, first + 1), index + 1):
             entry = entries[position - first]
@@ -209,14 +212,16 @@ class Invariants:
         """
         if not self.may_lose_entries:
             return True
-        first, known = entries[0].index, self.commit_index
+        first = entries[0].index
+        known = self.commit_index
         if first > known and entries[0].term < self.committed[-1].term:
             self.astray.add(node)  # too far ahead to compare, but terms never fall along a log
             return False
         # The log with the later committed term is authoritative, wherever the two diverge.
         later = entries[end - first].term > self.committed[-1].term if known > 1 else True
         for index in range(max(min(start - 1, known), first, 2), min(end, known) + 1):
-            here, there = entries[index - first].term, self.committed[index - 2].term
+            here = entries[index - first].term
+            there = self.committed[index - 2].term
             if here == there or (self.committed[-1].term if later else here) > self._forgotten_term:
                 continue
             if not later:
@@ -237,9 +242,11 @@ class Invariants:
         """Check the entries `start` to `end` (inclusive), which `node` has just committed, against the entries that
         other nodes committed.
         """
-        first, committed = entries[0].index, self.committed
+        first = entries[0].index
+        committed = self.committed
         for index in range(max(start, first + 1, 2), end + 1):
-            here, there = entries[index - first], committed[index - 2]
+            here = entries[index - first]
+            there = committed[index - 2]
             if here.term != there.term or here.command != there.command:
                 raise InvariantBroken(
                     "state machine safety",
@@ -323,13 +330,10 @@ class Invariants:
     votes = record_vote
 
 
-# Inspects one simulated node after every step and reports changes to the invariants.
-#
-# It only reads. When nothing has changed, a check costs a few attribute lookups.
-
-
 class NodeMonitor:
     """Inspects one simulated process after every step, and reports its changes to `Invariants`.
+
+    It only reads. When nothing has changed, a check costs a few attribute lookups.
 
     `name` is the host, `member_name` the member that it runs, and `identity` identifies its disk. `disks` returns the
     latest monitor of every disk, including lost disks.
@@ -358,6 +362,8 @@ class NodeMonitor:
         self._core: Core = member._core
         self._disks = disks
         self._on_elected = on_elected
+
+        # As of the last check: a summary of the node's state, its commit index, and the last entry of its log.
         self._seen: tuple[int | str | None, ...] = ()
         self._committed = journal.log.first_index - 1  # the snapshot's last entry is checked too
         self._checked: LogEntry = journal.log[0]
@@ -365,27 +371,37 @@ class NodeMonitor:
 
     def check(self) -> None:
         """Check what has changed since the last check. Raises InvariantBroken."""
-        core, journal = self._core, self.journal
-        entries, last = journal.log, journal.entries[-1]
-        role, term, commit, applied = core.role, core.term, core.commit_index, core.applied_index
+        core = self._core
+        journal = self.journal
+        entries = journal.log
+        last_entry = journal.entries[-1]
+        role = core.role
+        term = core.term
+        commit = core.commit_index
+        applied = core.applied_index
         vote = journal.durable_vote
-        seen = (role, term, commit, applied, last.index, last.term, vote)
-        if seen == self._seen and last is self._checked:
+
+        summary = (role, term, commit, applied, last_entry.index, last_entry.term, vote)
+        if summary == self._seen and last_entry is self._checked:
             return
-        self._seen = seen
+        self._seen = summary
         invariants = self._invariants
-        if last is not self._checked:
+
+        if last_entry is not self._checked:
             self._check_log()
         if vote is not None:
             invariants.record_vote(self.name, self.identity, journal.durable_term, vote)
+
         if commit > self._committed and invariants.is_authoritative(self.name, entries, self._committed + 1, commit):
             if commit > invariants.commit_index:
                 invariants.record_commit(self.name, term, entries, commit, self._why_not_durable)
             invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
         self._committed = max(self._committed, commit)
+
         if role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity):
-            invariants.check_leader_completeness(self.name, term, last.index, entries.term_at)
+            invariants.check_leader_completeness(self.name, term, last_entry.index, entries.term_at)
             self._on_elected(term)
+
         invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
         for check in self.on_change:
             check()
@@ -396,7 +412,8 @@ class NodeMonitor:
         The only voter becomes leader before its vote is durable, and may win the same term again after a crash. That
         is safe only if it has appended nothing but its no-op.
         """
-        journal, term = self.journal, self._core.term
+        journal = self.journal
+        term = self._core.term
         is_only_voter = journal.configuration.voters == (self.member_name,)
         has_proposed = journal.log.term_at(journal.last_index - 1) == term
         if self._core.role == LEADER and is_only_voter and journal.durable_term < term and not has_proposed:
@@ -406,31 +423,33 @@ class NodeMonitor:
         """The state that the journal reported as durable: (term, vote, last index, term of that entry)."""
         journal = self.journal
         index = journal.durable_index
-        term, voted_for = journal.durable_term, journal.durable_vote
+        term = journal.durable_term
+        voted_for = journal.durable_vote
         return term, voted_for, index, journal.log.term_at(index) or 0
 
     def has_durably(self, entry: LogEntry) -> bool:
-        """Whether this process's journal has reported `entry` as durable. For an ended process, its
-        last report counts.
-        """
+        """Whether the journal has reported `entry` as durable. For an ended process, its last report counts."""
         journal = self.journal
         if journal.durable_index < entry.index:
             return False
-        here = journal.log.term_at(entry.index)
-        return here is None or here == entry.term
+        return journal.log.term_at(entry.index) in (None, entry.term)  # None: a snapshot covers it
 
     def _check_log(self) -> None:
+        """Check the entries that were appended since the last check."""
         entries = self.journal.log
-        first = entries.first_index
+        first_index = entries.first_index
         _, index, _ = self._checked
-        position = index - first
+        position = index - first_index
         length = len(entries)
         if not (0 <= position < length and entries[position] is self._checked):
             # The log was truncated: treat every entry after the commit index as new.
-            position = max(min(self._committed, entries[-1].index) - first, 0)
+            position = max(min(self._committed, entries[-1].index) - first_index, 0)
+
         if position + 1 < length:
             self._invariants.check_log_matching(self.name, entries, position + 1)
-            self._invariants.check_single_change(self.name, entries[max(self._core.commit_index - first, 0) + 1 :])
+            self._invariants.check_single_change(
+                self.name, entries[max(self._core.commit_index - first_index, 0) + 1 :]
+            )
         self._checked = entries[-1]
 
     def _why_not_durable(self, entry: LogEntry) -> str | None:

@@ -92,26 +92,30 @@ class VirtualTime:
     def run(self, done: Callable[[], bool], until: float) -> None:
         """Run callbacks until `done()`. Raises NothingLeft, or OutOfTime at the virtual time `until`."""
         ready = self._ready
-        before = events._get_running_loop()
+        outer_loop = events._get_running_loop()
         events._set_running_loop(None)
         current: SimLoop | None = None
+
         try:
             while not done():
                 if not ready:
                     self._advance(until)
-                left = len(ready)  # callbacks that these schedule belong to the next turn
-                while left and ready:
-                    left -= 1
+
+                left_in_turn = len(ready)  # callbacks that these schedule belong to the next turn
+                while left_in_turn and ready:
+                    left_in_turn -= 1
                     handle = ready.popleft()
-                    callback, loop = handle.callback, handle.loop
+                    callback = handle.callback
+                    loop = handle.loop
                     if callback is None:
                         continue
-                    if loop.state:
+                    if loop.state:  # paused or dead
                         loop.put_off(handle)
                         continue
                     if loop.blocked_until > self.now:
                         self.at(loop.blocked_until, handle)
                         continue
+
                     if loop is not current:
                         events._set_running_loop(loop)
                         current = loop
@@ -119,7 +123,7 @@ class VirtualTime:
                     handle.callback = None
                     loop.execute(callback, handle.args, handle.context)
         finally:
-            events._set_running_loop(before)
+            events._set_running_loop(outer_loop)
 
     def stop(self) -> None:
         """Discard all pending callbacks and timers."""
@@ -128,7 +132,8 @@ class VirtualTime:
 
     def _advance(self, until: float) -> None:
         """Advance to the next live timer, and move all due timers to the ready queue."""
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         while timers:
             when, _, handle = timers[0]
             if handle.callback is None or handle.loop.state == DEAD:
@@ -137,6 +142,7 @@ class VirtualTime:
             if when > until:
                 self.now = until
                 raise OutOfTime(f"it is {until:.3f} s")
+
             if when > self.now:
                 self.now = when
             while timers and timers[0][0] <= when:
@@ -217,7 +223,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def kill(self) -> None:
         """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
         self.state = DEAD
-        before = events._get_running_loop()
+        outer_loop = events._get_running_loop()
         events._set_running_loop(self)  # so that a task which a `finally` clause creates never starts
         try:
             for task, context in list(self._tasks.items()):
@@ -226,7 +232,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     with suppress(Exception):
                         context.run(_close_coroutine, coroutine)
         finally:
-            events._set_running_loop(before)
+            events._set_running_loop(outer_loop)
             self._deferred.clear()  # last: a deferred callback may hold the only reference to a task
 
     def put_off(self, handle: SimHandle) -> None:
@@ -268,11 +274,11 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> SimHandle:
         """Schedule `callback` in `delay` seconds of this loop's clock."""
         now = self._time.now
-        at = now if now > self.blocked_until else self.blocked_until
+        due = now if now > self.blocked_until else self.blocked_until
         if delay > 0.0:
-            at += delay / self._rate
-        handle = SimHandle(self, callback, args, context, at)
-        self._time.at(at, handle)
+            due += delay / self._rate
+        handle = SimHandle(self, callback, args, context, due)
+        self._time.at(due, handle)
         return handle
 
     def call_at(  # type: ignore[override]
@@ -325,7 +331,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, protocol_factory: Callable[[], asyncio.Protocol], sock: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Serve a `kvstore.testing.sockets.SimSocket`, which is its own transport."""
-        sock.attach(protocol := protocol_factory())
+        protocol = protocol_factory()
+        sock.attach(protocol)
         return sock, protocol
 
     async def getaddrinfo(self, host: str, port: int, **_wanted: Any) -> Any:  # type: ignore[override]
@@ -447,7 +454,8 @@ class SimDiskExecutor:
 
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         assert self._done is None
-        self._work, self._done = work, done
+        self._work = work
+        self._done = done
         self._timer = self._loop.call_later(self._rng.uniform(0.0, self._delay_s_max) + self._sync_s(), self._run)
 
     def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
@@ -457,13 +465,13 @@ class SimDiskExecutor:
             return
 
         deadline = self._loop.now + wait_s
-        failed, transfer_s = self._measure(work)
+        error, transfer_s = self._measure(work)
         overdue_s = self._loop.now - deadline
         if transfer_s and overdue_s > 0.0:
             self._loop.blocked_until = deadline
-            self._complete_later(overdue_s, done, failed)
+            self._complete_later(overdue_s, done, error)
         else:
-            done(failed)
+            done(error)
 
     def finish(self) -> None:
         if self._work is not None:
@@ -473,41 +481,49 @@ class SimDiskExecutor:
             self._complete()
 
     def _run(self, *, blocking: bool = False) -> None:
-        work, done, timer = self._work, self._done, self._timer
+        """Do the pending work: when its timer fires, or earlier if `finish` is `blocking` the loop for it."""
+        work = self._work
+        done = self._done
+        timer = self._timer
         assert work is not None
         assert done is not None
         assert timer is not None
-        self._work = self._done = self._timer = None
+        self._work = None
+        self._done = None
+        self._timer = None
         timer.cancel()
 
-        blocked_until, is_early = self._loop.blocked_until, timer.at > self._loop.now
-        failed, transfer_s = self._measure(work)
+        blocked_until = self._loop.blocked_until
+        is_early = timer.at > self._loop.now
+        error, transfer_s = self._measure(work)
         # The work ran in parallel: the loop blocks only for its remaining time.
         self._loop.blocked_until = timer.at if is_early and self._sync_s() else blocked_until
 
         if not transfer_s:
-            done(failed)
+            done(error)
         elif blocking:
             self._loop.block(transfer_s)
-            done(failed)
+            done(error)
         else:
-            self._complete_later(transfer_s, done, failed)
+            self._complete_later(transfer_s, done, error)
 
     def _measure(self, work: Callable[[], None]) -> tuple[OSError | None, float]:
         """Run `work`. Returns its error, and the time that its bytes need, which is not known beforehand."""
         before_s = self._queue.waited_s
-        failed = _error_of(self._loop, work)
-        return failed, self._queue.waited_s - before_s
+        error = _error_of(self._loop, work)
+        return error, self._queue.waited_s - before_s
 
-    def _complete_later(self, delay_s: float, done: Callable[[OSError | None], None], failed: OSError | None) -> None:
+    def _complete_later(self, delay_s: float, done: Callable[[OSError | None], None], error: OSError | None) -> None:
         self._done = done
-        self._failed = failed
+        self._failed = error
         self._timer = self._loop.call_later(delay_s, self._complete)
 
     def _complete(self) -> None:
-        done, timer = self._done, self._timer
+        done = self._done
+        timer = self._timer
         assert done is not None
         assert timer is not None
-        self._done = self._timer = None
+        self._done = None
+        self._timer = None
         timer.cancel()
         done(self._failed)

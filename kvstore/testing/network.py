@@ -118,12 +118,17 @@ class SimStream(asyncio.Transport):
         if (rate := self.network.bytes_per_s.get(self.host)) is None:
             self._schedule_delivery(bytes(data))
             return
-        now, size = self.loop.now, max(1, int(rate * PACKET_S))
+
+        now = self.loop.now
+        packet_bytes = max(1, int(rate * PACKET_S))
+        # The connections of this host that are still sending share its bandwidth.
         rate /= 1 + sum(
-            each.sending_until > now for each in self.network.streams if each.host == self.host and each is not self
+            stream.sending_until > now
+            for stream in self.network.streams
+            if stream.host == self.host and stream is not self
         )
-        for start in range(0, len(data), size):
-            packet = bytes(data[start : start + size])
+        for start in range(0, len(data), packet_bytes):
+            packet = bytes(data[start : start + packet_bytes])
             self.sending_until = max(self.sending_until, now) + len(packet) / rate
             self._schedule_delivery(packet, self.sending_until - now)
 
@@ -135,6 +140,7 @@ class SimStream(asyncio.Transport):
             due += LAG_GROWTH * (self.loop.now - max(behind_since_s, self.opened_s))
         if self.in_flight and self.in_flight[-1][0] > due:
             due = self.in_flight[-1][0]
+
         self.in_flight.append((due, data))
         if data is not None:
             self.in_flight_bytes += len(data)
@@ -242,10 +248,11 @@ class SimNetwork:
         began = self._blocked.pop((source, target), None)
         if began is None:
             return
-        late = self._rng.uniform(0.0, min(self.time.now - began, self.release_s_max))
+
+        delay_s = self._rng.uniform(0.0, min(self.time.now - began, self.release_s_max))
         for stream in list(self.streams):
             if stream.host == source and stream.other.host == target and stream.in_flight:
-                self._loop.call_later(late, self._release_stalled_data, stream)
+                self._loop.call_later(delay_s, self._release_stalled_data, stream)
             if not self._is_silent(stream):
                 stream.silent_since = None
 
@@ -281,7 +288,7 @@ class SimNetwork:
             if stream.other.host == host and stream.in_flight:
                 # What a blocked process has written is not on the wire before the block ends.
                 due = max(stream.in_flight[0][0], stream.loop.now)
-                stream.in_flight = deque((min(at, due), data) for at, data in stream.in_flight)
+                stream.in_flight = deque((min(piece_due, due), data) for piece_due, data in stream.in_flight)
 
     def reset(self, source: str, target: str) -> None:
         """Reset the connections between `source` and `target`, dropping the data in flight in both directions."""
@@ -331,15 +338,22 @@ class SimNetwork:
         if (loop.name, host) in self._cannot_dial:
             raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         if self.blocked(loop.name, host) or self.blocked(host, loop.name) or host in self.powered_off:
-            await loop.create_future()
+            await loop.create_future()  # never done: the SYN gets no answer
+
         accept = self.listeners.get(host)
         if accept is None or self.ports.get(host, _port) != _port:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        near, far = SimStream(self, loop, loop.name), SimStream(self, self.hosts[host], host)
-        near.other, far.other, near.dialed = far, near, True
-        self.streams[near] = self.streams[far] = None
+
+        near = SimStream(self, loop, loop.name)
+        far = SimStream(self, self.hosts[host], host)
+        near.other = far
+        far.other = near
+        near.dialed = True
+        self.streams[near] = None
+        self.streams[far] = None
         far.loop.call_soon(self._accept, far, accept)
-        near.protocol = protocol = factory()
+        protocol = factory()
+        near.protocol = protocol
         protocol.connection_made(near)
         return near, protocol
 
@@ -382,24 +396,28 @@ class SimNetwork:
             return
 
         stream.retransmissions = 0
-        now, flight, other = self.time.now, stream.in_flight, stream.other
-        self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - flight[0][0])
+        now = self.time.now
+        in_flight = stream.in_flight
+        other = stream.other
+        self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - in_flight[0][0])
+
         pieces: list[bytes] = []
-        ends = False
-        while flight and flight[0][0] <= now:
-            data = flight.popleft()[1]
+        has_ended = False
+        while in_flight and in_flight[0][0] <= now:
+            data = in_flight.popleft()[1]
             if data is None:
-                ends = True
+                has_ended = True
             else:
                 pieces.append(data)
                 stream.in_flight_bytes -= len(data)
+
         if pieces and not other.closed:
             data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
             self.delivered_total += len(pieces)
             if self.trace is not None:
                 self.trace(stream.host, other.host, data)
             other.on_arrival(data)
-        if ends:
+        if has_ended:
             if not other.closed:
                 other.loop.call_soon(other.on_peer_closed)
             self._remove_connection(stream)
@@ -452,11 +470,12 @@ class SimNetwork:
     # -- silence
 
     def _is_silent(self, stream: SimStream) -> bool:
-        here, there = stream.host, stream.other.host
+        host = stream.host
+        peer = stream.other.host
         return (
-            (here, there) in self._blocked
-            or (there, here) in self._blocked
-            or self.hosts.get(there) is not stream.other.owner
+            (host, peer) in self._blocked
+            or (peer, host) in self._blocked
+            or self.hosts.get(peer) is not stream.other.owner
         )
 
     def _watch_silence(self, stream: SimStream) -> None:

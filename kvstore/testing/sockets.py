@@ -51,17 +51,25 @@ class SimSocket(asyncio.Transport):
         self._rng = rng
         self._protocol: Any = None
         self._keepalive = False
+
         # The transport.
         self._write_buffer = bytearray()
         self._high_water_bytes = _WRITE_BUFFER_BYTES
-        self._writing_paused = self._reading_paused = False
-        self._closing = self._eof_wanted = self._eof_reported = self._poll_scheduled = False
+        self._writing_paused = False
+        self._reading_paused = False
+        self._closing = False
+        self._eof_wanted = False
+        self._eof_reported = False
+        self._poll_scheduled = False
+
         # The kernel.
         self._packets: deque[tuple[float, Callable[..., None], tuple[Any, ...]]] = deque()
         self._unacknowledged = 0
         self._beyond_window: deque[bytes] = deque()
         self._unread = bytearray()
-        self._closed = self._fin_sent = self._fin_received = False
+        self._closed = False
+        self._fin_sent = False
+        self._fin_received = False
         self._error: OSError | None = None
 
     def attach(self, protocol: asyncio.BaseProtocol) -> None:
@@ -205,12 +213,14 @@ class SimSocket(asyncio.Transport):
         buffer = self._write_buffer
         if buffer and self._error is not None:
             self._close_socket(self._error)
+
         while size := min(len(buffer), KERNEL_BUFFER_BYTES - self._unacknowledged):
             if self._rng.random() < _SPLIT_CHANCE:
                 size = self._rng.randint(1, size)
             self._unacknowledged += size
             self._send(self.other._on_segment, bytes(buffer[:size]))
             del buffer[:size]
+
         if not buffer and self._closing:
             self._close_socket(None)
         elif not buffer and self._eof_wanted:
@@ -219,7 +229,9 @@ class SimSocket(asyncio.Transport):
     def _close_socket(self, error: OSError | None) -> None:
         if self._closed:
             return
-        self._closing = self._closed = True
+
+        self._closing = True
+        self._closed = True
         self._write_buffer.clear()
         if self._unread:
             self._send(self.other._on_reset)
@@ -240,7 +252,8 @@ class SimSocket(asyncio.Transport):
             self._wire.call_later(delay_s, self._deliver_packets)
 
     def _deliver_packets(self) -> None:
-        packets, now = self._packets, self._wire.now
+        packets = self._packets
+        now = self._wire.now
         while True:
             _, on_arrival, arguments = packets.popleft()
             if not self.other.vanished and self.other._error is None:
@@ -266,7 +279,8 @@ class SimSocket(asyncio.Transport):
             self._send(self.other._on_reset)
 
     def _fill_window(self) -> None:
-        waiting, accepted = self._beyond_window, 0
+        waiting = self._beyond_window
+        accepted = 0
         while waiting and len(self._unread) < KERNEL_BUFFER_BYTES:
             data = waiting.popleft()
             self._unread += data

@@ -50,6 +50,7 @@ class Pipe(asyncio.Transport):
         self._stalled = False
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        # In three of four cases the cut is beyond the end, and the data stays in one piece.
         cut = self._rng.randrange(4 * len(data))
         for piece in (data[:cut], data[cut:]):
             if piece:
@@ -117,17 +118,20 @@ class SimClusterWithWorkers(SimCluster):
         assert main.node is not None
         loop = SimLoop(self.time, name=f"{main.name}-worker")  # type: ignore[abstract]
         loop.on_error = partial(self._worker_failed, main.name)
-        near, far = Link(main.loop), Link(loop)
-        worker = self.workers[main.name] = SimWorker(
+
+        main_link = Link(main.loop)
+        worker_link = Link(loop)
+        worker = SimWorker(
             SimProcess(main.name, main.incarnation, loop, main.clock),
-            SimReplica(main.node.name, far, loop, main.clock),
-            Feed(main.node, near, main.loop),
-            Pipe(far, loop, self._workers_rng),
-            Pipe(near, main.loop, self._workers_rng),
+            SimReplica(main.node.name, worker_link, loop, main.clock),
+            Feed(main.node, main_link, main.loop),
+            Pipe(worker_link, loop, self._workers_rng),
+            Pipe(main_link, main.loop, self._workers_rng),
         )
+        self.workers[main.name] = worker
         self.worker_starts_total += 1
-        near.connection_made(worker.to_worker)
-        far.connection_made(worker.to_main)
+        main_link.connection_made(worker.to_worker)
+        worker_link.connection_made(worker.to_main)
 
         def serve(_loaded: object) -> None:
             worker.process.node = cast(SimNode, worker.replica)  # see `SimCluster.request`
@@ -140,9 +144,10 @@ class SimClusterWithWorkers(SimCluster):
             main.loop.call_later(limits.WORKER_RESTART_S_MIN, self._start_worker, main)
 
         worker.replica.loaded.add_done_callback(serve)
-        near.closed.add_done_callback(replace)
-        far.closed.add_done_callback(lambda _: loop.call_later(_LAST_RESPONSES_S, self._end_worker, worker))
-        near.on_fault = far.on_fault = partial(self._worker_failed, main.name)
+        main_link.closed.add_done_callback(replace)
+        worker_link.closed.add_done_callback(lambda _: loop.call_later(_LAST_RESPONSES_S, self._end_worker, worker))
+        for link in (main_link, worker_link):
+            link.on_fault = partial(self._worker_failed, main.name)
 
     def _worker_failed(self, name: str, error: BaseException) -> None:
         failed = NodeFailed(f"the worker of {name}, or its feed: {error!r}")

@@ -35,10 +35,12 @@ class WriteFault(NamedTuple):
         """The fault that a cluster would show with this outcome. Raises ValueError for an impossible combination."""
         if outcome not in ("not_applied", "unknown", "committed"):
             raise ValueError(f"'outcome' must be not_applied, unknown or committed, not {outcome!r}")
+
         if outcome == "unknown":
             if applied is None:
                 raise ValueError("An unknown outcome needs applied=True or applied=False. Test both.")
             return cls(DeadlineExceeded(_ERROR_DETAIL), applied)
+
         if applied not in (None, outcome == "committed"):
             raise ValueError(f"applied={applied} contradicts the outcome {outcome}")
         if outcome == "committed":
@@ -51,18 +53,14 @@ _taken_by_request: Final[ContextVar[list[WriteFault] | None]] = ContextVar("faul
 
 
 class FaultyHttpServer(HttpServer):
-    """An HTTP server that fails the next writes, one for each item of `faults`. Other threads may
-    append to `faults`.
-    """
+    """An HTTP server that fails the next writes, one for each item of `faults`. Any thread may append to that."""
 
     def __init__(self, node: NodeStore, *arguments: Any, **options: Any) -> None:
         self.faults: deque[WriteFault] = deque()
         super().__init__(cast(NodeStore, _FaultyNode(node, self.faults)), *arguments, **options)
 
     async def start(self) -> None:
-        """Start listening, with the fast path for simple requests disabled, so that every request passes through
-        `serve`.
-        """
+        """Start listening without the fast path for simple requests, so that every request passes through `serve`."""
         self._loop = asyncio.get_running_loop()
         self._connections = Connections(self, self._loop)
         await self.listener.start(self._connections.accept)
@@ -71,12 +69,14 @@ class FaultyHttpServer(HttpServer):
         """See HttpServer."""
         if request.raw_path.startswith(_BACKGROUND_PATHS):
             return await super().serve(request)
+
         taken: list[WriteFault] = []
         token = _taken_by_request.set(taken)
         try:
             answer = await super().serve(request)
         finally:
             _taken_by_request.reset(token)
+
         if not taken:
             return answer
         return problem(copy.copy(taken[0].error), request_id="", read=False, level=None, headers=_NO_RETRY_HEADER)
@@ -96,6 +96,7 @@ class _FaultyNode:
         taken = _taken_by_request.get()
         if taken is not None and not taken and self._faults:
             taken.append(self._faults.popleft())
+
         if taken and not taken[0].applied:
             pending.count = len(ops)
             pending.on_result([copy.copy(taken[0].error)] * len(ops), 0, NO_ACKS)
