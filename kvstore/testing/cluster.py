@@ -303,7 +303,7 @@ class SimCluster:
         if name in self.processes:
             return
         if name in self.twins:  # it replaces the copy without knowing the copy's votes and acknowledgements
-            self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
+            self.invariants.record_disk_restore(name, self._highest_term())
 
         self.starts[name] += 1
         incarnation = self.starts[name]
@@ -704,9 +704,12 @@ class SimCluster:
 
     def _record_disk_restore(self, name: str) -> None:
         """Record that `name` has lost everything it wrote after the copy was made."""
-        self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
+        self.invariants.record_disk_restore(name, self._highest_term())
         if (monitor := self.monitors.pop(name, None)) is not None:
             self.lost_disks.append(monitor)
+
+    def _highest_term(self) -> int:
+        return max(monitor.journal.term for monitor in self.monitors.values())
 
     def start_copy(self, name: str) -> str:
         """Start a second process of `name` from a copy of its current data directory. Returns the new host."""
@@ -734,7 +737,7 @@ class SimCluster:
             self.monitors[name] = monitor
         else:
             self.lost_disks.append(monitor)
-            self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
+            self.invariants.record_disk_restore(name, self._highest_term())
 
     def start_on(self, host: str, name: str, disk: SimDisk) -> str:
         """Start the member `name` from `disk` on another host, which other methods then address as `host`."""

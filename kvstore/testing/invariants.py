@@ -32,6 +32,7 @@ from kvstore.storage.journal import Journal
 
 ONE_VOTE = "one vote a term"
 _CONFIGURATION_ENTRY_TAG = b"\x04"
+_FIRST_INDEX = 2  # of `Invariants.committed`: every log begins with a no-op at index 1
 
 
 class InvariantBroken(AssertionError):
@@ -60,24 +61,35 @@ class LostEntries(NamedTuple):
     entries: tuple[LogEntry, ...]
 
 
+class _Leader(NamedTuple):
+    """The process that was elected in a term."""
+
+    node: str
+    identity: str
+    incarnation: int
+
+
 class Invariants:
     """Checks observations of one cluster against all earlier ones. Violations raise InvariantBroken."""
 
     def __init__(self) -> None:
-        # committed[i] is the entry with index i + 2: every log begins with a no-op at index 1.
-        self.committed: list[LogEntry] = []
+        self.committed: list[LogEntry] = []  # from `_FIRST_INDEX` on
         self.restored_index = 0  # the entries up to here are those of an earlier cluster
         self.elections_total = 0
-        self._votes: dict[tuple[str, int], tuple[str, str]] = {}
-        self._leaders: dict[int, tuple[str, str, int]] = {}
-        self._entries: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._commits: list[tuple[int, int]] = [(0, 1)]  # (term, commit index reached in it), both ascending
-        self._digests: dict[tuple[int, int], tuple[int, str]] = {}
-        self._positions: dict[str, RaftPosition] = {}
+        self._positions: dict[str, RaftPosition] = {}  # the latest, by node
+
+        # The first report of each fact, with which all later ones must agree.
+        self._leaders: dict[int, _Leader] = {}  # by term
+        self._votes: dict[tuple[str, int], tuple[str, str]] = {}  # (identity, term) -> (candidate, voting node)
+        self._entries: dict[tuple[int, int], tuple[bytes, int]] = {}  # (index, term) -> (command, previous term)
+        self._digests: dict[tuple[int, int], tuple[int, str]] = {}  # (index, term) -> (digest, node)
+
+        # After a disk was restored from an older copy; see the module's docstring.
         self._forgotten_term = -1  # the last term whose acknowledgements a restored disk may have lost
         self.lost: list[LostEntries] = []
         self.astray: set[str] = set()
-        self.losing: Callable[[LostEntries], None] = lambda _lost: None
+        self.losing: Callable[[LostEntries], None] = lambda _lost: None  # called for each new item of `lost`
 
     @property
     def commit_index(self) -> int:
@@ -96,7 +108,10 @@ class Invariants:
 
     def leader_of(self, term: int) -> str | None:
         """The host that was elected in `term`, if any."""
-        return self._leaders[term][0] if term in self._leaders else None
+        return self._leaders[term].node if term in self._leaders else None
+
+    def _committed_at(self, index: int) -> LogEntry:
+        return self.committed[index - _FIRST_INDEX]
 
     def record_restore(self, entries: Iterable[LogEntry]) -> None:
         """Record that the cluster is restored or recovered from the state after `entries`, before any node starts."""
@@ -118,15 +133,15 @@ class Invariants:
         """
         known = self._leaders.get(term)
         if known is None:
-            self._leaders[term] = (node, identity, incarnation)
+            self._leaders[term] = _Leader(node, identity, incarnation)
             self.elections_total += 1
             return True
 
         if known != (node, identity, incarnation):
             # Two processes on copies of one data directory have each cast that directory's vote for themselves.
-            rule = ONE_VOTE if identity and known[1] == identity else "election safety"
+            rule = ONE_VOTE if identity and known.identity == identity else "election safety"
             raise InvariantBroken(
-                rule, f"{node} (start {incarnation}) and {known[0]} (start {known[2]}) lead term {term}"
+                rule, f"{node} (start {incarnation}) and {known.node} (start {known.incarnation}) lead term {term}"
             )
         return False
 
@@ -138,28 +153,33 @@ class Invariants:
         self, node: str, term: int, last_index: int, term_at: Callable[[int], int | None]
     ) -> None:
         """Check leader completeness for a new leader. `term_at` gives the term of a log entry, None if compacted."""
+        # By log matching, it is enough to look for the last entry that was committed in an earlier term.
         index = max((index for in_term, index in self._commits if in_term < term), default=1)
-        if index <= 1 or self.committed[index - 2].term <= self._forgotten_term:
+        if index < _FIRST_INDEX:
             return
-        if last_index < index or term_at(index) not in (None, self.committed[index - 2].term):
+        entry_term = self._committed_at(index).term
+        if entry_term <= self._forgotten_term:
+            return
+
+        if last_index < index or term_at(index) not in (None, entry_term):
             raise InvariantBroken(
                 "leader completeness",
                 f"{node} leads term {term} with a log up to {last_index} that lacks entry {index} of term "
-                f"{self.committed[index - 2].term}, committed before",
+                f"{entry_term}, committed before",
             )
 
     def check_log_matching(self, node: str, entries: Sequence[LogEntry], start: int) -> None:
         """Check log matching for `entries[start:]`, which `node` appended after `entries[start - 1]`."""
-        known = self._entries
-        before = entries[start - 1].term
+        # If equal entries always have equal predecessors, then by induction the logs are equal up to them.
+        previous_term = entries[start - 1].term
         for position in range(start, len(entries)):
             command, index, term = entries[position]
-            found = known.setdefault((index, term), (command, before))
-            if found[1] != before or found[0] != command:
+            content = (command, previous_term)
+            if self._entries.setdefault((index, term), content) != content:
                 raise InvariantBroken(
                     "log matching", f"entry {index} of term {term} on {node} is not the one elsewhere"
                 )
-            before = term
+            previous_term = term
 
     def check_single_change(self, node: str, uncommitted: Sequence[LogEntry]) -> None:
         """Check that at most one membership change is uncommitted. `uncommitted` is the log of `node` after its commit
@@ -183,20 +203,20 @@ class Invariants:
         `holders` is called for each newly committed entry. It returns None if a majority has the entry on disk, and
         otherwise a description of the problem.
         """
-        first = entries[0].index
-        committed = self.committed
-        known = len(committed) + 1
-        for position in range(max(known + 1, first + 1), index + 1):
-            entry = entries[position - first]
+        first_index = entries[0].index
+        known_index = self.commit_index
+        for new_index in range(max(known_index, first_index) + 1, index + 1):
+            entry = entries[new_index - first_index]
             problem = holders(entry)
             if problem is not None:
                 raise InvariantBroken(
-                    "commit safety", f"{node} committed entry {position} of term {entry.term}: {problem}"
+                    "commit safety", f"{node} committed entry {new_index} of term {entry.term}: {problem}"
                 )
-            if position != len(committed) + 2:
-                raise InvariantBroken("commit safety", f"{node} committed {position} right after {len(committed) + 1}")
-            committed.append(entry)
-        if index > known:
+            if new_index != self.commit_index + 1:
+                raise InvariantBroken("commit safety", f"{node} committed {new_index} right after {self.commit_index}")
+            self.committed.append(entry)
+
+        if index > known_index:
             self._commits.append((max(term, self._commits[-1][0]), index))
 
     def record_disk_restore(self, node: str, term: int) -> None:
@@ -208,57 +228,68 @@ class Invariants:
         """Whether the entries `start` to `end`, which `node` is about to commit, belong to the cluster's current log.
 
         This is false only after a disk was restored from a copy, and only for entries that were appended after entries
-        which the cluster has since lost.
+        which the cluster has since lost. If instead they replace committed entries, those are recorded as lost.
         """
-        if not self.may_lose_entries:
+        if not self.may_lose_entries or not self.committed:
             return True
-        first = entries[0].index
-        known = self.commit_index
-        if first > known and entries[0].term < self.committed[-1].term:
+
+        first_index = entries[0].index
+        cluster_term = self.committed[-1].term
+        if first_index > self.commit_index and entries[0].term < cluster_term:
             self.astray.add(node)  # too far ahead to compare, but terms never fall along a log
             return False
+
         # The log with the later committed term is authoritative, wherever the two diverge.
-        later = entries[end - first].term > self.committed[-1].term if known > 1 else True
-        for index in range(max(min(start - 1, known), first, 2), min(end, known) + 1):
-            here = entries[index - first].term
-            there = self.committed[index - 2].term
-            if here == there or (self.committed[-1].term if later else here) > self._forgotten_term:
+        node_wins = entries[end - first_index].term > cluster_term
+        # Begin at an entry that both have committed before, because they may have diverged there already.
+        compare_from = max(min(start - 1, self.commit_index), first_index, _FIRST_INDEX)
+        for index in range(compare_from, min(end, self.commit_index) + 1):
+            node_term = entries[index - first_index].term
+            if node_term == self._committed_at(index).term:
                 continue
-            if not later:
+            losing_term = cluster_term if node_wins else node_term
+            if losing_term > self._forgotten_term:
+                continue  # no restored disk explains this difference, so it is not tolerated
+
+            if node_wins:
+                self._record_lost_entries(index, winner=node)
+            else:
                 self.astray.add(node)
-                return False
-            lost = LostEntries(index, tuple(self.committed[index - 2 :]))
-            del self.committed[index - 2 :]
-            self._commits = [(term, min(up_to, index - 1)) for term, up_to in self._commits]
-            self.lost.append(lost)
-            self.astray |= {
-                each.node for each in self._positions.values() if each.node != node and each.commit_index >= index
-            }
-            self.losing(lost)
-            break
+            return node_wins
         return True
+
+    def _record_lost_entries(self, start: int, *, winner: str) -> None:
+        """Give up the committed entries from the index `start` on, because the log of `winner` replaces them."""
+        lost = LostEntries(start, tuple(self.committed[start - _FIRST_INDEX :]))
+        self.lost.append(lost)
+        del self.committed[start - _FIRST_INDEX :]
+        self._commits = [(term, min(index, start - 1)) for term, index in self._commits]
+
+        for position in self._positions.values():
+            if position.node != winner and position.commit_index >= start:
+                self.astray.add(position.node)
+        self.losing(lost)
 
     def check_committed_entries(self, node: str, entries: Sequence[LogEntry], start: int, end: int) -> None:
         """Check the entries `start` to `end` (inclusive), which `node` has just committed, against the entries that
         other nodes committed.
         """
-        first = entries[0].index
-        committed = self.committed
-        for index in range(max(start, first + 1, 2), end + 1):
-            here = entries[index - first]
-            there = committed[index - 2]
-            if here.term != there.term or here.command != there.command:
+        first_index = entries[0].index
+        for index in range(max(start, first_index + 1, _FIRST_INDEX), end + 1):
+            entry = entries[index - first_index]
+            expected = self._committed_at(index)
+            if entry.term != expected.term or entry.command != expected.command:
                 raise InvariantBroken(
                     "state machine safety",
-                    f"{node} committed entry {index} of term {here.term}, elsewhere it is of term {there.term}",
+                    f"{node} committed entry {index} of term {entry.term}, elsewhere it is of term {expected.term}",
                 )
 
     def check_digest(self, node: str, index: int, digest: int, term: int = 0) -> None:
         """Check the state digest of `node` after it applied entry `index`, whose `term` is 0 if unknown."""
-        known = self._digests.setdefault((index, term), (digest, node))
-        if known[0] != digest:
+        first_digest, first_node = self._digests.setdefault((index, term), (digest, node))
+        if digest != first_digest:
             raise InvariantBroken(
-                "state machine safety", f"{node} and {known[1]} differ in content after entry {index}"
+                "state machine safety", f"{node} and {first_node} differ in content after entry {index}"
             )
 
     def record_start(self, node: str) -> None:
@@ -297,21 +328,19 @@ class Invariants:
             raise InvariantBroken(
                 "monotony", f"{node} voted for {old_vote} in term {term}, and after a restart for {voted_for}"
             )
-        # A later truncation may have reached the disk although its sync never returned.
-        if last_index < old_index and self.is_committed(old_index, old_index_term):
+
+        if not self.is_committed(old_index, old_index_term):
+            return  # a later truncation may have reached the disk although its sync never returned
+        if last_index < old_index:
             raise InvariantBroken(
                 "monotony", f"{node} restarted with a log up to {last_index}, committed {old_index} was durable"
             )
-        if (
-            last_index >= old_index
-            and term_at(old_index) not in (None, old_index_term)
-            and self.is_committed(old_index, old_index_term)
-        ):
+        if term_at(old_index) not in (None, old_index_term):
             raise InvariantBroken("monotony", f"{node} restarted with another entry {old_index} than was durable")
 
     def is_committed(self, index: int, term: int) -> bool:
         """Whether the entry `index` of `term` is known to be committed."""
-        return index == 1 or (index <= self.commit_index and self.committed[index - 2].term == term)
+        return index == 1 or (index <= self.commit_index and self._committed_at(index).term == term)
 
     # The names in earlier releases.
     applied = check_digest

@@ -353,11 +353,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Pass an unhandled exception to `on_error`."""
         error = context.get("exception")
-        if (
-            self.state == DEAD
-            or error is None
-            or ("future" in context and not isinstance(context["future"], asyncio.Task))
-        ):
+        if self.state == DEAD or error is None:
+            return
+        if "future" in context and not isinstance(context["future"], asyncio.Task):
             return  # an unretrieved exception is a failure in a task, but not in a plain future
         if self.on_error is not None:
             self.on_error(error)
