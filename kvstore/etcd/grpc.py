@@ -25,6 +25,13 @@ from kvstore.util.request_context import REQUEST, attach_to_client
 
 GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
 
+PATHS_NEVER_HELD: Final = frozenset(
+    {b"/etcdserverpb.Lease/LeaseKeepAlive", b"/etcdserverpb.KV/Range", b"/etcdserverpb.Watch/Watch"}
+)
+"""These calls cannot replace a newer write, so they need not wait after a stall. At a node that stalls again and again,
+the wait could outlast a lease.
+"""
+
 _METHODS: Final = {path.encode(): method for path, method in METHODS.items()}
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?:[+;].*)?")
 _HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))

@@ -16,7 +16,7 @@ from kvstore.config import Address
 from kvstore.errors import BadRequest, KvError, TooLarge
 from kvstore.etcd.errors import INTERNAL, STOPPED, TOO_MANY_REQUESTS, Code, EtcdError, of_error
 from kvstore.etcd.gateway import Gateway, Reply, refusal
-from kvstore.etcd.grpc import Grpc
+from kvstore.etcd.grpc import PATHS_NEVER_HELD, Grpc
 from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.members import Members
 from kvstore.etcd.metrics import EtcdMetrics, requests_of
@@ -119,6 +119,7 @@ class EtcdServer:
             begin=KeyCalls(self.services).begin,
             stop=self._grpc.stop,
             stalls=self.stalls,
+            paths_never_held=PATHS_NEVER_HELD,
         )
         connections = _Connections(self, loop, http2)
         await self.listener.start(connections.accept, listening)

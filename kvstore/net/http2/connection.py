@@ -7,7 +7,7 @@ pings in a row. By then it has read every cancellation from the stall.
 
 import asyncio
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Any, Final, cast
 
 import structlog
@@ -65,10 +65,12 @@ class Connection(asyncio.Protocol):
         cache: HeaderCache,
         budget: MemoryBudget,
         stalls: StallGuard,
+        paths_never_held: Container[bytes],
         lost: Callable[[], object],
     ) -> None:
         self.loop = loop
         self._stalls = stalls
+        self._paths_never_held = paths_never_held
         self.account = budget.account("http2", lambda error: self.end(f.ENHANCE_YOUR_CALM, error.detail))
         """Unread requests and unsent responses."""
         self.transport: asyncio.Transport | None = None
@@ -121,7 +123,7 @@ class Connection(asyncio.Protocol):
         self._over = True
         for stream in list(self._streams.values()):
             stream.on_client_gone()
-        self._drop_cancelled()
+        self._answer_new()  # only releases the held requests, which are cancelled now
         self.account.evict = None  # with `_lost`, it refers back to this connection
         lost, self._lost = self._lost, lambda: None
         lost()
@@ -153,9 +155,7 @@ class Connection(asyncio.Protocol):
         except ConnectionFault as error:
             self.end(error.code, error.text)
 
-        if self.held_since is not None:
-            self._drop_cancelled()
-        elif self._new:
+        if self._new:
             self._answer_new()
         self._receiving = False
         if self._out:
@@ -167,6 +167,8 @@ class Connection(asyncio.Protocol):
         for stream in new:
             if stream.finished:  # given up already
                 self.answered(stream)
+            elif self.is_held(stream):
+                self._new.append(stream)
             elif not (stream.ended and self._begin_whole(stream)):
                 self.answer_by_task(stream)
 
@@ -207,12 +209,9 @@ class Connection(asyncio.Protocol):
             for stream in self._streams.values():
                 stream.wake_reader()
 
-    def _drop_cancelled(self) -> None:
-        """Forgets the held requests that were cancelled, so that they do not count against the limit of streams."""
-        for stream in self._new:
-            if stream.finished:
-                self.answered(stream)
-        self._new = [stream for stream in self._new if not stream.finished]
+    def is_held(self, stream: Stream) -> bool:
+        """Whether this request has to wait for the client's acknowledgments."""
+        return self.held_since is not None and stream.headers[b":path"] not in self._paths_never_held
 
     # -- frames in
 

@@ -1,7 +1,7 @@
 """All HTTP/2 connections of a listener: keepalive, idle timeout and shutdown."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Final
 
@@ -16,7 +16,8 @@ _SWEEP_S: Final = 5.0
 
 class Http2Server:
     """Serves requests with `serve`, except those that `begin` takes. The listener hands it connections by `take`.
-    `stop` ends the responses that would not end by themselves.
+    `stop` ends the responses that would not end by themselves. Requests for `paths_never_held` run at once even after
+    a stall.
     """
 
     def __init__(
@@ -28,8 +29,10 @@ class Http2Server:
         begin: Begin = lambda _stream: False,
         stop: Callable[[], object] = lambda: None,
         stalls: StallGuard | None = None,
+        paths_never_held: Container[bytes] = (),
     ) -> None:
         self._stalls = stalls or StallGuard(has_peers=lambda: False)
+        self._paths_never_held = paths_never_held
         self._serve = serve
         self._begin = begin
         self._stop = stop
@@ -52,7 +55,16 @@ class Http2Server:
                 self._none_left.set()
             lost()
 
-        connection = Connection(self._serve, self._begin, self._loop, self._cache, self._budget, self._stalls, on_lost)
+        connection = Connection(
+            self._serve,
+            self._begin,
+            self._loop,
+            self._cache,
+            self._budget,
+            self._stalls,
+            self._paths_never_held,
+            on_lost,
+        )
         self._connections.add(connection)
         if self._sweeping is None:
             self._sweeping = self._loop.call_later(_SWEEP_S, self._sweep)

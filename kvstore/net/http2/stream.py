@@ -117,7 +117,7 @@ class Stream:
     async def read(self, size: int) -> bytes:
         """The next `size` bytes of the body, less only if it ends before. Raises StreamGone."""
         body = self._body
-        while (len(body) < size and not self.ended) or self._connection.held_since is not None:
+        while (len(body) < size and not self.ended) or self._connection.is_held(self):
             if self.finished:
                 raise StreamGone
             missing = size - len(body)

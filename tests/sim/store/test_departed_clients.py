@@ -6,13 +6,15 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import Overloaded
+from kvstore.etcd.grpc import HEAD
+from kvstore.etcd.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchRequest
 from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.node.store import NO_ACKS
 from kvstore.node.writes.awaited_writes import abandoned_places, submit_future
 from kvstore.testing.cluster import SimCluster, silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
-from tests.support.servers.raw_writes import CANCEL, RawClient, writes_of
+from tests.support.servers.raw_writes import CANCEL, RawClient, grpc_call, writes_of
 from tests.support.servers.simulated_site import Site
 from tests.support.store.sim_levels import NODES, run_until
 
@@ -169,3 +171,27 @@ def test_woken_node_drops_only_the_requests_of_clients_that_left_during_a_stall(
         if table.get(key.encode()) is not None:
             executed.add(path)
     assert executed == (set(keys) if is_executed else set())
+
+
+def test_woken_node_serves_keepalives_and_reads_before_its_ping_is_answered(site):
+    """If it stalls again and again, a distant client may never answer in time."""
+    requests = {
+        "Lease/LeaseKeepAlive": LeaseKeepAliveRequest(ID=1),
+        "Watch/Watch": WatchRequest(create_request={"key": b"k"}),
+        "KV/Range": RangeRequest(key=b"k"),
+        "KV/Put": PutRequest(key=b"k"),
+    }
+    clients = {method: RawClient(site.protocols, site.holder, "v3") for method in requests}
+    site.cluster.run_for(ARRIVAL_S)
+
+    serving_loop(site).pause()
+    for method, client in clients.items():
+        client.answers_pings = False
+        client.socket.write(grpc_call("", method, requests[method])[1])
+    site.cluster.run_for(1.5)
+    serving_loop(site).resume()
+    site.cluster.run_for(1.5)
+
+    assert [method for method, client in clients.items() if HEAD not in client.received] == ["KV/Put"]
+    for client in clients.values():
+        client.socket.close()

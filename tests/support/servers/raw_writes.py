@@ -35,7 +35,8 @@ def _http2(token, path, content_type, body):
     return "v3", frames.PREFACE + frames.settings({}) + head + frames.frame(frames.DATA, frames.END_STREAM, 1, body)
 
 
-def _grpc(token, method, message):
+def grpc_call(token, method, message):
+    """The API, and the bytes of a connection that makes this one call."""
     return _http2(token, f"/etcdserverpb.{method}", "application/grpc", framed(message.SerializeToString()))
 
 
@@ -60,8 +61,8 @@ def writes_of(key, token=""):
         "gateway put": _http(token, "POST /v3/kv/put", etcd_put),
         "gateway transaction": _http(token, "POST /v3/kv/txn", {"success": [{"request_put": etcd_put}]}),
         "HTTP/2 gateway put": _http2(token, "/v3/kv/put", "application/json", json.dumps(etcd_put).encode()),
-        "HTTP/2 gRPC put": _grpc(token, "KV/Put", PutRequest(key=key.encode())),
-        "HTTP/2 gRPC lease": _grpc(token, "Lease/LeaseGrant", LeaseGrantRequest(TTL=600)),
+        "HTTP/2 gRPC put": grpc_call(token, "KV/Put", PutRequest(key=key.encode())),
+        "HTTP/2 gRPC lease": grpc_call(token, "Lease/LeaseGrant", LeaseGrantRequest(TTL=600)),
         "Redis SET": _redis(f"SET {key} 1"),
         "Redis SETEX": _redis(f"SETEX {key} 600 1"),
         "Redis INCR": _redis(f"INCR {key}"),
@@ -77,6 +78,7 @@ class RawClient(asyncio.Protocol):
 
     def __init__(self, protocols, name, api):
         self.received = b""
+        self.answers_pings = True
         self._last_ping_end = 0
         host = protocols._accepting_host(name)
         server = host.server if api == "redis" else host.apis[api]
@@ -85,6 +87,9 @@ class RawClient(asyncio.Protocol):
 
     def data_received(self, data):
         self.received += data
+        if not self.answers_pings:
+            return
+
         for ping in _PING.finditer(self.received, self._last_ping_end):  # every HTTP/2 client has to answer them
             self._last_ping_end = ping.end()
             self.socket.write(frames.frame(frames.PING, frames.ACK, 0, ping[1]))
