@@ -212,7 +212,7 @@ KEY_WITHOUT_VALUE = {"key": b64(b"empty"), "create_revision": 2, "mod_revision":
 async def test_etcd_keys_without_values_need_an_explicit_format(data: str) -> None:
     keys, (problem,) = await read(data)
     assert keys == {}
-    assert "without --keys-only" in problem
+    assert re.match(r"f\D+1: .*without --keys-only", problem)
     assert (await read(data, "etcd"))[0] == {b"empty": b""}
 
 

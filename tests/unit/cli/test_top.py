@@ -228,3 +228,14 @@ def test_idle_nodes_behind_a_load_balancer_show_no_load(
     frames = map(json.loads, capfd.readouterr().out.splitlines())
     rates = [[node["requests_hz"] for node in shown["nodes"]] for shown in frames]
     assert rates == [[None, None, None], [0, None, None], [None, 0, None]]
+
+
+def test_top_fails_with_the_cause_if_no_node_responds(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    node = AsyncMock()
+    node.cluster.side_effect = errors.Unavailable("it is starting", read=True)
+    monkeypatch.setattr("kvcli.connection.settings.Settings.client", lambda *_, **__: node)
+
+    assert main.run(["top", "--endpoints", "http://node:1", "--count", "1", "-o", "json"]) != 0
+    assert "it is starting" in capfd.readouterr().err
