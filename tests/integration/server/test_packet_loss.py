@@ -113,5 +113,20 @@ def test_only_repeated_and_recent_loss_counts(monkeypatch, seconds, ratio):
     assert monitor.retransmissions() == {}
 
 
+async def test_each_new_connection_is_counted_from_zero(monkeypatch):
+    monkeypatch.setattr(packet_loss, "SAMPLE_EVERY_S", 0)
+    monkeypatch.setattr(packet_loss, "read_counts", lambda _connection: LOSSY)
+    monitor = LossMonitor(Mock(side_effect=[{"b": object()}, {"b": object()}, EOFError]))
+    with pytest.raises(EOFError):
+        await monitor.run()
+    assert monitor.retransmissions() == {"b": 2}
+
+
+def test_connections_send_without_delay():
+    with socket.socket() as sock:
+        tune(sock)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+
 def test_counters_may_wrap_around():
     assert PacketCounts(sent=3).since(PacketCounts(sent=2**32 - 2)) == PacketCounts(sent=5)

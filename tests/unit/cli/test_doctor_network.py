@@ -75,6 +75,11 @@ def test_one_end_of_each_link_is_enough_to_find_a_lossy_leader(links):
     assert "leader_lossy" in findings(loss=dict.fromkeys(links, 0.1))
 
 
+def test_a_bare_majority_can_have_a_better_leader():
+    down = {"reachable": False}
+    assert findings(names="abcde", loss={"ab": 0.1}, d=down, e=down)["leader_lossy"].todo == "kv member transfer c"
+
+
 def test_a_dead_leader_is_not_called_lossy():
     assert not findings(a={"reachable": False})
 
