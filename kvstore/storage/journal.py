@@ -510,6 +510,28 @@ class Journal:
         with self._fail_journal_on_os_error():
             self._files.make_room_for_snapshot(size)
 
+    @contextmanager
+    def lending_reserve(self, size: int) -> Iterator[None]:
+        """Like `make_room_for_snapshot`, but the space stays free for a snapshot that is written within the block.
+
+        Raises StorageFull if there is nothing to lend.
+        """
+        # Compaction may keep the last two segments, so only an earlier one is sure to bring the reserve back.
+        may_lend = RESERVE_FILE in self._files.preallocated and bool(self._segments[:-2])
+        if may_lend:
+            self.make_room_for_snapshot(size)
+        if not may_lend or RESERVE_FILE in self._files.preallocated:
+            raise StorageFull("there is no room for a snapshot")
+
+        self._files.is_space_lent = True
+        try:
+            yield
+        finally:
+            self._files.is_space_lent = False
+            if not self._failed:
+                with self._fail_journal_on_os_error():
+                    self._files.preallocate_missing_files()
+
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
         """Replace the whole log by the single entry (NOOP, index, term), after a snapshot was installed.
 

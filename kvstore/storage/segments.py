@@ -131,6 +131,7 @@ class SegmentFiles:
         self._disk = disk
         self._directory = directory
         self.segment_bytes = segment_bytes
+        self.is_space_lent = False  # a snapshot is growing into the space of the spare and the reserve
         self.preallocated: dict[str, File] = {}
 
     def sequences(self) -> list[int]:
@@ -350,7 +351,7 @@ class SegmentFiles:
         return os.path.join(self._directory, name)
 
     def _create(self, name: str) -> bool:
-        if self._disk.free_bytes(self._directory) < self.segment_bytes:
+        if self.is_space_lent or self._disk.free_bytes(self._directory) < self.segment_bytes:
             return False
         try:
             self.preallocated[name] = self._disk.open(self._path_of(name), create=True)

@@ -118,8 +118,7 @@ class DiskRecovery:
         # A failed snapshot is logged and counted by `Compaction`.
         with suppress(KvError, OSError, Expired, NotProposed):
             try:
-                _, file = await self._compaction.open_current_snapshot(self._state, deadline)
-                file.close()
+                await self._compaction.snapshot_to_free_space(self._state, deadline)
             except StorageFull:
                 await self._drop_history()
 

@@ -236,3 +236,16 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
         assert "n3" in full_members(cluster)
         delete_junk(cluster)
         assert_all_return(cluster)
+
+
+@pytest.mark.parametrize(
+    ("n1_mib", "n2_mib", "n3_mib"),
+    long_except([(126, 106, 86), (109.5,) * 3, (155,) * 3, (201.5,) * 3], [(126, 106, 86)]),
+)
+def test_all_members_return_if_the_snapshot_of_the_leader_needs_its_reserve(n1_mib, n2_mib, n3_mib):
+    with cluster_with_disks((n1_mib, n2_mib, n3_mib)) as cluster:
+        put_noise(cluster, b"live", 2)
+        put_noise(cluster, b"junk", 400)
+        cluster.disks["n1"].fill(min(MIB, cluster.disks["n1"].free_bytes("")))
+        delete_junk(cluster)
+        assert_all_return(cluster)

@@ -1,6 +1,7 @@
 """A snapshot replaces the log of a node whose disk is full."""
 
 import random
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -115,6 +116,29 @@ def test_reserve_is_given_up_only_if_that_helps(free_bytes, size, keeps_reserve)
     assert disk.exists("data/journal/reserve") == keeps_reserve
 
     journal.has_room()  # no snapshot has taken the space
+    assert disk.exists("data/journal/reserve")
+
+
+def test_log_of_two_segments_lends_no_reserve():
+    disk = SimDisk()
+    journal = fill_until_used(disk, "spare").journal
+    disk.fill(100)
+    with pytest.raises(StorageFull), journal.lending_reserve(101):
+        pass
+    assert disk.exists("data/journal/reserve")
+
+
+def test_lent_reserve_stays_free_until_the_snapshot_has_failed():
+    disk = SimDisk()
+    journal = fill_until_used(disk, "reserve").journal
+    disk.fill(SEGMENT_BYTES)
+    assert journal.has_room()
+
+    disk.fill(100)
+    with suppress(OSError), journal.lending_reserve(101):
+        assert not journal.has_room()
+        assert disk.free_bytes("") == 100 + SEGMENT_BYTES
+        raise OSError
     assert disk.exists("data/journal/reserve")
 
 
