@@ -39,10 +39,12 @@ class Autoscaler:
         if (policy := scaling_policy(service, rollout, spec)) is None:
             self.forget(name)
             return msgspec.structs.replace(rollout, scaled=None)
+
         replicas = serving_target(service, rollout)[1]
         scaled = rollout.scaled or Scaled(replicas)
         if scaled.replicas != replicas:
             scaled = Scaled(replicas, now_ms, f"the range is {policy.min_replicas}-{policy.max_replicas}")
+
         loads = [host.status.load[name] for host in hosts.values() if host.alive and name in host.status.load]
         figures = self.figures[name] = aggregate_metrics(policy, spec.memory_mib, loads)
         if rollout.good and not frozen:
@@ -50,9 +52,9 @@ class Autoscaler:
             response_time_unknown = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)
             observation = Observation(
                 figures,
-                measured=sum(each.instances for each in loads),
+                measured=sum(load.instances for load in loads),
                 serving=_count_serving_instances(name, rollout, hosts),
-                requests_per_s=sum(each.requests_per_s for each in loads),
+                requests_per_s=sum(load.requests_per_s for load in loads),
                 may_shrink=_is_rollout_settled(service, rollout) and not response_time_unknown,
             )
             scaled = decide(policy, scaled, observation, self._histories.setdefault(name, DemandHistory()), now_ms)
@@ -67,6 +69,7 @@ class Autoscaler:
 def _count_serving_instances(name: str, rollout: Rollout, hosts: Mapping[str, HostState]) -> int:
     """The number of a service's instances that get requests and were ready at their host's last report."""
     traffic = rollout.traffic or Traffic(0)
+
     return sum(
         task.service_name == name and task.ready and task_id in host.run.tasks and not traffic.is_idle(task.release)
         for host in hosts.values()
@@ -84,12 +87,16 @@ def scaling_events(name: str, service: Service, before: Rollout, after: Rollout)
     """The events to publish if the replica count has changed, or if a dry run would have changed it."""
     if (current := after.scaled) is None:
         return []
+
     last = before.scaled or Scaled(serving_target(service, before)[1])
     if current.replicas != last.replicas:
-        kind, target = "scaled", current.replicas
+        kind = "scaled"
+        target = current.replicas
     elif current.would and current.would != last.would:
-        kind, target = "would_scale", current.would
+        kind = "would_scale"
+        target = current.would
     else:
         return []
+
     fields = {"type": f"deployment.{kind}", "subject": name, "from": str(last.replicas), "to": str(target)}
     return [txn.Append(DEPLOYMENTS_STREAM, fields | {"reason": current.reason})]

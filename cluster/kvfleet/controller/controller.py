@@ -73,12 +73,14 @@ class Controller(ElectedWorker):
         self._runs: Cache[HostRun] = assignments_table(client).cache()
         self._statuses: Cache[HostStatus] = statuses_table(client).cache()
         self._drains: Cache[Drain] = drains_table(client).cache()
+
         # keyed by the service's creation revision too: a re-created service reuses release numbers
         self._releases: dict[tuple[int, str], Release] = {}
         self._silent_since: dict[str, float] = {}
         self.autoscaler = Autoscaler()
         self.unreadable_services: dict[str, str] = {}
         """Services whose releases cannot be read, and why."""
+
         caches = self._services, self._rollouts, self._runs, self._statuses, self._drains
         super().__init__(client, CONTROLLER, name, *caches, retry_range_s=(_RETRY_S, _RETRY_S))
 
@@ -86,19 +88,19 @@ class Controller(ElectedWorker):
         """The status of each service's newest deployment; empty unless this host leads."""
         rollouts = self._rollouts.items() if self.is_leader else ()
         return {
-            name: each.row.deployments[-1].status
-            for name, each in rollouts
-            if each.row.deployments and name in self._services
+            name: entry.row.deployments[-1].status
+            for name, entry in rollouts
+            if entry.row.deployments and name in self._services
         }
 
     def max_replicas_by_service(self) -> dict[str, int]:
         """The `max_replicas` of each autoscaled service; empty unless this host leads."""
-        rows = {
-            name: with_serving_replicas(each.row, self._rollout(name))
-            for name, each in self._services.items()
+        services = {
+            name: with_serving_replicas(entry.row, self._rollout(name))
+            for name, entry in self._services.items()
             if self.is_leader
         }
-        return {name: each.max_replicas for name, each in rows.items() if each.max_replicas}
+        return {name: service.max_replicas for name, service in services.items() if service.max_replicas}
 
     def replica_counts(self) -> dict[str, ReplicaCounts]:
         """The instance counts of each service that has a complete release; empty unless this host leads."""
@@ -110,9 +112,9 @@ class Controller(ElectedWorker):
             if task.ready
         )
         return {
-            name: ReplicaCounts(serving_target(self._services[name].row, each.row)[1], ready[name])
-            for name, each in (self._rollouts.items() if self.is_leader else ())
-            if each.row.good and name in self._services
+            name: ReplicaCounts(serving_target(self._services[name].row, entry.row)[1], ready[name])
+            for name, entry in (self._rollouts.items() if self.is_leader else ())
+            if entry.row.good and name in self._services
         }
 
     def _rollout(self, name: str) -> Rollout:
@@ -126,10 +128,12 @@ class Controller(ElectedWorker):
         self._silent_since.clear()
         self.autoscaler = Autoscaler()
         self._releases.clear()  # a restored store may have different releases under the same numbers
+
         while not election.lost:
             self._changed.clear()
             self._track_silent_hosts()
             await self._adopt_running_tasks(election)
+
             for name in [*self._services]:
                 try:
                     await self._reconcile_service(name, election)
@@ -138,9 +142,11 @@ class Controller(ElectedWorker):
                     if self.unreadable_services.get(name) != str(error):
                         log.warning("cannot deploy", service=name, problem=f"{error}; deploy it again")
                     self.unreadable_services[name] = str(error)
+
             deployed = {*self._services, *self._services.unreadable}
             for name in sorted({*self._rollouts, *self._rollouts.unreadable} - deployed):
                 await self._remove_service(name, election)
+
             self._prune_release_cache()
             await self._wait_for_change(limits.FLEET_CONTROLLER_STEP_S)
 
@@ -151,6 +157,7 @@ class Controller(ElectedWorker):
             needed = releases_needed(entry.row, self._rollout(name), wall_ms())
             used |= {(entry.created_revision, release_key(name, number)) for number in needed}
         self._releases = {key: release for key, release in self._releases.items() if key in used}
+
         self.unreadable_services = {
             name: problem for name, problem in self.unreadable_services.items() if name in self._services
         }
@@ -176,13 +183,15 @@ class Controller(ElectedWorker):
         }
 
     def _host_state(self, name: str) -> HostState:
-        run, status = self._runs.get(name), self._statuses.get(name)
-        now, since = asyncio.get_running_loop().time(), self._silent_since.get(name)
+        run = self._runs.get(name)
+        status = self._statuses.get(name)
+        now = asyncio.get_running_loop().time()
+        silent_since = self._silent_since.get(name)
         return HostState(
             HostRun() if run is None else run.row,
             HostStatus() if status is None else status.row,
-            alive=since is None,
-            lost=since is not None and now - since >= limits.FLEET_HOST_LOST_S,
+            alive=silent_since is None,
+            lost=silent_since is not None and now - silent_since >= limits.FLEET_HOST_LOST_S,
             acknowledged=run is None or status is None or not status.row.heard or status.row.heard >= run.revision,
             draining=name in self._drains and self._drains[name].row.active,
             returning=name in self._drains and self._drains[name].row.is_returning(wall_ms()),
@@ -192,6 +201,7 @@ class Controller(ElectedWorker):
         """Restore the assignments of the tasks that hosts are running, if the store lost these assignments when it was
         restored from a backup. Otherwise the next change would revert the hosts to the state in the backup.
         """
+        # Such a host has received newer assignments (`heard`) than the store has.
         runs = {
             name: HostRun({key: Assigned(task.service_name, task.release) for key, task in entry.row.tasks.items()})
             for name, entry in self._statuses.items()
@@ -206,6 +216,7 @@ class Controller(ElectedWorker):
         entry = self._services.get(name)
         if entry is None:
             return  # removed while other services were being processed
+
         service, created_revision = entry.row, entry.created_revision
         stored = self._rollouts.get(name)
         rollout = Rollout() if stored is None else stored.row
@@ -217,13 +228,15 @@ class Controller(ElectedWorker):
         def release_of(number: int) -> Release:
             return self._releases[created_revision, release_key(name, number)]
 
-        serving, frozen = release_of(rollout.good or service.release).spec, self._registry.widespread_outage
-        updated = self.autoscaler.step(name, service, rollout, serving, hosts, now_ms, frozen=frozen)
+        serving_spec = release_of(rollout.good or service.release).spec
+        frozen = self._registry.widespread_outage
+        updated = self.autoscaler.step(name, service, rollout, serving_spec, hosts, now_ms, frozen=frozen)
         updated, runs = step(
             name, service, updated, release_of, hosts, now_ms, self._peer_deployments(name, release_of(service.release))
         )
         if updated == rollout and not runs:
             return
+
         rollouts = rollouts_table(self._client)
         compare = [
             services_table(self._client).unchanged(entry),  # start nothing for a service that has been removed
@@ -242,7 +255,7 @@ class Controller(ElectedWorker):
         for member, number in release.members.items():
             if member != name and member in self._services and self._services[member].row.release == number:
                 deployments = self._rollout(member).deployments
-                peers[member] = next((each for each in deployments if each.release == number), None)
+                peers[member] = next((deployment for deployment in deployments if deployment.release == number), None)
         return peers
 
     async def _remove_service(self, name: str, election: AsyncElection) -> None:
@@ -252,6 +265,7 @@ class Controller(ElectedWorker):
         done, runs = remove(name, {host: self._host_state(host) for host in sorted({*self._statuses, *self._runs})})
         if not done and not runs:
             return
+
         key = rollouts_table(self._client).key(name)
         compare = [~txn.exists(services_table(self._client).key(name)), txn.exists(key)]
         steps: list[txn.Step] = [txn.Delete(key)] if done else []
@@ -278,10 +292,12 @@ class Controller(ElectedWorker):
                 txn.mod_revision(table.key(host)) == (self._runs[host].revision if host in self._runs else 0)
             )
             steps.append(table.step(host, run))
+
         result = await self._writer.write(compare, steps, events)
         if not result.succeeded:
             election.check()  # if still the leader, the caches were merely behind and will catch up
             return False
+
         while max(cache.revision for cache in (self._rollouts, self._runs)) < result.revision and not election.lost:
             self._changed.clear()
             if not await self._wait_for_change(limits.FLEET_CONTROLLER_STEP_S):
@@ -305,15 +321,21 @@ class Controller(ElectedWorker):
 
 def _status_change_events(name: str, before: Rollout, after: Rollout) -> list[txn.Append]:
     """The events to publish for the status changes of a service's deployments between `before` and `after`."""
-    stored, events = {each.release: each.status for each in before.deployments}, []
-    for each in after.deployments:
-        if (previous := stored.get(each.release)) is each.status:
+    previous_statuses = {deployment.release: deployment.status for deployment in before.deployments}
+    events = []
+    for deployment in after.deployments:
+        if (previous := previous_statuses.get(deployment.release)) is deployment.status:
             continue
-        statuses = [each.status]
+
+        statuses = [deployment.status]
         # A rollback that has nothing to replace, as that of a canary, ends in the step in which it begins.
-        if each is after.latest and (previous, each.status) == (DeploymentStatus.IN_PROGRESS, DeploymentStatus.FAILED):
+        if deployment is after.latest and (previous, deployment.status) == (
+            DeploymentStatus.IN_PROGRESS,
+            DeploymentStatus.FAILED,
+        ):
             statuses.insert(0, DeploymentStatus.ROLLBACK)
-        fields = {"subject": name, "release": str(each.release)}
-        fields |= {"version": each.version or "none", "reason": each.reason or "none"}
+
+        fields = {"subject": name, "release": str(deployment.release)}
+        fields |= {"version": deployment.version or "none", "reason": deployment.reason or "none"}
         events += [txn.Append(DEPLOYMENTS_STREAM, {"type": f"deployment.{status}", **fields}) for status in statuses]
     return events

@@ -172,9 +172,9 @@ class _StepPlan:
     def unassign_all_from_host(self, host: str) -> None:
         """Unassign every instance of the service from a host."""
         tasks = self.host_run(host).tasks
-        kept = {task_id: each for task_id, each in tasks.items() if each.service_name != self.name}
-        if kept != tasks:
-            self.runs[host] = msgspec.structs.replace(self.host_run(host), tasks=kept)
+        other_tasks = {task_id: task for task_id, task in tasks.items() if task.service_name != self.name}
+        if other_tasks != tasks:
+            self.runs[host] = msgspec.structs.replace(self.host_run(host), tasks=other_tasks)
 
     def request_preparation(self, chosen: Iterable[str], key: str) -> None:
         """Make the `chosen` hosts prepare the release `key`, and cancel the service's other preparations."""
@@ -215,14 +215,17 @@ def step(
     """Take one step of a service's rollout. Returns the updated rollout, and the new assignment rows of the hosts whose
     assignments change.
     """
-    plan, release = _StepPlan(name, hosts, peers=peers or {}), release_of(service.release)
+    plan = _StepPlan(name, hosts, peers=peers or {})
+    release = release_of(service.release)
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
     tasks = _assigned_tasks(name, hosts, routed)
+
     if not rollout.deployments or rollout.deployments[-1].release != service.release:
         rollout = _start_deployment(rollout, service.release, release, now_ms)
         rollout = trials.begin(service, rollout, release, rollout.good in routed, {task.release for task in tasks})
     elif any(task.release > service.release for task in tasks):  # the store was restored from a backup: change nothing
         return rollout, {}
+
     if rollout.latest.status in _ACTIVE_STATUSES:
         rollout = _skip_unprepared_hosts(rollout, release, plan, now_ms)
     if target := _replica_targets(service, rollout, release)[0].release:
@@ -259,9 +262,10 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
     plan = _StepPlan(name, hosts)
     plan.request_preparation((), "")
     plan.assign_release_command("", "")
+
     must_wait = False
     for host_name, host in hosts.items():
-        if host.removed and not host.lost and any(each.service_name == name for each in host.run.tasks.values()):
+        if host.removed and not host.lost and any(task.service_name == name for task in host.run.tasks.values()):
             must_wait = True  # it may still run on this host, which does not report
         else:
             plan.unassign_all_from_host(host_name)
@@ -277,9 +281,10 @@ def _start_deployment(rollout: Rollout, number: int, release: Release, now_ms: i
         rollout = _with_status(
             rollout, DeploymentStatus.FAILED, now_ms, f"release {number} came before it was complete"
         )
+
     deployment = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
-    kept = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
-    return msgspec.structs.replace(rollout, deployments=(*kept, deployment), given_up={}, previous=0)
+    history = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
+    return msgspec.structs.replace(rollout, deployments=(*history, deployment), given_up={}, previous=0)
 
 
 def _with_status(
@@ -350,7 +355,7 @@ def _replica_targets(service: Service, rollout: Rollout, release: Release) -> li
 def _proxy_reports(plan: _StepPlan) -> trials.ProxyReports:
     proxies = {name: host.status.proxy for name, host in sorted(plan.hosts.items()) if host.status.proxy is not None}
     return trials.ProxyReports(
-        {name: each.trials[plan.name] for name, each in proxies.items() if plan.name in each.trials},
+        {name: proxy.trials[plan.name] for name, proxy in proxies.items() if plan.name in proxy.trials},
         [name for name in proxies if not plan.hosts[name].alive],
     )
 
@@ -362,13 +367,14 @@ def _stop_excluded_releases(
     remaining instances.
     """
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
-    kept = [task for task in tasks if task.release not in excluded]
-    if sum(task.ready for task in kept) < serving_target(service, rollout)[1]:
+    remaining = [task for task in tasks if task.release not in excluded]
+    if sum(task.ready for task in remaining) < serving_target(service, rollout)[1]:
         return tasks
+
     for task in tasks:
         if task.release in excluded:
             plan.unassign_task(task)
-    return kept
+    return remaining
 
 
 def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int]) -> list[AssignedTask]:
@@ -378,14 +384,15 @@ def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int])
     proxies = {host_name: host.status.proxy for host_name, host in hosts.items() if host.alive}
     tasks = []
     for host_name, host in sorted(hosts.items()):
-        for task_id, each in sorted(host.run.tasks.items()):
-            if host.lost or each.service_name != name:
+        for task_id, assigned in sorted(host.run.tasks.items()):
+            if host.lost or assigned.service_name != name:
                 continue
+
             status = host.status.tasks.get(task_id, _UNREPORTED_TASK_STATUS)
-            checked = host.alive and status.ready and each.release in routed
-            if checked and (objection := proxy_check_problem(task_id, proxies)):
+            needs_proxy_check = host.alive and status.ready and assigned.release in routed
+            if needs_proxy_check and (objection := proxy_check_problem(task_id, proxies)):
                 status = msgspec.structs.replace(status, ready=False, problem=objection)
-            tasks.append(AssignedTask(task_id, host_name, each.release, status, host.alive and status.ready))
+            tasks.append(AssignedTask(task_id, host_name, assigned.release, status, host.alive and status.ready))
     return tasks
 
 
@@ -396,9 +403,11 @@ def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, 
     """Mark hosts as skipped if they failed to prepare the release. A host is also skipped if it is still preparing
     after half the deadline, and another host has finished.
     """
-    latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
+    latest = rollout.latest
+    key = release_key(plan.name, rollout.latest.release)
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
     skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
+
     timeout_s = release.spec.strategy.deadline_s / 2
     overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * timeout_s
     if overdue and not latest.skipped and "" in results.values():
@@ -411,10 +420,12 @@ def _advance_pending_deployment(
     rollout: Rollout, release: Release, replicas: int, plan: _StepPlan, now_ms: int
 ) -> Rollout:
     """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
-    latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
+    latest = rollout.latest
+    key = release_key(plan.name, rollout.latest.release)
     has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
     if not _prepare_on_hosts(latest.release, release, max(replicas, has_job), plan):
         return _update_deployment(rollout, stage=Stage.WORKING)
+
     if plan.peers:
         rollout = _update_deployment(rollout, stage=Stage.PREPARED)
     if not applications.may_start(plan.name, release, plan.peers):
@@ -439,7 +450,8 @@ def _release_command_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
 
 def _prepare_on_hosts(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
     """Ask the hosts that will run the release to prepare it. Returns True once all of them have prepared it."""
-    chosen, key = _choose_hosts(release, replicas, plan, ()), release_key(plan.name, number)
+    chosen = _choose_hosts(release, replicas, plan, ())
+    key = release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
         host.status.prepared.get(key) == "" for host in plan.hosts.values()
     ):  # otherwise it is probably broken, and no further host tries
@@ -504,6 +516,7 @@ def _release_command_failure(latest: Deployment, release: Release, plan: _StepPl
     """A failure if the release command has failed, has missed the deadline, or ran on a host that is now lost."""
     if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
         return None
+
     job = _release_command_status(latest.job_host, release_key(plan.name, latest.release), plan)
     problem = job.problem or (f"ended with status {job.code}" if job.code else "")
     deadline_s = release.spec.strategy.deadline_s
@@ -522,6 +535,7 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
     """
     if not plan.skipped:
         return None
+
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible_hosts(release)}
     remaining = [problem for name, problem in results.items() if name not in plan.skipped]
     failed = {name: problem for name, problem in results.items() if problem}
@@ -529,9 +543,10 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
         return None
     if any(key in plan.host_run(name).prepare for name in results if name not in plan.skipped):
         return None  # a host is still working on it, and may succeed
+
     host = min(failed or plan.skipped)
-    first, *log = (failed.get(host) or plan.skipped[host]).splitlines()
-    return Failure(f"{host} cannot prepare it: {first}", tuple(log))
+    first_line, *log = (failed.get(host) or plan.skipped[host]).splitlines()
+    return Failure(f"{host} cannot prepare it: {first_line}", tuple(log))
 
 
 def _crash_loop_failure(tasks: Sequence[AssignedTask]) -> Failure | None:
@@ -540,6 +555,7 @@ def _crash_loop_failure(tasks: Sequence[AssignedTask]) -> Failure | None:
     crashes = sum(task.status.crashes for task in tasks)
     if not down or crashes < limits.FLEET_CRASHES_MAX or any(task.stable for task in tasks):
         return None
+
     worst = max(down, key=lambda task: task.status.crashes)
     if _host_may_be_at_fault(worst, tasks):
         return None
@@ -551,9 +567,9 @@ def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> 
     """Whether `task` may have failed because of its host rather than its release: instances on other hosts are still
     starting, and none of them has crashed or failed.
     """
-    others = [each for each in tasks if each.host != task.host]
-    return any(not each.status.ready for each in others) and not any(
-        each.status.crashes or each.status.failed for each in others
+    others = [other for other in tasks if other.host != task.host]
+    return any(not other.status.ready for other in others) and not any(
+        other.status.crashes or other.status.failed for other in others
     )
 
 
@@ -569,11 +585,13 @@ def _mark_crashing_tasks_to_move(
     given_up = dict(rollout.given_up)
     current = [task for task in tasks if task.release == target and task.task_id not in given_up]
     eligible = {*plan.eligible_hosts(release)} - plan.skipped.keys()
-    for task in [each for each in current if each.status.crashing and plan.hosts[each.host].alive]:
-        others = [each for each in current if each.host != task.host]
+
+    for task in [task for task in current if task.status.crashing and plan.hosts[task.host].alive]:
+        others = [other for other in current if other.host != task.host]
         alone = not others and rollout.good == target
-        if (alone or any(each.stable for each in others)) and eligible - {task.host, *given_up.values()}:
+        if (alone or any(other.stable for other in others)) and eligible - {task.host, *given_up.values()}:
             given_up[task.task_id] = task.host
+
     plan.given_up = given_up
     return msgspec.structs.replace(rollout, given_up=given_up)
 
@@ -612,11 +630,13 @@ def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[Assi
     """Sort `candidates` into the order in which to stop them: unready instances first, then those on the hosts with the
     most `tasks`, so that the rest stay evenly spread.
     """
-    counts, left, ordered = Counter(task.host for task in tasks), [*candidates], []
-    while left:
-        task = min(left, key=lambda each: (each.ready, each.silent, -counts[each.host], each.host, each.task_id))
+    counts = Counter(task.host for task in tasks)
+    unsorted = [*candidates]
+    ordered = []
+    while unsorted:
+        task = min(unsorted, key=lambda task: (task.ready, task.silent, -counts[task.host], task.host, task.task_id))
         counts[task.host] -= 1
-        left.remove(task)
+        unsorted.remove(task)
         ordered.append(task)
     return ordered
 
@@ -646,10 +666,12 @@ def _converge(
         for task in tasks:
             plan.unassign_task(task)
         return not tasks
+
     release = release_of(target)
     for task in _tasks_on_unfit_hosts(target, release, tasks, plan):
         plan.unassign_task(task)
-        tasks = [each for each in tasks if each is not task]
+        tasks = [other for other in tasks if other is not task]
+
     moving = {*plan.given_up, *_tasks_to_move(target, release, tasks, plan)}
     new = [task for task in tasks if task.release == target and task.task_id not in moving]
     old = [task for task in tasks if task.release != target or task.task_id in moving]
@@ -686,9 +708,11 @@ def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], pla
     ]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
         return drained
+
     returning = [host for host in usable if plan.hosts[host].returning and host not in plan.given_up.values()]
     if not returning or any(task.release != target for task in tasks):
         return []
+
     ready = [task for task in tasks if task.ready]  # only these, so that the choice holds while its successor starts
     counts = Counter(task.host for task in ready)
     crowded = _most_crowded_first(ready, ready)[:1]

@@ -36,8 +36,11 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
     if the strategy has one. `routed`: whether the serving release has a route, so that the new release can be compared
     with it. `running`: the numbers of the releases that have instances.
     """
-    last, strategy = abort(rollout).traffic, release.spec.strategy
-    excluded = () if last is None else tuple(each for each in last.excluded if each in running)
+    previous_traffic = abort(rollout).traffic
+    strategy = release.spec.strategy
+    excluded = (
+        () if previous_traffic is None else tuple(number for number in previous_traffic.excluded if number in running)
+    )
     if (
         not strategy.has_trial
         or not routed
@@ -45,6 +48,7 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
         or not desired_replicas(service, rollout)
     ):
         return replace(rollout, traffic=Traffic(service.release, excluded=excluded) if excluded else None)
+
     share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 0.0
     traffic = Traffic(service.release, share, excluded, Phase.STARTING, watch_ms=round(1000 * strategy.watch_s))
     return replace(rollout, traffic=traffic)
@@ -65,6 +69,7 @@ def trial_replicas(service: Service, rollout: Rollout, release: Release) -> int:
     """The number of instances that the new release runs during its canary or blue-green trial."""
     strategy = release.spec.strategy
     share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 1
+    # Rounded first, because 0.07 * 100 is 7.000000000000001.
     return math.ceil(round(share * desired_replicas(service, rollout), 6))
 
 
@@ -76,12 +81,14 @@ def advance(
     """
     if (traffic := rollout.traffic) is None or not traffic.on_trial:
         return rollout
+
     canary = release.spec.strategy.strategy_type is StrategyType.CANARY
     if traffic.phase is Phase.STARTING:
         if ready >= trial_replicas(service, rollout, release):
             traffic = replace(traffic, phase=Phase.WATCHING, since_ms=now_ms, share=traffic.share if canary else 1.0)
     elif service.promoted == traffic.candidate or not (proxies.silent or traffic.watch_left_ms(now_ms)):
-        observed = any(each.release == traffic.candidate for each in proxies.trials.values())
+        # The watch is over. The new traffic split has the default phase, REPLACING.
+        observed = any(report.release == traffic.candidate for report in proxies.trials.values())
         traffic = Traffic(
             traffic.candidate,
             None if canary else 1.0,
@@ -90,8 +97,10 @@ def advance(
             unobserved=not observed,
         )
     elif proxies.silent:
+        # Pause the watch (rule 2).
         traffic = replace(traffic, silent_since_ms=traffic.silent_since_ms or now_ms)
     elif traffic.silent_since_ms:
+        # Every agent is back, so the pause ends.
         traffic = replace(traffic, paused_ms=traffic.paused_ms + now_ms - traffic.silent_since_ms, silent_since_ms=0)
     return replace(rollout, traffic=traffic)
 
@@ -105,6 +114,7 @@ def failure_reason(rollout: Rollout, release: Release, proxies: ProxyReports, no
     for host, trial in proxies.trials.items():
         if trial.release == traffic.candidate and trial.verdict:
             return f"rejected by HAProxy on {host}: {trial.verdict}"
+
     deadline_s = release.spec.strategy.deadline_s
     if proxies.silent and traffic.silent_since_ms and now_ms - traffic.silent_since_ms >= 1000 * deadline_s:
         host = proxies.silent[0]

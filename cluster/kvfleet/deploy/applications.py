@@ -33,18 +33,20 @@ async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
     name, _, number = key.rpartition("/")
     if release.owner(name) == name:
         return True
-    first = await find_release(client, release_key(release.app, release.members.get(release.app, 0)))
-    return first is not None and str(first.members.get(name)) == number
+    owner_release = await find_release(client, release_key(release.app, release.members.get(release.app, 0)))
+    return owner_release is not None and str(owner_release.members.get(name)) == number
 
 
 def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
     """If the deployment of another service of the application (one of `peers`) has failed, return its reason and its
     last log lines; otherwise None. One failed service fails the whole application.
     """
-    failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED_STATUSES}
+    failed = {name: peer for name, peer in peers.items() if peer is not None and peer.status in _FAILED_STATUSES}
     if not failed:
         return None
-    name = min(failed, key=lambda each: (failed[each].reason.startswith(_PEER_FAILURE_PREFIX), each))
+
+    # Prefer the service that caused the failure to those that only failed with it.
+    name = min(failed, key=lambda name: (failed[name].reason.startswith(_PEER_FAILURE_PREFIX), name))
     reason = failed[name].reason
     return reason if reason.startswith(_PEER_FAILURE_PREFIX) else f"{_PEER_FAILURE_PREFIX}{name}: {reason}", failed[
         name
@@ -56,9 +58,9 @@ def may_start(name: str, release: Release, peers: Peers) -> bool:
     others are prepared, and the others wait until the first has started.
     """
     if (owner := release.owner(name)) == name:
-        return all(each is not None and each.stage is not Stage.WORKING for each in peers.values())
-    first = peers.get(owner)
-    return first is not None and first.status is not DeploymentStatus.PENDING
+        return all(peer is not None and peer.stage is not Stage.WORKING for peer in peers.values())
+    owner_deployment = peers.get(owner)
+    return owner_deployment is not None and owner_deployment.status is not DeploymentStatus.PENDING
 
 
 def all_peers_complete(peers: Peers) -> bool:
@@ -66,6 +68,6 @@ def all_peers_complete(peers: Peers) -> bool:
     succeeds.
     """
     return all(
-        each is not None and (each.stage is Stage.COMPLETE or each.status is DeploymentStatus.SUCCESS)
-        for each in peers.values()
+        peer is not None and (peer.stage is Stage.COMPLETE or peer.status is DeploymentStatus.SUCCESS)
+        for peer in peers.values()
     )

@@ -40,6 +40,7 @@ def describe(before: Release, after: Release, old: Configuration | None, new: Co
     values = [{} if each is None else each.values for each in (old, new)]
     settings = [name for name in sorted({*values[0], *values[1]}) if values[0].get(name) != values[1].get(name)]
     code = f"code: {before.version} -> {after.version}" if _bundle_digest(before) != _bundle_digest(after) else ""
+
     parts = (
         code,
         _format_names("packages: ", packages),
@@ -54,5 +55,5 @@ def _bundle_digest(release: Release) -> str:
 
 
 def _format_names(title: str, names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
-    return f"{title}{', '.join(names[:_NAMES_SHOWN_MAX])}{more}" if names else ""
+    omitted = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
+    return f"{title}{', '.join(names[:_NAMES_SHOWN_MAX])}{omitted}" if names else ""

@@ -114,12 +114,14 @@ def apply_changes(
                 raise BadRequest(f"{name} has no setting {setting}")
             del values[setting]
             continue
+
         if "\0" in value.value:
             raise BadRequest(f"{setting} contains a zero byte, which is not allowed in a variable")
         if value.encrypted:
             assert public is not None
             value = msgspec.structs.replace(value, value=seal(public, value.value.encode(), f"{name}/{setting}"))
         values[setting] = value
+
     configuration = Configuration(wall_ms(), dict(sorted(values.items())))
     if len(msgspec.json.encode(configuration)) > limits.FLEET_CONFIG_BYTES_MAX:
         raise BadRequest(f"the settings of a service have at most {limits.FLEET_CONFIG_BYTES_MAX >> 10} KiB")
@@ -142,6 +144,7 @@ def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | 
         return False
     if len(plain) == len(changes):
         return True
+
     try:
         return passwords.verify_password(
             bytes.fromhex(configuration.fingerprint), _secrets_digest(configuration, changes)
@@ -186,6 +189,7 @@ def decrypt_settings(name: str, configuration: Configuration, key: PrivateKey | 
             setting
         ):  # it may name a file, and the row's writer may not have used `apply_changes`
             raise CannotDecrypt(f"{setting!r} in the settings of {name!r} is not the name of a variable")
+
         text = value.value
         if value.encrypted:
             assert key is not None

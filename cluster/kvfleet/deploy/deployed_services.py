@@ -59,9 +59,11 @@ class DeployedService(NamedTuple):
         otherwise the spec of the newest release.
         """
         specs = (
-            self.releases[each].spec for each in (self.rollout.good, self.service.release) if each in self.releases
+            self.releases[number].spec
+            for number in (self.rollout.good, self.service.release)
+            if number in self.releases
         )
-        return next((each for each in specs if each.route), None)
+        return next((spec for spec in specs if spec.route), None)
 
 
 class DeployedServices:
@@ -76,6 +78,7 @@ class DeployedServices:
         self.loaded = False
         """Whether `services` has been loaded once, or the store has denied this agent access."""
         self.problem = ""
+
         self._client = client
         self._registry = registry
         self._services = services_table(client).cache()
@@ -99,7 +102,7 @@ class DeployedServices:
 
     def running_releases(self, name: str) -> set[int]:
         """The numbers of the releases of the service `name` that have instances."""
-        return {release_number(each.instance) for each in self._registry.service(name).instances}
+        return {release_number(member.instance) for member in self._registry.service(name).instances}
 
     async def _run(self) -> None:
         unstarted: list[Cache[Any]] = [self._services, self._rollouts]
@@ -108,32 +111,37 @@ class DeployedServices:
                 while unstarted:
                     await unstarted[0].begin()
                     del unstarted[0]
+
                 self._changed.clear()
                 await self._refresh()
-                self.loaded, self.problem = True, ""
+                self.loaded = True
+                self.problem = ""
                 await self._changed.wait()
             except Forbidden as error:
-                self.loaded, self.problem = True, str(error)
+                self.loaded = True
+                self.problem = str(error)
                 log.warning("cannot read deployed services", problem=self.problem)
                 await asyncio.sleep(_RETRY_AFTER_FORBIDDEN_S)
             except (KvError, LocalError):  # the agent reports that the store cannot be reached
                 await asyncio.sleep(_RETRY_S)
 
     async def _refresh(self) -> None:
-        services, used = {}, set()
+        services = {}
+        used_keys = set()
         for name, entry in [*self._services.items()]:
             rollout = self._rollouts[name].row if name in self._rollouts else Rollout()
             releases = {}
             # The tokens of earlier releases are needed until their last instance has ended.
-            earlier = {each.release for each in rollout.deployments} & self.running_releases(name)
+            earlier = {deployment.release for deployment in rollout.deployments} & self.running_releases(name)
             for number in {entry.row.release, rollout.good, *earlier} - {0}:
-                used.add(key := (entry.created_revision, release_key(name, number)))
+                used_keys.add(key := (entry.created_revision, release_key(name, number)))
                 if key not in self._releases:
                     self._releases[key] = await self._fetch_release(name, number)
                 if (release := self._releases[key]) is not None:
                     releases[number] = release
             services[name] = DeployedService(entry.row, rollout, releases)
-        self._releases = {key: self._releases[key] for key in used}
+
+        self._releases = {key: self._releases[key] for key in used_keys}
         if services != self.services:
             self.services = services
             self.changes += 1

@@ -99,8 +99,10 @@ class Deployments:
         current = await self._store.current_release_group_or_empty(name)
         if not any(release.app for release in current.values()):
             return (await self._deploy("", {name: spec}, code))[name]
+
+        # The service is part of an application, whose other services get the same code.
         shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
-        specs = {each: msgspec.structs.replace(release.spec, **shared) for each, release in current.items()}
+        specs = {member: msgspec.structs.replace(release.spec, **shared) for member, release in current.items()}
         return (await self._deploy(next(iter(specs)), specs | {name: spec}, code))[name]
 
     async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
@@ -109,19 +111,20 @@ class Deployments:
         """
         if not specs:
             raise BadRequest("an application needs at least one service")
-        app, first = next(iter(specs.items()))
+        app, first_spec = next(iter(specs.items()))
         for name, spec in specs.items():
             validate_spec(name, spec)
-            if differing := [field for field in SHARED_FIELDS if getattr(spec, field) != getattr(first, field)]:
+            if differing := [field for field in SHARED_FIELDS if getattr(spec, field) != getattr(first_spec, field)]:
                 raise BadRequest(f"{differing[0]!r} is the same for all services of an application: set it in [app]")
-        return await self._deploy(app, specs, code or await lock_package_code(first))
+        return await self._deploy(app, specs, code or await lock_package_code(first_spec))
 
     async def _deploy(self, app: str, specs: Mapping[str, ServiceSpec], code: Code) -> dict[str, int]:
-        owner, first = next(iter(specs.items()))
-        if first.build and code.bundle is None:
+        owner, first_spec = next(iter(specs.items()))
+        if first_spec.build and code.bundle is None:
             raise BadRequest("'build' needs the files of a project: deploy it with --from")
+
         config = await self.configured(owner)
-        release = Release(first, 0, code.requirements, code.python, config, bundle=code.bundle, app=app)
+        release = Release(first_spec, 0, code.requirements, code.python, config, bundle=code.bundle, app=app)
         group = {name: msgspec.structs.replace(release, spec=spec) for name, spec in specs.items()}
         return await self._store.write(group, archive=code.archive)
 
@@ -132,6 +135,7 @@ class Deployments:
             self._store.services.step(name, Service(0, 0)),
             self._store.releases.step(release_key(name, 0), Release(ServiceSpec(), 0)),
         ]
+        # The comparisons contradict each other, so the store checks the permissions and writes nothing.
         await self._client.txn([exists, ~exists], steps)
 
     async def spec(self, name: str) -> ServiceSpec:
@@ -159,9 +163,12 @@ class Deployments:
         group = await self._store.release_group(name, await self._store.release(name, target))
         if number is None:
             group = _replace_in_each_release(group, config=await self.configured(name))
+
         for member, release in group.items():
-            service, rollout = (await self._store.service(member)).row, await self._store.rollout(member)
+            service = (await self._store.service(member)).row
+            rollout = await self._store.rollout(member)
             group[member] = with_desired_replicas(release, with_serving_replicas(service, rollout), rollout)
+
         repeated = group[name].repeated or _was_fully_deployed(await self._store.rollout(name), target)
         cause = f"rollback to {target}"
         if number is None and target == await self._store.base_release_number(name):
@@ -172,18 +179,23 @@ class Deployments:
         """The number of the last completely deployed release whose code differs from that of the base release. If
         there is none and the newest release has failed, it is the base release itself. Raises NotFound.
         """
-        current, rollout = await self._store.base_release_number(name), await self._store.rollout(name)
+        current = await self._store.base_release_number(name)
+        rollout = await self._store.rollout(name)
         base = await find_release(self._client, release_key(name, current))
         base_group = {} if base is None else await self._store.release_group(name, base)
-        complete = {each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS}
+
+        complete = {
+            deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.SUCCESS
+        }
         earlier = sorted((complete | {rollout.good}) - {0, current}, reverse=True)
         for number in earlier:
             if (release := await find_release(self._client, release_key(name, number))) is not None:
                 earlier_group = await self._store.release_group(name, release)
                 if earlier_group.keys() != base_group.keys() or not all(
-                    have_same_code(earlier_group[each], base_group[each]) for each in base_group
+                    have_same_code(earlier_group[member], base_group[member]) for member in base_group
                 ):
                     return number
+
         if current != (await self._store.service(name)).row.release:
             return current
         if earlier:
@@ -205,7 +217,8 @@ class Deployments:
         With `if_changed`, a call that gives the same values as the previous `if_changed` call does nothing and returns
         (0, 0). Secrets cannot be read back for this comparison, so one salted hash of all given secrets is stored.
         """
-        store, owner = self._store, await self._store.settings_owner(validate_service_name(name))
+        store = self._store
+        owner = await self._store.settings_owner(validate_service_name(name))
         group = {} if await store.services.get(name) is None else await store.current_release_group(name)
         versions = await store.settings_versions(owner)
         current = versions.get(await self.configured(owner))
@@ -218,21 +231,25 @@ class Deployments:
             and await asyncio.to_thread(is_unchanged_by, current, given)
         ):
             return 0, 0
+
         configuration = apply_changes(owner, old_values, given, public)
         fingerprint = "" if current is None else current.fingerprint
         if if_changed and public is not None:
             fingerprint = await asyncio.to_thread(secrets_fingerprint, configuration, given)
         configuration = msgspec.structs.replace(configuration, fingerprint=fingerprint)
+
         number = max(versions, default=0) + 1
         steps.append(store.configurations.step(release_key(owner, number), configuration))
-        unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
+        number_is_unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
         if group:
-            settings = NewSettings(configuration, unused, steps)
+            settings = NewSettings(configuration, number_is_unused, steps)
             numbers = await store.write(_replace_in_each_release(group, config=number), settings=settings)
             return number, numbers[name]
-        old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
-        steps += [txn.Delete(store.configurations.key(release_key(owner, each))) for each in old]
-        if not (await self._client.txn(unused, steps)).succeeded:
+
+        # The service is not deployed, so only the settings are written.
+        outdated = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
+        steps += [txn.Delete(store.configurations.key(release_key(owner, version))) for version in outdated]
+        if not (await self._client.txn(number_is_unused, steps)).succeeded:
             raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(name))
         return number, 0
 
@@ -247,26 +264,32 @@ class Deployments:
         key = await self._store.keys.get(owner)
         if key is not None and not await self._is_service_key_lost(owner, key.row, group):
             return key.row.public, []
-        if unreadable := [each for each, value in old_values.items() if value.encrypted and each not in changes]:
+
+        if unreadable := [
+            setting for setting, value in old_values.items() if value.encrypted and setting not in changes
+        ]:
             raise BadRequest(
                 f"no live host can decrypt the secrets of {owner}: set all of them again in one call, or "
                 f"remove them first ({', '.join(unreadable)})"
             )
+
         readers = await self._store.secret_readers(owner, group)
-        known = {host: each.current_key for host, each in readers.items() if each.current_key == each.trusted_key}
-        if readers and not known:
+        trusted_keys = {
+            host: reader.current_key for host, reader in readers.items() if reader.current_key == reader.trusted_key
+        }
+        if readers and not trusted_keys:
             raise BadRequest(f"{min(readers)} {NEW_KEY.format(name=owner, host=min(readers))}")
-        row = new_service_key(owner, known)
+        row = new_service_key(owner, trusted_keys)
         return row.public, [self._store.keys.step(owner, row)]
 
     async def _is_service_key_lost(self, owner: str, key: ServiceKey, group: ReleaseGroup) -> bool:
         """Whether the service's private key is lost: some hosts that may run the services of `group` are alive, but no
         live host has the key.
         """
-        alive = {each.key async for each in hosts_table(self._client).scan()}
+        alive = {entry.key async for entry in hosts_table(self._client).scan()}
         if any(
-            host in alive and (key.public in each.service_keys or key.readers.get(host) == each.public_key)
-            for host, each in (await find_statuses(self._client)).items()
+            host in alive and (key.public in status.service_keys or key.readers.get(host) == status.public_key)
+            for host, status in (await find_statuses(self._client)).items()
         ):
             return False
         return not alive.isdisjoint(await self._store.secret_readers(owner, group))
@@ -305,12 +328,12 @@ class Deployments:
     async def changed_hosts(self, name: str) -> list[str]:
         """The hosts that cannot read the service's secrets because their public key has changed; see `trust`."""
         release = await self._store.newest_release(name)
-        if release is None or not (known := release.readers):
+        if release is None or not (trusted_keys := release.readers):
             return []
         return [
             host
-            for host, each in (await find_statuses(self._client)).items()
-            if each.public_key and known.get(host, each.public_key) != each.public_key
+            for host, status in (await find_statuses(self._client)).items()
+            if status.public_key and trusted_keys.get(host, status.public_key) != status.public_key
         ]
 
     # -- instances
@@ -330,15 +353,16 @@ class Deployments:
         and runs the release command if that has not run yet.
         """
         store = self._store
-        group, service, rollout = (
-            await store.current_release_group(name),
-            (await store.service(name)).row,
-            await store.rollout(name),
-        )
+        group = await store.current_release_group(name)
+        service = (await store.service(name)).row
+        rollout = await store.rollout(name)
+
         ended = any(
-            each.release == service.release and each.status not in _ACTIVE_STATUSES for each in rollout.deployments
+            deployment.release == service.release and deployment.status not in _ACTIVE_STATUSES
+            for deployment in rollout.deployments
         )
-        promoted, repeated = ended or service.promoted == service.release, await store.can_skip_release_command(name)
+        promoted = ended or service.promoted == service.release
+        repeated = await store.can_skip_release_command(name)
         return (await store.write(group, cause="restart", repeated=repeated, promoted=promoted))[name]
 
     async def stop(self, name: str) -> None:
@@ -373,10 +397,12 @@ class Deployments:
         """Let the load decide the number of instances, within this range. Raises NotFound, BadRequest."""
         if min_replicas < 1:
             raise BadRequest(f"a range begins at 1 or more; 'kv scale {name} 0' stops the service")
-        spec, rollout = await self.spec(name), await self._store.rollout(name)
+        spec = await self.spec(name)
+        rollout = await self._store.rollout(name)
         bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
         validate_spec(name, with_scaling_range(spec, Service(0, 0, **bounds)))
         await require_agent_version(self._client, "scaling")
+
         await self._store.services.update(
             name,
             lambda row: msgspec.structs.replace(
@@ -388,7 +414,8 @@ class Deployments:
         """End the canary or blue-green trial early, so that the new release replaces the old one. Returns the new
         release's number. Raises NotFound, BadRequest.
         """
-        service, rollout = await self._store.service(name), await self._store.rollout(name)
+        service = await self._store.service(name)
+        rollout = await self._store.rollout(name)
         if rollout.traffic is None or not rollout.on_trial or rollout.traffic.candidate != service.row.release:
             raise BadRequest(f"no release of {name!r} is on trial: see 'kv deploy status'")
         await self._store.services.update(name, lambda row: msgspec.structs.replace(row, promoted=service.row.release))
@@ -399,12 +426,15 @@ class Deployments:
         like those of an old release; use `ended` to wait for that. Raises NotFound, and BadRequest if the service is
         the first service of an application.
         """
-        store, key = self._store, self._store.services.key(validate_service_name(name))
+        store = self._store
+        key = self._store.services.key(validate_service_name(name))
         first, *others = await store.current_release_group_or_empty(name) or [name]
         if first == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
+
         with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
             await self._client.delete(LOG_REQUESTS_PREFIX + name)
+
         while True:  # uses raw records, so that a damaged row is deleted too
             record = await self._client.get(key)
             steps: list[txn.Step] = [txn.Delete(key), txn.DeleteRange(prefix=store.releases.key(f"{name}/"))]
@@ -413,11 +443,13 @@ class Deployments:
                 steps += [txn.DeleteRange(prefix=prefix) async for _ in self._client.scan(prefix=prefix, limit=1)]
             if await self._client.get(store.keys.key(name)) is not None:
                 steps.append(txn.Delete(store.keys.key(name)))
+
             unchanged = txn.mod_revision(key) == (0 if record is None else record.mod_revision)
             result = await self._client.txn([unchanged], steps)
             if not result.succeeded:
                 continue
-            deleted = any(isinstance(each, txn.DeleteDone) and each.deleted for each in result.results)
+
+            deleted = any(isinstance(outcome, txn.DeleteDone) and outcome.deleted for outcome in result.results)
             if not deleted and not await store.is_being_removed(name):
                 raise NotFound(NOT_DEPLOYED_MESSAGE.format(name))
             return
@@ -427,7 +459,7 @@ class Deployments:
         remaining = set[tuple[str, str]]()
         async for entry in assignments_table(self._client).scan():
             remaining |= {
-                (entry.key, task_id) for task_id, each in entry.row.tasks.items() if each.service_name == name
+                (entry.key, task_id) for task_id, task in entry.row.tasks.items() if task.service_name == name
             }
         for host, status in (await find_statuses(self._client)).items():
             remaining |= {(host, task_id) for task_id, task in status.tasks.items() if task.service_name == name}
@@ -458,21 +490,23 @@ class Deployments:
         fails. It is also reported as failed if a newer release supersedes it before it starts, or if the service is
         removed.
         """
-        rollouts, last = self._store.rollouts, None
+        rollouts = self._store.rollouts
+        last_yielded = None
         async with self._client.watch(rollouts.key(name)) as changes:
             entry = await rollouts.get(name)
             while True:
                 history = () if entry is None else entry.row.deployments
-                current = next((each for each in history if each.release == number), None)
+                current = next((deployment for deployment in history if deployment.release == number), None)
                 if current is None and history and history[-1].release > number:
                     release, reason = await self._store.release(name, number), "came before it had begun"
                     reason = f"release {history[-1].release} {reason}"
                     current = Deployment.of(number, release, DeploymentStatus.FAILED, history[-1].created_at_ms, reason)
-                if current is not None and current != last:
-                    last = current
+                if current is not None and current != last_yielded:
+                    last_yielded = current
                     yield current
                 if current is not None and current.status in DONE:
                     return
+
                 try:
                     async with asyncio.timeout(_POLL_S):
                         event = await anext(changes)
@@ -481,7 +515,8 @@ class Deployments:
                 except TimeoutError:  # a deployment that never began leaves no trace
                     removed = entry is None and await self._client.get(self._store.services.key(name)) is None
                 if removed:
-                    at_ms, version = wall_ms(), "" if last is None else last.version
+                    at_ms = wall_ms()
+                    version = "" if last_yielded is None else last_yielded.version
                     yield Deployment(number, version, DeploymentStatus.FAILED, at_ms, at_ms, "the service was removed")
                     return
 
@@ -493,17 +528,23 @@ class Deployments:
         Otherwise it is included when both releases have the same code.
         """
         newest = (await self._store.service(name)).row.release
-        own, other = await self._store.release(name, number), await self._store.release(name, newest)
+        own_release = await self._store.release(name, number)
+        newest_release = await self._store.release(name, newest)
         if not settings:
-            kept = (own.spec, own.requirements, own.bundle) == (other.spec, other.requirements, other.bundle)
-            kept = kept and other.config >= own.config
+            is_included = (own_release.spec, own_release.requirements, own_release.bundle) == (
+                newest_release.spec,
+                newest_release.requirements,
+                newest_release.bundle,
+            )
+            is_included = is_included and newest_release.config >= own_release.config
         else:
             versions = await self.configurations(name)
             own_values, newest_values = (
-                versions[each.config].values if each.config in versions else {} for each in (own, other)
+                versions[each.config].values if each.config in versions else {}
+                for each in (own_release, newest_release)
             )
-            kept = all(own_values.get(setting) == newest_values.get(setting) for setting in settings)
-        return newest if kept and newest > number else 0
+            is_included = all(own_values.get(setting) == newest_values.get(setting) for setting in settings)
+        return newest if is_included and newest > number else 0
 
     async def waits_for(self, name: str, number: int) -> list[str]:
         """Describe what the deployment of release `number` is still waiting for: the end of its canary or blue-green
@@ -542,9 +583,11 @@ def _was_fully_deployed(rollout: Rollout, number: int) -> bool:
     For a release that is older than the retained deployment history, the outcome is no longer known. Such a release is
     assumed to be complete if a later release succeeded, since the later release's migrations have run.
     """
-    if number < rollout.good and all(number < each.release for each in rollout.deployments):
+    if number < rollout.good and all(number < deployment.release for deployment in rollout.deployments):
         return True
-    complete = (each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS)
+    complete = (
+        deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.SUCCESS
+    )
     return number in (rollout.good, *complete)
 
 

@@ -57,6 +57,7 @@ async def undrain(client: AsyncClient, host: str) -> None:
 
 async def remaining_instances(client: AsyncClient, host: str) -> list[str]:
     """The deployed instances that are assigned to a host, or are still stopping on it."""
-    run, status = await assignments_table(client).get(host), (await find_statuses(client)).get(host)
+    run = await assignments_table(client).get(host)
+    status = (await find_statuses(client)).get(host)
     alive = await hosts_table(client).get(host) is not None
     return sorted({*(() if run is None else run.row.tasks), *(status.tasks if status is not None and alive else ())})

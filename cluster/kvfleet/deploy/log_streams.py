@@ -88,17 +88,19 @@ class LogFollowers:
             if now >= follower.expires_at:
                 self._drop_follower(public_key)
                 continue
+
             task_dirs = {
-                task_id: task_dir(task_id) for task_id, each in tasks.items() if each.service_name == follower.service
+                task_id: task_dir(task_id) for task_id, task in tasks.items() if task.service_name == follower.service
             }
             if (batch := _next_batch(follower, task_dirs)) is not None:
                 follower.sealed_batch = seal_response(public_key, msgspec.json.encode(batch), follower.service).get(
                     public_key, ""
                 )
+
         return {
-            _follower_response_key(public_key): each.sealed_batch
-            for public_key, each in self._followers.items()
-            if each.sealed_batch
+            _follower_response_key(public_key): follower.sealed_batch
+            for public_key, follower in self._followers.items()
+            if follower.sealed_batch
         }
 
     def close(self) -> None:
@@ -140,7 +142,9 @@ async def follow_logs(
     """Yield the last `lines` log lines of each instance of a service, and then new lines as they are written. Instances
     on `exclude_host` are left out. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
     """
-    key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
+    key = PrivateKey()
+    loop = asyncio.get_running_loop()
+    last_batch_numbers = dict[str, int]()
     async with client.watch(prefix=STATUSES) as changes:
         while True:
             await log_requests_table(client).put(name, LogRequest(key.public, lines, follow=True))
@@ -151,7 +155,9 @@ async def follow_logs(
                         event = await anext(changes)
                 except TimeoutError:
                     break
-                host, batch = event.key.decode(errors="replace").removeprefix(STATUSES), None
+
+                host = event.key.decode(errors="replace").removeprefix(STATUSES)
+                batch = None
                 if event.record is not None and host != exclude_host:
                     with suppress(NotARow, CannotDecrypt, KeyError, msgspec.DecodeError):
                         box = (
@@ -160,6 +166,9 @@ async def follow_logs(
                             .row.said[_follower_response_key(key.public)]
                         )
                         batch = msgspec.json.decode(key.open(box, SEAL_CONTEXT.format(name)), type=LogBatch)
-                if batch is not None and batch.number != numbers.get(host):
-                    gap, numbers[host] = batch.number > numbers.get(host, 1) + 1, batch.number
+
+                if batch is not None and batch.number != last_batch_numbers.get(host):
+                    # An empty first batch is not sent, so beginning with number 2 is no gap.
+                    gap = batch.number > last_batch_numbers.get(host, 1) + 1
+                    last_batch_numbers[host] = batch.number
                     yield ReceivedBatch(host, batch, gap)

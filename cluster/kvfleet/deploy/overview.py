@@ -69,12 +69,12 @@ class ServiceOverview:
     @property
     def ready(self) -> int:
         """The number of instances that are ready, of any release."""
-        return sum(each.status.ready for each in self.instances)
+        return sum(instance.status.ready for instance in self.instances)
 
     @property
     def restarts(self) -> int:
         """How often the processes of its current instances have exited on their own."""
-        return sum(each.status.restarts for each in self.instances)
+        return sum(instance.status.restarts for instance in self.instances)
 
 
 class Overview(NamedTuple):
@@ -87,17 +87,17 @@ class Overview(NamedTuple):
         """The services by name, each with its newest deployment and its problems."""
         return {
             name: {
-                "replicas": each.replicas,
-                "scaling": each.scaling,
-                "watch": each.canary_progress,
-                "good": each.good,
-                "serving": each.serving,
-                "ready": each.ready,
-                "restarts": each.restarts,
+                "replicas": service.replicas,
+                "scaling": service.scaling,
+                "watch": service.canary_progress,
+                "good": service.good,
+                "serving": service.serving,
+                "ready": service.ready,
+                "restarts": service.restarts,
                 "problems": [problem.detail for problem in self.problems if problem.service == name],
-                **deployment_to_json(each.latest),
+                **deployment_to_json(service.latest),
             }
-            for name, each in self.services.items()
+            for name, service in self.services.items()
         }
 
 
@@ -106,25 +106,30 @@ async def overview(client: AsyncClient) -> Overview:
     alive = {entry.key async for entry in hosts_table(client).scan()}
     statuses = {host: status for host, status in (await find_statuses(client)).items() if host in alive}
     store = ReleaseStore(client)
-    rows, instances = await store.all_services(), _instances_by_service(statuses)
+    rows = await store.all_services()
+    instances = _instances_by_service(statuses)
+
     services: dict[str, ServiceOverview] = {}
     problems = await _proxy_problems(client, statuses, alive)
     for name, (service, rollout) in rows.items():
         if rollout.deployments:
             good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
-            serving, own = "" if good is None else good.version, instances.get(name, [])
-            replicas, scaling = (
-                _replicas_to_show(service, rollout),
-                await _describe_scaling(client, name, service, rollout, statuses),
-            )
+            serving = "" if good is None else good.version
+            own_instances = instances.get(name, [])
+            replicas = _replicas_to_show(service, rollout)
+            scaling = await _describe_scaling(client, name, service, rollout, statuses)
             watch = "" if rollout.traffic is None else rollout.traffic.describe_watch(wall_ms())
-            services[name] = ServiceOverview(replicas, rollout.good, serving, rollout.latest, own, scaling, watch)
+            services[name] = ServiceOverview(
+                replicas, rollout.good, serving, rollout.latest, own_instances, scaling, watch
+            )
             problems += _service_problems(name, service, services[name])
             problems += () if good is None else _secret_access_problems(name, good, statuses)
+
     for host, status in sorted(statuses.items()):
         for duty, reason in status.problems.items():
             remedy = f"see the agent's log; if a permission is missing, 'kv agent admit {host}' or 'kv role grant'"
             problems.append(Problem("", f"{host!r} has a problem with {duty}: {reason}", remedy))
+
     for name in sorted(instances.keys() - rows.keys()):
         if not await store.is_being_removed(name):
             problems.append(_restored_store_problem(name, instances[name], 0))
@@ -149,6 +154,7 @@ async def _describe_scaling(
     release = await find_release(client, key) if with_serving_replicas(service, rollout).max_replicas else None
     if release is None or (policy := scaling_policy(service, rollout, release.spec)) is None:
         return ""
+
     loads = [status.load[name] for status in statuses.values() if name in status.load]
     highest = max(
         aggregate_metrics(policy, release.spec.memory_mib, loads).values(), key=lambda each: each.ratio, default=""
@@ -184,10 +190,10 @@ async def _proxy_problems(
     # HAProxy reports only ids, and an instance that is not deployed may have the same id on several hosts.
     places: dict[tuple[str, str], list[str]] = {}
     async for entry in instances_table(client).scan():
-        for each in entry.row.instances:
-            if entry.key in alive and each.healthy and each.id in failures:
-                place = f"{entry.key} ({each.host}, port {each.port})"
-                places.setdefault((each.service_name, each.id), []).append(place)
+        for instance in entry.row.instances:
+            if entry.key in alive and instance.healthy and instance.id in failures:
+                place = f"{entry.key} ({instance.host}, port {instance.port})"
+                places.setdefault((instance.service_name, instance.id), []).append(place)
 
     remedy = "check that host's firewall, and 'address' in its agent's configuration file"
     return [
@@ -205,22 +211,27 @@ def _secret_access_problems(name: str, release: Release, statuses: Mapping[str, 
 
 
 def _service_problems(name: str, service: Service, state: ServiceOverview) -> Iterator[Problem]:
-    if ahead := [each for each in state.instances if each.status.release > service.release]:
+    if ahead := [instance for instance in state.instances if instance.status.release > service.release]:
         yield _restored_store_problem(name, ahead, state.good)
         return
-    inspect = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
-    crashed = [each for each in state.instances if each.status.crashes and each.status.restarts]
-    if repeated := [each for each in crashed if each.status.crashes > 1 or not each.status.ready]:
-        task_id, host, status = max(repeated, key=lambda each: each.status.restarts)
+
+    remedy = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
+    crashed = [instance for instance in state.instances if instance.status.crashes and instance.status.restarts]
+    if repeated := [instance for instance in crashed if instance.status.crashes > 1 or not instance.status.ready]:
+        task_id, host, status = max(repeated, key=lambda instance: instance.status.restarts)
         detail = f"{name!r} crashes: {task_id} on {host} {status.last_exit} (restarts: {status.restarts})"
-        yield Problem(name, detail, inspect)
+        yield Problem(name, detail, remedy)
+
     settled = state.latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
     if settled and state.good and state.ready < state.replicas and not repeated:
         reasons = [
-            f": {each.task_id} on {each.host}: {each.status.problem}" for each in state.instances if each.status.problem
+            f": {instance.task_id} on {instance.host}: {instance.status.problem}"
+            for instance in state.instances
+            if instance.status.problem
         ]
         detail = f"{name!r} has {state.ready} of {state.replicas} instances ready{''.join(reasons[:1])}"
         yield Problem(name, detail, f"see 'kv service show {name}' and 'kv logs {name}'")
+
     if state.latest.status is DeploymentStatus.SUCCESS:
         for host, reason in state.latest.skipped.items():
             detail = f"{name!r} does not run on {host!r}, which could not prepare it: {reason}"
@@ -228,10 +239,11 @@ def _service_problems(name: str, service: Service, state: ServiceOverview) -> It
 
 
 def _restored_store_problem(name: str, ahead: list[Instance], good: int) -> Problem:
-    release, hosts = max(each.status.release for each in ahead), sorted({each.host for each in ahead})
+    release = max(instance.status.release for instance in ahead)
+    hosts = sorted({instance.host for instance in ahead})
     detail = (
         f"{name!r} runs release {release} on {', '.join(hosts)}, which the store does not have: "
         "it was probably restored from an older backup. Until the next deployment no instance is moved or replaced"
     )
-    back = f", or go back to what the store has with 'kv deploy rollback {name} --to {good}'" if good else ""
-    return Problem(name, detail, f"repeat the last 'kv deploy' and any later 'kv config set'{back}")
+    alternative = f", or go back to what the store has with 'kv deploy rollback {name} --to {good}'" if good else ""
+    return Problem(name, detail, f"repeat the last 'kv deploy' and any later 'kv config set'{alternative}")

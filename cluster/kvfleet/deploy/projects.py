@@ -67,6 +67,7 @@ async def build(source: str, python: str = "", *, groups: Sequence[str] = (), in
             return await _build_from_project(
                 Project.load(path.resolve()), source_name(source), scratch, python, groups, include
             )
+
         if path.suffix != ".whl" or not path.is_file():
             raise CannotInstall(f"{without_credentials(source)!r} is not a folder, wheel or git URL (git+https://...)")
         if groups or include:
@@ -78,7 +79,8 @@ async def _build_from_wheel(path: Path, scratch: Path, python: str) -> Code:
     python = python_versions.choose(python, [required_python(path)])
     wheels = Wheels(scratch, python)
     requirements = wheels.rewrite_urls(await resolve([await wheels.add(str(path), path.parent)], python))
-    archive, label = pack(wheels.files()), "==".join([source_name(str(path)), *path.name.split("-")[1:2]])
+    archive = pack(wheels.files())
+    label = "==".join([source_name(str(path)), *path.name.split("-")[1:2]])
     return Code(requirements, python, Bundle.from_archive(archive, label), archive)
 
 
@@ -87,17 +89,19 @@ async def _build_from_project(
 ) -> Code:
     folder = project.folder
     included = project_files.included_files(folder, include)
-    names = {*await project_files.shipped_files(folder), *included}
-    withheld = {each for each in names if project_files.is_secret(folder / each, folder)}
-    untracked = await project_files.untracked(folder, names - withheld)
-    files = {f"{FILES_DIR}/{each}": folder / each for each in sorted(names - withheld)}
+    paths = {*await project_files.shipped_files(folder), *included}
+    withheld = {path for path in paths if project_files.is_secret(folder / path, folder)}
+    untracked = await project_files.untracked(folder, paths - withheld)
+    files = {f"{FILES_DIR}/{path}": folder / path for path in sorted(paths - withheld)}
     if not files:
         raise CannotInstall(f"{folder} has no files, or git ignores all of them")
+
     origin, lines, locked, locked_for = await lock_files.read(project, groups)
     constraints = [project.table("project").get("requires-python", ""), locked_for]
     constraints.append(project.table("tool", "poetry", "dependencies").get("python", ""))
     python = python_versions.choose(python or await python_versions.pinned_version(folder), map(str, constraints))
-    wheels = Wheels(scratch, python, [folder / each for each in included])
+
+    wheels = Wheels(scratch, python, [folder / path for path in included])
     lines = [*lines, folder.as_uri()] if project.is_package else lines
     lines = [*dict.fromkeys([await wheels.add(line, project.root, locked=locked) for line in lines])]
     if locked:  # options such as --index-url are left out: they may have credentials
@@ -105,6 +109,7 @@ async def _build_from_project(
     else:
         requirements = await resolve(lines, python, directory=folder) if lines else ""
     requirements = wheels.rewrite_urls(requirements)
+
     archive = pack(files | wheels.files())
     label = f"{name}@{await git.revision(folder) or hashlib.sha256(archive).hexdigest()[:7]}"
     bundle = Bundle.from_archive(archive, label, groups, include)

@@ -138,7 +138,8 @@ class ReleaseStore:
         """Return the number of the service's `base_release`, and the service and rollout rows that determine its number
         of instances. Raises NotFound, NotARow.
         """
-        service, rollout = (await self.service(name)).row, await self.rollout(name)
+        service = (await self.service(name)).row
+        rollout = await self.rollout(name)
         failed = any(
             each.release == service.release and each.status in _FAILED_STATUSES for each in rollout.deployments
         )
@@ -149,7 +150,8 @@ class ReleaseStore:
     async def can_skip_release_command(self, name: str) -> bool:
         """Whether redeploying the service's current releases may skip the release command. Raises NotFound, NotARow."""
         owner = await self.settings_owner(name)
-        number, rollout = (await self.service(owner)).row.release, await self.rollout(owner)
+        number = (await self.service(owner)).row.release
+        rollout = await self.rollout(owner)
         status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
         due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
         return not due or (await self.base_release(owner)).repeated
@@ -196,16 +198,18 @@ class ReleaseStore:
         """The hosts that may read the secrets of `owner`, by name. These are the hosts that have a public key, and may
         run at least one service of `group`. An empty `group` stands for the service `owner` alone.
         """
-        known: dict[str, str] = {}
+        trusted_keys: dict[str, str] = {}
         if await self.services.get(owner) is not None:
             key, newest = await self.keys.get(owner), await self.newest_release(owner)
-            known = ({} if key is None else key.row.readers) | ({} if newest is None else newest.readers)
-        releases = {name: msgspec.structs.replace(each, readers={}) for name, each in group.items()}
+            trusted_keys = ({} if key is None else key.row.readers) | ({} if newest is None else newest.readers)
+
+        # Without `readers`, a host does not refuse a release merely because it cannot read the secrets yet.
+        releases = {name: msgspec.structs.replace(release, readers={}) for name, release in group.items()}
         releases = releases or {owner: Release(ServiceSpec(), 0)}
         return {
-            host: SecretReader(status.public_key, known.get(host, status.public_key))
+            host: SecretReader(status.public_key, trusted_keys.get(host, status.public_key))
             for host, status in (await find_statuses(self._client)).items()
-            if status.public_key and not all(status.refuses(host, name, each) for name, each in releases.items())
+            if status.public_key and not all(status.refuses(host, name, release) for name, release in releases.items())
         }
 
     # -- writing
@@ -269,8 +273,8 @@ class ReleaseStore:
 
     async def is_being_removed(self, name: str) -> bool:
         """Whether a service was removed, and its instances are still ending."""
-        exists = txn.exists(self.rollouts.key(name)), ~txn.exists(self.services.key(name))
-        return (await self._client.txn(exists)).succeeded
+        only_rollout_remains = txn.exists(self.rollouts.key(name)), ~txn.exists(self.services.key(name))
+        return (await self._client.txn(only_rollout_remains)).succeeded
 
     async def _validate_release_group(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
         """Check that the releases in `group` may replace those in `replaced`. This checks the number of services, that
@@ -279,6 +283,7 @@ class ReleaseStore:
         owner = next(iter(group))
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
+
         for name, release in group.items():
             if features := features_added_after_v0_6(release):
                 await require_agent_version(self._client, *max(features.items(), key=lambda feature: feature[1]))
@@ -288,6 +293,7 @@ class ReleaseStore:
                 )
             if name != owner and other == name and len(await self.current_release_group_or_empty(name)) > 1:
                 raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
+
         if missing := [name for name in replaced if name not in group]:
             raise BadRequest(
                 f"{missing[0]!r} is a service of {owner!r} and would be left behind: "
@@ -305,13 +311,16 @@ class ReleaseStore:
         being deployed.
         """
         routes = [
-            (each.service_name, each.metadata.get("route", ""))
+            (instance.service_name, instance.metadata.get("route", ""))
             async for entry in instances_table(self._client).scan()
-            for each in entry.row.instances
-            if "release" not in each.metadata
+            for instance in entry.row.instances
+            if "release" not in instance.metadata
         ]
+
         for name, (service, rollout) in (await self.all_services()).items():
-            failed = {each.release for each in rollout.deployments if each.status is DeploymentStatus.FAILED}
+            failed = {
+                deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.FAILED
+            }
             keys = [release_key(name, number) for number in {rollout.good, service.release} - failed - {0}]
             releases = [await find_release(self._client, key) for key in keys]
             routes += [(name, release.spec.route) for release in releases if release is not None]
@@ -348,6 +357,7 @@ class ReleaseStore:
         """
         alive = {entry.key async for entry in hosts_table(self._client).scan()}
         statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
+
         highest = {name: 0 if entry is None else entry.row.release for name, entry in services.items()}
         for task in (task for status in statuses for task in status.tasks.values() if task.service_name in highest):
             highest[task.service_name] = max(highest[task.service_name], task.release)
@@ -363,18 +373,19 @@ class ReleaseStore:
     ) -> list[txn.Step]:
         if len(msgspec.json.encode(release)) > store_limits.VALUE_BYTES_MAX:
             raise BadRequest("the release is too large: it has too many packages, or too long a command")
+
         rollout = await self.rollout(name)
-        last = Service(0, 0) if before is None else with_serving_replicas(before.row, rollout)
+        serving = Service(0, 0) if before is None else with_serving_replicas(before.row, rollout)
         service = msgspec.structs.replace(
-            service_row_for(number, release.spec, desired_replicas(last.started(), rollout)),
-            held_range=(last.min_replicas, last.max_replicas),
+            service_row_for(number, release.spec, desired_replicas(serving.started(), rollout)),
+            held_range=(serving.min_replicas, serving.max_replicas),
             promoted=number if promoted else 0,
-            stopped=last.stopped,
+            stopped=serving.stopped,
         )
         return [self.releases.step(release_key(name, number), release), self.services.step(name, service)]
 
     async def _cleanup_steps(
-        self, numbers: Mapping[str, int], first: Release, *, with_settings: bool
+        self, numbers: Mapping[str, int], new_release: Release, *, with_settings: bool
     ) -> list[txn.Step]:
         """Transaction steps that delete old releases, and the bundles that only those releases used.
 
@@ -384,12 +395,16 @@ class ReleaseStore:
         owner, keys = next(iter(numbers)), list[bytes]()
         kept: list[Release] = []
         for name, number in reversed([*numbers.items()]):  # the owner last
-            if number <= limits.FLEET_RELEASES_KEPT and first.bundle is None:
+            if number <= limits.FLEET_RELEASES_KEPT and new_release.bundle is None:
                 continue
             stored = await self._stored_releases(name)
-            old = _outdated_releases(stored | {number: first}, (await self.rollout(name)).good)
+            old = _outdated_releases(stored | {number: new_release}, (await self.rollout(name)).good)
             keys[:0] = [self.releases.key(release_key(name, each)) for each in old]
-            kept = [first, *(release for each, release in stored.items() if each not in old)] if name == owner else []
+            kept = (
+                [new_release, *(release for each, release in stored.items() if each not in old)]
+                if name == owner
+                else []
+            )
         if not kept:
             return [txn.Delete(key) for key in keys[:DELETIONS_PER_TXN_MAX]]
         if with_settings:
@@ -442,10 +457,10 @@ def _check_route_is_free(name: str, route: str, routes: Sequence[tuple[str, str]
     """Raise BadRequest if another service has the same route. HAProxy would send all matching requests to only one of
     the two services.
     """
-    for other, taken in routes:
-        for each in route.split(" "):
-            if other != name and taken and _normalize_routes(taken) & _normalize_routes(each):
-                raise BadRequest(f"the route {each!r} belongs to the service {other!r}: change one of them first")
+    for other, other_route in routes:
+        for pattern in route.split(" "):
+            if other != name and other_route and _normalize_routes(other_route) & _normalize_routes(pattern):
+                raise BadRequest(f"the route {pattern!r} belongs to the service {other!r}: change one of them first")
 
 
 def _normalize_routes(routes: str) -> set[tuple[str, str]]:

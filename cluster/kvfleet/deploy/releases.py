@@ -413,8 +413,8 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
         """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
         if release.readers and not self.public_key:
             return "cannot read its secrets without the package cryptography (install it, and restart the agent)"
-        if release.readers and (known := release.readers.get(host)) != self.public_key:
-            if known is None:
+        if release.readers and (trusted_key := release.readers.get(host)) != self.public_key:
+            if trusted_key is None:
                 return "cannot read its secrets before the next deployment"
             return NEW_KEY.format(name=name, host=host)
         return ""
@@ -577,7 +577,8 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
     """Read the current status of every host. A row that cannot be decoded is skipped, since any host could write
     one.
     """
-    table, statuses = statuses_table(client), {}
+    table = statuses_table(client)
+    statuses = {}
     async for key, record in client.scan(prefix=STATUSES):
         with suppress(NotARow):
             entry = table.entry(key, record)
@@ -591,23 +592,28 @@ async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, 
     MembershipRefused if the host's agent is alive, and NotFound if the host is unknown.
     """
     validate_host_name(host)
-    alive, writer = hosts_table(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
-    instances, statuses = instances_table(client), statuses_table(client)
+    alive_key = hosts_table(client).key(host)
+    writer = EventWriter(client, SERVICE_EVENTS, quiet=True)
+    instances = instances_table(client)
+    statuses = statuses_table(client)
+
     while True:
-        if await client.get(alive) is not None:
+        if await client.get(alive_key) is not None:
             raise MembershipRefused(f"the agent of {host} is alive; first stop it on that host with 'kv agent --stop'")
         record = await client.get(instances.key(host))
         if record is None and await client.get(statuses.key(host)) is None:
             raise NotFound(f"no host {host!r} is known")
+
         removed = HostInstances(())
         with suppress(NotARow):
             removed = removed if record is None else instances.entry(instances.key(host), record).row
+
         unchanged = txn.mod_revision(instances.key(host)) == (0 if record is None else record.mod_revision)
         deletions = [txn.Delete(table.key(host)) for table in (instances, statuses)]
         deletions += [] if await client.get(DRAINS + host) is None else [txn.Delete(DRAINS + host)]
         if (
             await writer.write(
-                [~txn.exists(alive), unchanged], deletions, change_events(host, removed, HostInstances(()))
+                [~txn.exists(alive_key), unchanged], deletions, change_events(host, removed, HostInstances(()))
             )
         ).succeeded:
             return removed.instances
@@ -653,27 +659,33 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     validate_program(spec)
     if spec.health and spec.check.kind != "none":
         raise BadRequest("'health' is shorthand for 'check'; give only one of them")
+
     parse_routes(spec.route)
     if " " in spec.route and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
         raise BadRequest(f"the routes of a service have at most {limits.FLEET_TEXT_CHARS_MAX} characters together")
+
     if spec.python and not _PYTHON_VERSION.fullmatch(spec.python):
         raise BadRequest(f'python must be a version such as "3.12", not {spec.python!r}')
     if "\0" in spec.build + spec.release:
         raise BadRequest("a program's settings must not contain a zero byte")
     if len(spec.ports) > limits.FLEET_EXTRA_PORTS_MAX or not all(map(_PORT_NAME.fullmatch, spec.ports)):
         raise BadRequest(f'ports has at most {limits.FLEET_EXTRA_PORTS_MAX} names in lower case, as in ["metrics"]')
+
     if not spec.route and (options := [name for name in _ROUTE_OPTIONS if getattr(spec, name)]):
         raise BadRequest(f"{options[0]!r} needs a 'route'")
     _check_callers(spec)
+
     if spec.scaling is not None:
         check_policy(spec.scaling)
         if spec.single and spec.scaling.max_replicas:
             raise BadRequest("a 'single' service cannot be scaled")
         if spec.scaling.response_time_threshold_ms and not spec.route:
             raise BadRequest("'response_time_threshold_ms' needs a 'route': HAProxy measures it")
+
     check = spec.wanted_check or Check()
     if check.command:
         raise BadRequest("a command check is allowed only in the agent's configuration file, not in a deployment")
+    # A made-up instance shows whether the registry would accept the real ones.
     validate_instance(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
     strategy = spec.strategy
     for field, value, minimum, maximum in (

@@ -60,6 +60,7 @@ class LogResponder:
         self._wake = wake
         self._on_follow = on_follow
         self._watching = False
+        # By the public key of a request: its service and number of lines, and the time and text of its response.
         self._pending: dict[str, tuple[str, int]] = {}
         self._responses: dict[str, tuple[float, str]] = {}
 
@@ -84,12 +85,13 @@ class LogResponder:
         self._responses = {
             public_key: each for public_key, each in self._responses.items() if now - each[0] < _RESPONSE_TTL_S
         }
+
         while self._pending and len(self._responses) < _CONCURRENT_REQUESTS_MAX:
             public_key, (service, lines) = self._pending.popitem()
             logs = {
                 task_id: [line.decode(errors="replace") for line in last_lines(task_dir(task_id), lines)]
-                for task_id, each in sorted(tasks.items())
-                if each.service_name == service
+                for task_id, task in sorted(tasks.items())
+                if task.service_name == service
             }
             if logs:
                 text = msgspec.json.encode(trim_logs(logs))
@@ -104,6 +106,7 @@ class LogResponder:
                 continue
             self._pending.pop(request.public_key, None)
             self._pending[request.public_key] = name, min(max(0, request.lines), limits.FLEET_LOG_REQUEST_LINES_MAX)
+
         while len(self._pending) > _CONCURRENT_REQUESTS_MAX:
             del self._pending[next(iter(self._pending))]
         self._wake()
@@ -142,7 +145,7 @@ async def read_logs(
     `cryptography` is not installed.
     """
     key = PrivateKey()
-    alive = {each.key async for each in hosts_table(client).scan()}
+    alive = {entry.key async for entry in hosts_table(client).scan()}
     logs: dict[str, dict[str, list[str]] | None] = {
         host: None
         for host, status in (await find_statuses(client)).items()
@@ -151,6 +154,7 @@ async def read_logs(
     pending = logs.keys() & alive
     if not pending:
         return logs
+
     async with statuses_table(client).cache() as statuses:
         changed = asyncio.Event()
         statuses.on_change(lambda _: changed.set())

@@ -65,8 +65,12 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
     stops the command. Raises NotFound, JobFailed, CannotDecrypt.
     """
     host, release = await _choose_host(client, validate_service_name(name))
-    private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", job_requests_table(client)
-    request, loop = JobRequest(host, release, tuple(command), private.public), asyncio.get_running_loop()
+    private_key = PrivateKey()
+    key = f"{name}/run-{uuid.uuid4().hex[:12]}"
+    table = job_requests_table(client)
+    request = JobRequest(host, release, tuple(command), private_key.public)
+    loop = asyncio.get_running_loop()
+
     async with client.lease(_REQUEST_LEASE_S) as lease, client.watch(statuses_table(client).key(host)) as changes:
         await table.put(key, request, lease=lease.id)
         start_by = loop.time() + _START_TIMEOUT_S
@@ -74,7 +78,7 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
             entry = await statuses_table(client).get(host)
             job = (HostStatus() if entry is None else entry.row).jobs.get(key)
             if job is not None and job.offset == request.received:
-                output = private.open(job.output, output_seal_context(key, job.offset)) if job.output else b""
+                output = private_key.open(job.output, output_seal_context(key, job.offset)) if job.output else b""
                 write(output)
                 if job.problem:
                     raise JobFailed(f"the command on {host!r} {job.problem}")
@@ -83,12 +87,14 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
                 if output:
                     request = msgspec.structs.replace(request, received=request.received + len(output))
                     await table.put(key, request, lease=lease.id)
+
             if await hosts_table(client).get(host) is None:
                 raise JobFailed(f"the agent of {host!r} is not alive any more; the command may or may not have run")
             if job is None and loop.time() >= start_by:
                 raise JobFailed(
                     f"{host!r} has not started the command within {_START_TIMEOUT_S:g} s; see its agent's log"
                 )
+
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.FLEET_LEASE_S / 2):
                     await anext(changes)
@@ -99,7 +105,9 @@ async def _choose_host(client: AsyncClient, name: str) -> tuple[str, int]:
     rollout = await rollouts_table(client).get(name)
     if await services_table(client).get(name) is None or rollout is None or not rollout.row.good:
         raise NotFound(f"no release of {name!r} is complete: deploy it first")
-    alive, good = {entry.key async for entry in hosts_table(client).scan()}, rollout.row.good
+
+    alive = {entry.key async for entry in hosts_table(client).scan()}
+    good = rollout.row.good
     hosts = [
         host
         for host, status in (await find_statuses(client)).items()

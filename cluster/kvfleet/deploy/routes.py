@@ -63,9 +63,9 @@ def route_from_metadata(metadata: Mapping[str, str]) -> Route:
     option falls back to its default, and an invalid route raises BadRequest.
     """
 
-    def number(name: str, most: int) -> int:
+    def number(name: str, maximum: int) -> int:
         text = metadata.get(name, "")
-        return min(int(text), most) if text.isascii() and text.isdecimal() else 0
+        return min(int(text), maximum) if text.isascii() and text.isdecimal() else 0
 
     balance = metadata.get("balance", "")
     return Route(

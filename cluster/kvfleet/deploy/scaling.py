@@ -119,6 +119,8 @@ class DemandHistory:
             self._since_s = now_s
             self._peaks.clear()
         self._last_s = now_s
+
+        # An earlier sample that is no higher can never be the peak again.
         while self._peaks and self._peaks[-1][1] <= demand:
             self._peaks.pop()
         self._peaks.append((now_s, demand))
@@ -129,10 +131,11 @@ class DemandHistory:
 
 def check_policy(policy: ScalingPolicy) -> None:
     """Raises BadRequest for an invalid policy."""
-    least, most = policy.min_replicas, policy.max_replicas
+    minimum = policy.min_replicas
+    maximum = policy.max_replicas
     for valid, problem in (
         (
-            least == most == 0 or 1 <= least <= most <= limits.FLEET_REPLICAS_MAX,
+            minimum == maximum == 0 or 1 <= minimum <= maximum <= limits.FLEET_REPLICAS_MAX,
             f"the range of replicas must lie within 1-{limits.FLEET_REPLICAS_MAX}, the minimum first",
         ),
         (0 < policy.cpus < math.inf, "'cpus' must be above 0"),
@@ -148,18 +151,20 @@ def check_policy(policy: ScalingPolicy) -> None:
 
 def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) -> dict[str, LoadMetric]:
     """Aggregate the load reports of all hosts into the metrics that `policy` uses. Metrics without data are omitted."""
-    loads, figures = [*loads], []
-    if measured := sum(each.instances for each in loads):
-        cpus = sum(each.instances * each.cpus for each in loads) / measured
+    loads = [*loads]
+    figures = []
+    if measured := sum(load.instances for load in loads):
+        cpus = sum(load.instances * load.cpus for load in loads) / measured
         figures.append(LoadMetric(CPU, cpus / policy.cpus, policy.cpu_threshold))
         if memory_mib:
-            memory = sum(each.instances * each.memory_mib for each in loads) / measured
+            memory = sum(load.instances * load.memory_mib for load in loads) / measured
             figures.append(LoadMetric(MEMORY, memory / memory_mib, policy.memory_threshold))
-    times = [(each.response_ms, each.requests_per_s) for each in loads if each.response_ms is not None]
+
+    times = [(load.response_ms, load.requests_per_s) for load in loads if load.response_ms is not None]
     if policy.response_time_threshold_ms and times:
         mean = sum(ms * rate for ms, rate in times) / (sum(rate for _, rate in times) or 1)
         figures.append(LoadMetric(RESPONSE, mean, policy.response_time_threshold_ms))
-    return {each.name: each for each in figures}
+    return {metric.name: metric for metric in figures}
 
 
 def scaled_up(policy: ScalingPolicy, replicas: int) -> int:
@@ -178,18 +183,25 @@ def _multiply_rounding_up(replicas: int, factor: float) -> int:
 
 def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: DemandHistory, now_ms: int) -> Scaled:
     """Return the new scaling decision, or `before` if it still holds. Call it about once a second."""
-    replicas, age_s = before.replicas, abs(now_ms - before.at_ms) / 1000
+    replicas = before.replicas
+    age_s = abs(now_ms - before.at_ms) / 1000
     peak = history.peak(_instances_needed(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
         return before
-    below = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
-    tried = {name: each for name, each in before.tried.items() if name not in below}
-    target, reason = replicas, ""
+
+    within_threshold = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
+    tried = {name: reading for name, reading in before.tried.items() if name not in within_threshold}
+
+    target = replicas
+    reason = ""
     if (cause := _scale_up_cause(seen, tried)) is not None:
         if seen.measured >= replicas or age_s >= limits.FLEET_SCALE_STEP_S_MAX:
-            target, reason = scaled_up(policy, replicas), str(cause)
+            target = scaled_up(policy, replicas)
+            reason = str(cause)
     elif seen.may_shrink and peak <= _UTILIZATION_AFTER_SCALE_DOWN_MAX * scaled_down(policy, replicas):
-        target, reason = scaled_down(policy, replicas), f"the load needs {peak:.1f} instances"
+        target = scaled_down(policy, replicas)
+        reason = f"the load needs {peak:.1f} instances"
+
     if policy.dry_run:
         would = 0 if target == replicas else target
         return before if would == before.would else Scaled(replicas, now_ms, reason, would)
@@ -214,11 +226,11 @@ def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, f
     """The metric that calls for scaling up, if any. Instances without metrics count as idle. A metric is ignored if the
     last scale-up that it caused did not help.
     """
-    known = observation.measured / max(observation.measured, observation.serving, 1)
+    measured_share = observation.measured / max(observation.measured, observation.serving, 1)
     causes = [
         metric
         for name, metric in observation.figures.items()
-        if metric.ratio * (1 if name == RESPONSE else known) > 1
+        if metric.ratio * (1 if name == RESPONSE else measured_share) > 1
         and (name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name]))
     ]
     return max(causes, key=lambda metric: metric.ratio, default=None)

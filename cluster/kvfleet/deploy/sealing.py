@@ -46,7 +46,8 @@ class PrivateKey:
         """Decrypt a box that was sealed for this key. Raises CannotDecrypt."""
         try:
             data = base64.b64decode(box, validate=True)
-            ephemeral_public, sealed = data[:KEY_BYTES], data[KEY_BYTES:]
+            ephemeral_public = data[:KEY_BYTES]
+            sealed = data[KEY_BYTES:]
             shared = self._key.exchange(_load_public_key(ephemeral_public))
             cipher = _derive_cipher(shared, ephemeral_public, base64.b64decode(self.public))
             return cipher.open(bytes(NONCE_BYTES), sealed, context.encode())
@@ -60,7 +61,8 @@ def seal(public: str, plain: bytes, context: str) -> str:
     for an invalid key.
     """
     x25519, _, _ = _import_cryptography()
-    ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
+    ephemeral = x25519.X25519PrivateKey.generate()
+    recipient = base64.b64decode(public, validate=True)
     ephemeral_public: bytes = ephemeral.public_key().public_bytes_raw()
     # Each ephemeral key is used once, so a constant nonce is safe.
     cipher = _derive_cipher(ephemeral.exchange(_load_public_key(recipient)), ephemeral_public, recipient)
@@ -89,6 +91,7 @@ def load_or_create_key(path: str) -> PrivateKey | None:
     """
     if not installed():
         return None
+
     try:
         with open(path, "rb") as file:
             raw = file.read()
@@ -99,6 +102,7 @@ def load_or_create_key(path: str) -> PrivateKey | None:
             return PrivateKey(raw)
         except ValueError:
             raise CannotDecrypt(f"{path} is not a key. Move it away, and this host generates a new one") from None
+
     key = PrivateKey()
     write_atomically(Path(path), key.private, mode=0o600)
     return key

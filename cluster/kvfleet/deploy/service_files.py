@@ -40,22 +40,25 @@ def read(path: Path) -> ServiceFile:
         raise BadRequest(f"{path}: {error}") from None
     except msgspec.ValidationError:
         raise BadRequest(f"{path}: settings belong in [app] or [service.NAME], each a table") from None
+
     tables = {name: _merge_with_defaults(defaults, overrides, path) for name, overrides in services.items()}
     return ServiceFile(tables, "app" in document)
 
 
 def _merge_with_defaults(defaults: dict[str, Any], overrides: dict[str, Any], path: Path) -> dict[str, Any]:
-    both = [
+    tables_in_both = [
         name
         for name in _TABLES_MERGED_WITH_DEFAULTS
         if isinstance(defaults.get(name), dict) and isinstance(overrides.get(name), dict)
     ]
-    table = defaults | overrides | {name: defaults[name] | overrides[name] for name in both}
+    table = defaults | overrides | {name: defaults[name] | overrides[name] for name in tables_in_both}
+
     if not isinstance(source := table.get(SOURCE_FIELD, ""), str):
         raise BadRequest(f"{path}: {SOURCE_FIELD!r} must be a folder, a wheel or a git URL, in quotes")
     for option in BUILD_OPTIONS:
-        if not isinstance(values := table.get(option, []), list) or not all(isinstance(each, str) for each in values):
+        if not isinstance(values := table.get(option, []), list) or not all(isinstance(name, str) for name in values):
             raise BadRequest(f'{path}: {option!r} must be a list of names in quotes, such as ["a", "b"]')
+
     if source and "git+" not in source:
         table[SOURCE_FIELD] = str((path.parent / source).resolve())
     return table
