@@ -46,7 +46,9 @@ class Autoscaler:
             scaled = Scaled(replicas, now_ms, f"the range is {policy.min_replicas}-{policy.max_replicas}")
 
         loads = [host.status.load[name] for host in hosts.values() if host.alive and name in host.status.load]
-        figures = self.figures[name] = aggregate_metrics(policy, spec.memory_mib, loads)
+        figures = aggregate_metrics(policy, spec.memory_mib, loads)
+        self.figures[name] = figures
+
         if rollout.good and not frozen:
             silent_proxy = any(host.status.proxy is not None and not host.alive for host in hosts.values())
             response_time_unknown = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)

@@ -231,9 +231,8 @@ class Controller(ElectedWorker):
         serving_spec = release_of(rollout.good or service.release).spec
         frozen = self._registry.widespread_outage
         updated = self.autoscaler.step(name, service, rollout, serving_spec, hosts, now_ms, frozen=frozen)
-        updated, runs = step(
-            name, service, updated, release_of, hosts, now_ms, self._peer_deployments(name, release_of(service.release))
-        )
+        peers = self._peer_deployments(name, release_of(service.release))
+        updated, runs = step(name, service, updated, release_of, hosts, now_ms, peers)
         if updated == rollout and not runs:
             return
 
@@ -288,9 +287,8 @@ class Controller(ElectedWorker):
         table = assignments_table(self._client)
         compare = [election.guard, *compare]
         for host, run in sorted(runs.items())[:_HOSTS_PER_TXN_MAX]:
-            compare.append(
-                txn.mod_revision(table.key(host)) == (self._runs[host].revision if host in self._runs else 0)
-            )
+            cached_revision = self._runs[host].revision if host in self._runs else 0
+            compare.append(txn.mod_revision(table.key(host)) == cached_revision)
             steps.append(table.step(host, run))
 
         result = await self._writer.write(compare, steps, events)

@@ -3,6 +3,18 @@
 `step` is a pure function from the current rows of the store to the desired ones. All state is in the rows, so its
 caller can be replaced between any two steps.
 
+A deployment goes through these states:
+
+    from          to            when
+    pending       in_progress   its hosts have prepared the release, and the release command has succeeded
+    in_progress   success       the desired instances are ready, and no old one is assigned
+    either        rollback      `_find_failure` finds a failure
+    either        failed        a newer release is deployed
+    success       rollback      it fails during probation (rule 3), or another service of its application fails
+    rollback      failed        the last complete release is restored, or `deadline_s` has passed again
+
+The rules:
+
 1. Every host that will run a release prepares it first. A host that cannot is skipped, and the others take its share.
    If none can, the deployment fails before anything has changed.
 2. An old instance is stopped only if enough others are ready: the desired number less `max_unavailable`. An instance is
@@ -58,6 +70,7 @@ from kvfleet.deploy.releases import (
 from kvfleet.deploy.reports import proxy_check_problem
 
 _UNREPORTED_TASK_STATUS: Final = TaskStatus("", 0)
+_PREPARED: Final = ""  # the value in `HostStatus.prepared` for success; any other is the reason for a failure
 _ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 
 
@@ -125,18 +138,21 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _StepPlan:
-    """Collects the changes that one rollout step makes to the hosts' assignments. `skipped`: the hosts that could not
-    prepare the newest release.
-    """
+    """Collects the changes that one rollout step makes to the hosts' assignments."""
 
     name: str
+    """The name of the service."""
     hosts: Mapping[str, HostState]
     runs: dict[str, HostRun] = field(default_factory=dict)
+    """The new assignments, of only those hosts whose assignments change."""
     given_up: Mapping[str, str] = field(default_factory=dict)
+    """The crashing instances that are replaced elsewhere, each with its host (rule 5)."""
     skipped: Mapping[str, str] = field(default_factory=dict)
+    """The hosts that could not prepare the newest release, each with the reason."""
     peers: applications.Peers = field(default_factory=dict)
 
     def host_run(self, host: str) -> HostRun:
+        """The host's assignments, including the changes of this step so far."""
         return self.runs.get(host, self.hosts[host].run)
 
     def eligible_hosts(self, release: Release) -> list[str]:
@@ -148,25 +164,30 @@ class _StepPlan:
         ]
 
     def assign_task(self, host: str, release: int) -> None:
-        taken = {
-            task_id
-            for name, each in self.hosts.items()
-            for task_id in (*self.host_run(name).tasks, *each.status.tasks, *each.status.taken)
-        } | self.given_up.keys()
-        number = next(n for n in range(1, len(taken) + 2) if f"{self.name}-{release}-{n}" not in taken)
-        tasks = self.host_run(host).tasks | {f"{self.name}-{release}-{number}": Assigned(self.name, release)}
+        tasks = self.host_run(host).tasks | {self._unused_task_id(release): Assigned(self.name, release)}
         self.runs[host] = msgspec.structs.replace(self.host_run(host), tasks=tasks)
 
+    def _unused_task_id(self, release: int) -> str:
+        used_ids = set(self.given_up)
+        for name, host in self.hosts.items():
+            used_ids.update(self.host_run(name).tasks, host.status.tasks, host.status.taken)
+
+        number = 1
+        while (task_id := f"{self.name}-{release}-{number}") in used_ids:
+            number += 1
+        return task_id
+
     def unassign_task(self, task: AssignedTask) -> None:
-        tasks = {task_id: each for task_id, each in self.host_run(task.host).tasks.items() if task_id != task.task_id}
+        tasks = dict(self.host_run(task.host).tasks)
+        tasks.pop(task.task_id, None)
         self.runs[task.host] = msgspec.structs.replace(self.host_run(task.host), tasks=tasks)
 
-    def unassign_from_lost_hosts(self, *, removed: bool = False) -> None:
+    def unassign_from_lost_hosts(self, *, only_removed: bool = False) -> None:
         """Unassign the instances on lost hosts. A host that comes back then stops these instances, which have been
-        replaced elsewhere. If `removed` is set, only hosts that were removed from the fleet are affected.
+        replaced elsewhere. `only_removed`: leave alone the hosts that are still part of the fleet.
         """
         for host_name, host in self.hosts.items():
-            if host.lost and (host.removed or not removed):
+            if host.lost and (host.removed or not only_removed):
                 self.unassign_all_from_host(host_name)
 
     def unassign_all_from_host(self, host: str) -> None:
@@ -181,7 +202,7 @@ class _StepPlan:
         chosen = set(chosen)
         for host in self.hosts:
             run = self.host_run(host)
-            others = tuple(each for each in run.prepare if each.rpartition("/")[0] != self.name)
+            others = self._of_other_services(run.prepare)
             prepare = (*others, key) if host in chosen else others
             if {*prepare} != {*run.prepare}:
                 self.runs[host] = msgspec.structs.replace(run, prepare=prepare)
@@ -192,9 +213,19 @@ class _StepPlan:
         """
         for host in self.hosts:
             run = self.host_run(host)
-            others = tuple(each for each in run.jobs if each.rpartition("/")[0] != self.name)
-            if {*(jobs := (*others, key) if host == chosen else others)} != {*run.jobs}:
+            others = self._of_other_services(run.jobs)
+            jobs = (*others, key) if host == chosen else others
+            if {*jobs} != {*run.jobs}:
                 self.runs[host] = msgspec.structs.replace(run, jobs=jobs)
+
+    def cancel_preparations(self) -> None:
+        self.request_preparation((), "")
+
+    def cancel_release_commands(self) -> None:
+        self.assign_release_command("", "")
+
+    def _of_other_services(self, release_keys: Iterable[str]) -> tuple[str, ...]:
+        return tuple(key for key in release_keys if key.rpartition("/")[0] != self.name)
 
 
 def releases_needed(service: Service, rollout: Rollout, now_ms: int) -> set[int]:
@@ -231,28 +262,37 @@ def step(
     if target := _replica_targets(service, rollout, release)[0].release:
         plan.skipped = rollout.latest.skipped if target == service.release else {}
         rollout = _mark_crashing_tasks_to_move(rollout, target, release_of(target), tasks, plan)
+
     if (failure := _find_failure(service, rollout, release, tasks, plan, now_ms)) is not None:
-        rollout, plan.skipped = (_with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {})
+        rollout = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, failure.reason, failure.log)
+        plan.skipped = {}
         if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
             return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
+
+    # No instance starts or stops while the deployment is pending (rules 1 and 8).
     if rollout.latest.status is DeploymentStatus.PENDING:
         rollout = _advance_pending_deployment(rollout, release, desired_replicas(service, rollout), plan, now_ms)
-    pending = rollout.latest.status is DeploymentStatus.PENDING
-    plan.assign_release_command(rollout.latest.job_host if pending else "", release_key(name, service.release))
-    if pending:
+    if rollout.latest.status is DeploymentStatus.PENDING:
+        plan.assign_release_command(rollout.latest.job_host, release_key(name, service.release))
         return rollout, plan.runs
+
+    plan.cancel_release_commands()
     if rollout.latest.status is not DeploymentStatus.IN_PROGRESS:
-        plan.request_preparation((), "")
-    ready = sum(task.ready and task.release == service.release for task in tasks)
-    rollout = trials.advance(service, rollout, release, ready, _proxy_reports(plan), now_ms)
+        plan.cancel_preparations()
+
+    ready_count = sum(task.ready and task.release == service.release for task in tasks)
+    rollout = trials.advance(service, rollout, release, ready_count, _proxy_reports(plan), now_ms)
     tasks = _stop_excluded_releases(service, rollout, tasks, plan)
-    complete = (
-        _converge_all_targets(_replica_targets(service, rollout, release), release_of, tasks, plan)
-        and not rollout.on_trial
-    )
+    targets_reached = _converge_all_targets(_replica_targets(service, rollout, release), release_of, tasks, plan)
+
+    complete = targets_reached and not rollout.on_trial
     if complete:
-        plan.unassign_from_lost_hosts(removed=True)
-    return _finish_if_done(rollout, release, complete, plan, now_ms), plan.runs
+        plan.unassign_from_lost_hosts(only_removed=True)
+    if rollout.latest.status is DeploymentStatus.IN_PROGRESS:
+        rollout = _succeed_if_complete(rollout, complete, plan.peers, now_ms)
+    elif rollout.latest.status is DeploymentStatus.ROLLBACK:
+        rollout = _end_rollback_if_due(rollout, release, complete, now_ms)
+    return rollout, plan.runs
 
 
 def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, HostRun]]:
@@ -260,8 +300,8 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
     of the hosts that still refer to the service. A lost host stops its instances when it comes back.
     """
     plan = _StepPlan(name, hosts)
-    plan.request_preparation((), "")
-    plan.assign_release_command("", "")
+    plan.cancel_preparations()
+    plan.cancel_release_commands()
 
     must_wait = False
     for host_name, host in hosts.items():
@@ -269,8 +309,11 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
             must_wait = True  # it may still run on this host, which does not report
         else:
             plan.unassign_all_from_host(host_name)
-            must_wait = must_wait or not (host.acknowledged or host.lost)
-    return not must_wait and not plan.runs and not _has_unassigned_processes(plan), plan.runs
+            if not host.acknowledged and not host.lost:
+                must_wait = True
+
+    all_stopped = not must_wait and not plan.runs and not _has_unassigned_processes(plan)
+    return all_stopped, plan.runs
 
 
 # -- the states of a deployment
@@ -300,32 +343,32 @@ def _update_deployment(rollout: Rollout, **fields: Any) -> Rollout:
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
 
 
-def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _StepPlan, now_ms: int) -> Rollout:
-    """Finish the newest deployment if its replica targets are reached (`complete`), or if its rollback has missed the
-    deadline.
+def _succeed_if_complete(rollout: Rollout, complete: bool, peers: applications.Peers, now_ms: int) -> Rollout:
+    """End a deployment that is in progress, once its replica targets are reached (`complete`), and so are those of the
+    other services of its application.
     """
-    latest = rollout.latest
-    if latest.status is DeploymentStatus.IN_PROGRESS:
-        # e.g. scaled up while waiting for peers: restart the deadline
-        if not complete and latest.stage is Stage.COMPLETE:
-            return _update_deployment(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
-        if not complete or not applications.all_peers_complete(plan.peers):
-            return (
-                _update_deployment(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED)
-                if plan.peers
-                else rollout
-            )
-        rollout = msgspec.structs.replace(rollout, good=latest.release, previous=rollout.good)
+    if complete and applications.all_peers_complete(peers):
+        rollout = msgspec.structs.replace(rollout, good=rollout.latest.release, previous=rollout.good)
         return _with_status(rollout, DeploymentStatus.SUCCESS, now_ms, trials.completion_note(rollout))
-    overdue = now_ms - latest.updated_at_ms >= 1000 * release.spec.strategy.deadline_s
-    if latest.status is DeploymentStatus.ROLLBACK and (complete or overdue):
-        reason = (
-            latest.reason
-            if complete
-            else f"{latest.reason}; the rollback to release {rollout.good} has not completed either"
-        )
-        return _with_status(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
+
+    if not complete and rollout.latest.stage is Stage.COMPLETE:
+        # For example, it was scaled up while it waited for its peers. The deadline starts again.
+        return _update_deployment(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
+    if peers:
+        return _update_deployment(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED)
     return rollout
+
+
+def _end_rollback_if_due(rollout: Rollout, release: Release, complete: bool, now_ms: int) -> Rollout:
+    """Report the deployment as failed once its rollback is `complete`, or has missed the deadline."""
+    latest = rollout.latest
+    if complete:
+        reason = latest.reason
+    elif now_ms - latest.updated_at_ms >= 1000 * release.spec.strategy.deadline_s:
+        reason = f"{latest.reason}; the rollback to release {rollout.good} has not completed either"
+    else:
+        return rollout
+    return _with_status(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
 
 
 def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
@@ -410,7 +453,7 @@ def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, 
 
     timeout_s = release.spec.strategy.deadline_s / 2
     overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * timeout_s
-    if overdue and not latest.skipped and "" in results.values():
+    if overdue and not latest.skipped and _PREPARED in results.values():
         slow = [name for name, problem in results.items() if problem is None and key in plan.host_run(name).prepare]
         skipped |= dict.fromkeys(slow, f"not done within {timeout_s:g} s")
     return _update_deployment(rollout, skipped=skipped | latest.skipped)
@@ -422,22 +465,34 @@ def _advance_pending_deployment(
     """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
     latest = rollout.latest
     key = release_key(plan.name, rollout.latest.release)
-    has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
-    if not _prepare_on_hosts(latest.release, release, max(replicas, has_job), plan):
+    has_command = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
+    if has_command:
+        replicas = max(replicas, 1)  # the command needs a prepared host, even if no instance will run
+    if not _prepare_on_hosts(latest.release, release, replicas, plan):
         return _update_deployment(rollout, stage=Stage.WORKING)
 
     if plan.peers:
         rollout = _update_deployment(rollout, stage=Stage.PREPARED)
     if not applications.may_start(plan.name, release, plan.peers):
         return rollout
-    if has_job and not latest.job_host:
-        jobs = [each for host in plan.hosts.values() if not host.lost for each in host.status.jobs.items()]
-        if any(re.fullmatch(rf"{plan.name}/\d+", name) and not job.ended for name, job in jobs):
+
+    if has_command and not latest.job_host:
+        if _is_release_command_running(plan):
             return rollout
         return _update_deployment(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
-    if has_job and _release_command_status(latest.job_host, key, plan).code != 0:
+    if has_command and _release_command_status(latest.job_host, key, plan).code != 0:
         return rollout
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
+
+
+def _is_release_command_running(plan: _StepPlan) -> bool:
+    """Whether a host that is not lost still runs the release command of any release of the service."""
+    return any(
+        re.fullmatch(rf"{plan.name}/\d+", key) and not job.ended  # the jobs of `kv run` have other keys
+        for host in plan.hosts.values()
+        if not host.lost
+        for key, job in host.status.jobs.items()
+    )
 
 
 def _release_command_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
@@ -452,11 +507,12 @@ def _prepare_on_hosts(number: int, release: Release, replicas: int, plan: _StepP
     """Ask the hosts that will run the release to prepare it. Returns True once all of them have prepared it."""
     chosen = _choose_hosts(release, replicas, plan, ())
     key = release_key(plan.name, number)
-    if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
-        host.status.prepared.get(key) == "" for host in plan.hosts.values()
-    ):  # otherwise it is probably broken, and no further host tries
+    prepared_hosts = {name for name, host in plan.hosts.items() if host.status.prepared.get(key) == _PREPARED}
+
+    is_probably_broken = not prepared_hosts and len(plan.skipped) >= limits.FLEET_PREPARE_FAILURES_MAX
+    if not is_probably_broken:
         plan.request_preparation(chosen, key)
-    return len(chosen) == replicas and all(plan.hosts[each].status.prepared.get(key) == "" for each in chosen)
+    return len(chosen) == replicas and prepared_hosts.issuperset(chosen)
 
 
 # -- failures
@@ -469,39 +525,61 @@ def _find_failure(
     of its application, its release command, its preparation, a failed or crashing instance, or the deadline.
     """
     latest = rollout.latest
-    new = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
-    undecided = latest.status in _ACTIVE_STATUSES or _on_probation(service, rollout, now_ms)
-    if undecided and (reason := trials.failure_reason(rollout, release, _proxy_reports(plan), now_ms)):
-        return Failure(reason)
-    if latest.status in (*_ACTIVE_STATUSES, DeploymentStatus.SUCCESS) and (
-        among_peers := applications.first_peer_failure(plan.peers)
-    ):
-        return Failure(*among_peers)
-    if latest.status not in _ACTIVE_STATUSES:
-        return _crash_loop_failure(new) if _on_probation(service, rollout, now_ms) else None
-    if failure := _release_command_failure(latest, release, plan, now_ms):
-        return failure
-    new = [task for task in new if task.host not in plan.skipped]
-    if failure := _preparation_failure(release_key(plan.name, service.release), release, plan) or _crash_loop_failure(
-        new
-    ):
-        return failure
-    for task in new:
-        if task.status.crashing and not _host_may_be_at_fault(task, new):
+    is_active = latest.status in _ACTIVE_STATUSES
+    on_probation = _on_probation(service, rollout, now_ms)
+    new_tasks = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
+
+    # These causes can also undo a deployment that has succeeded.
+    trial_problem = trials.failure_reason(rollout, release, _proxy_reports(plan), now_ms)
+    if trial_problem and (is_active or on_probation):
+        return Failure(trial_problem)
+    peer_failure = applications.first_peer_failure(plan.peers)
+    if peer_failure and (is_active or latest.status is DeploymentStatus.SUCCESS):
+        return Failure(*peer_failure)
+    if not is_active:
+        return _crash_loop_failure(new_tasks) if on_probation else None
+
+    new_tasks = [task for task in new_tasks if task.host not in plan.skipped]
+    return (
+        _release_command_failure(latest, release, plan, now_ms)
+        or _preparation_failure(release_key(plan.name, service.release), release, plan)
+        or _crash_loop_failure(new_tasks)
+        or _crashing_task_failure(new_tasks)
+        or _deadline_failure(service, rollout, release, new_tasks, plan, now_ms)
+    )
+
+
+def _crashing_task_failure(tasks: Sequence[AssignedTask]) -> Failure | None:
+    """A failure if one instance has failed or keeps crashing, unless its host may still turn out to be the cause."""
+    for task in tasks:
+        if task.status.crashing and not _host_may_be_at_fault(task, tasks):
             return _task_failure(task)
-    waited_s = (now_ms - latest.updated_at_ms - trials.watch_elapsed_ms(rollout, now_ms)) / 1000
-    deadline_s = release.spec.strategy.deadline_s
+    return None
+
+
+def _deadline_failure(
+    service: Service, rollout: Rollout, release: Release, new_tasks: list[AssignedTask], plan: _StepPlan, now_ms: int
+) -> Failure | None:
+    """A failure if the deadline has passed. If no host may run the release, FLEET_LEASE_S is long enough to wait."""
+    waited_s = (now_ms - rollout.latest.updated_at_ms - trials.watch_elapsed_ms(rollout, now_ms)) / 1000
     if desired_replicas(service, rollout) and not plan.eligible_hosts(release) and waited_s >= limits.FLEET_LEASE_S:
-        alive = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
-        return Failure(no_eligible_host_message(plan.name, release, alive))
-    if _waits_for_peer_services(latest, release, plan):  # they have deadlines of their own
+        live_hosts = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
+        return Failure(no_eligible_host_message(plan.name, release, live_hosts))
+    if _waits_for_peer_services(rollout.latest, release, plan):  # they have deadlines of their own
         return None
-    if waited_s < deadline_s + release.spec.strategy.min_ready_s * (1 + sum(task.ready for task in new)):
+
+    # The deadline is extended by `min_ready_s` for each instance that is ready, and for the next one.
+    strategy = release.spec.strategy
+    ready_count = sum(task.ready for task in new_tasks)
+    if waited_s < strategy.deadline_s + strategy.min_ready_s * (1 + ready_count):
         return None
-    if (waiting := next((task for task in new if not task.ready), None)) is None:
-        return Failure(f"not ready within {deadline_s:g} s")
-    reason, log = _task_failure(waiting)
-    return Failure(f"not ready within {deadline_s:g} s: {reason}", log)
+
+    reason = f"not ready within {strategy.deadline_s:g} s"
+    for task in new_tasks:
+        if not task.ready:
+            cause = _task_failure(task)
+            return Failure(f"{reason}: {cause.reason}", cause.log)
+    return Failure(reason)
 
 
 def _waits_for_peer_services(latest: Deployment, release: Release, plan: _StepPlan) -> bool:
@@ -539,7 +617,7 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible_hosts(release)}
     remaining = [problem for name, problem in results.items() if name not in plan.skipped]
     failed = {name: problem for name, problem in results.items() if problem}
-    if remaining and ("" in remaining or len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX):
+    if remaining and (_PREPARED in remaining or len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX):
         return None
     if any(key in plan.host_run(name).prepare for name in results if name not in plan.skipped):
         return None  # a host is still working on it, and may succeed
@@ -568,9 +646,9 @@ def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> 
     starting, and none of them has crashed or failed.
     """
     others = [other for other in tasks if other.host != task.host]
-    return any(not other.status.ready for other in others) and not any(
-        other.status.crashes or other.status.failed for other in others
-    )
+    some_are_starting = any(not other.status.ready for other in others)
+    some_have_failed = any(other.status.crashes or other.status.failed for other in others)
+    return some_are_starting and not some_have_failed
 
 
 def _mark_crashing_tasks_to_move(
@@ -586,10 +664,14 @@ def _mark_crashing_tasks_to_move(
     current = [task for task in tasks if task.release == target and task.task_id not in given_up]
     eligible = {*plan.eligible_hosts(release)} - plan.skipped.keys()
 
-    for task in [task for task in current if task.status.crashing and plan.hosts[task.host].alive]:
+    for task in current:
+        if not task.status.crashing or not plan.hosts[task.host].alive:
+            continue
         others = [other for other in current if other.host != task.host]
-        alone = not others and rollout.good == target
-        if (alone or any(other.stable for other in others)) and eligible - {task.host, *given_up.values()}:
+        is_alone = not others and rollout.good == target
+        is_stable_elsewhere = any(other.stable for other in others)
+        untried_hosts = eligible - {task.host, *given_up.values()}
+        if untried_hosts and (is_alone or is_stable_elsewhere):
             given_up[task.task_id] = task.host
 
     plan.given_up = given_up
@@ -605,24 +687,26 @@ def _choose_hosts(release: Release, count: int, plan: _StepPlan, tasks: Iterable
     release; the release's fixed port is free on it; it has the fewest instances of other services.
     """
     eligible = plan.eligible_hosts(release)
-    release_counts = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
-    assigned = {
-        host: Counter(each.service_name == plan.name for each in plan.host_run(host).tasks.values())
-        for host in release_counts
-    }
-    for task in tasks:
-        if task.host in release_counts:
-            release_counts[task.host] += 1
+    candidates = [host for host in eligible if host not in plan.skipped] or eligible
+    if not candidates:
+        return []
+
     avoided = {*plan.given_up.values()}
+    release_counts = Counter(task.host for task in tasks)
+    service_counts = {
+        host: sum(task.service_name == plan.name for task in plan.host_run(host).tasks.values()) for host in candidates
+    }
 
     def rank(host: str) -> tuple[bool, bool, int, bool, int, str]:
-        port_held = release.spec.exact_port and assigned[host][True] > 0
-        return plan.hosts[host].draining, host in avoided, release_counts[host], port_held, assigned[host][False], host
+        port_held = release.spec.exact_port and service_counts[host] > 0
+        other_services_count = len(plan.host_run(host).tasks) - service_counts[host]
+        return plan.hosts[host].draining, host in avoided, release_counts[host], port_held, other_services_count, host
 
-    chosen: list[str] = []
-    for _ in range(count if release_counts else 0):
-        chosen.append(min(release_counts, key=rank))
-        release_counts[chosen[-1]] += 1
+    chosen = []
+    for _ in range(count):
+        best = min(candidates, key=rank)
+        chosen.append(best)
+        release_counts[best] += 1
     return chosen
 
 
@@ -675,25 +759,28 @@ def _converge(
     moving = {*plan.given_up, *_tasks_to_move(target, release, tasks, plan)}
     new = [task for task in tasks if task.release == target and task.task_id not in moving]
     old = [task for task in tasks if task.release != target or task.task_id in moving]
-    strategy = release.spec.strategy
     if release.spec.single:
         plan.unassign_from_lost_hosts()
+
     if release.spec.one_at_a_time:
         for task in old:
             plan.unassign_task(task)
         if old or _has_unassigned_processes(plan):
             return False
-        to_start, min_ready = replicas - len(new), 0
+        start_count = replicas - len(new)
+        min_ready = 0
     else:
-        enough = sum(task.ready for task in new) >= replicas
-        target_total = replicas if enough else max(replicas, serving_replicas)
-        to_start, min_ready = (
-            min(replicas - len(new), target_total + strategy.max_surge - len(tasks)),
-            target_total - strategy.max_unavailable,
-        )
-    for host in _choose_hosts(release, to_start, plan, new):
+        # If the new release has fewer instances, the old number is kept up until they are all ready.
+        new_are_ready = sum(task.ready for task in new) >= replicas
+        desired_total = replicas if new_are_ready else max(replicas, serving_replicas)
+        strategy = release.spec.strategy
+        start_count = min(replicas - len(new), desired_total + strategy.max_surge - len(tasks))
+        min_ready = desired_total - strategy.max_unavailable
+
+    for host in _choose_hosts(release, start_count, plan, new):
         plan.assign_task(host, target)
-    surplus = _most_crowded_first(new, new)[: max(0, len(new) - replicas)] if len(new) > replicas else []
+
+    surplus = _most_crowded_first(new, new)[: len(new) - replicas] if len(new) > replicas else []
     for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _tasks_blocking_ports(old, new):
         plan.unassign_task(task)
     return not old and len(new) == replicas and all(task.ready for task in new)
@@ -714,9 +801,12 @@ def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], pla
         return []
 
     ready = [task for task in tasks if task.ready]  # only these, so that the choice holds while its successor starts
+    if not ready:
+        return []
     counts = Counter(task.host for task in ready)
-    crowded = _most_crowded_first(ready, ready)[:1]
-    return [task.task_id for task in crowded if counts[task.host] - min(counts[host] for host in returning) >= 2]
+    most_crowded = _most_crowded_first(ready, ready)[0]
+    imbalance = counts[most_crowded.host] - min(counts[host] for host in returning)
+    return [most_crowded.task_id] if imbalance >= 2 else []
 
 
 def _tasks_to_stop(
@@ -724,15 +814,19 @@ def _tasks_to_stop(
 ) -> list[AssignedTask]:
     """The instances in `old` and `surplus` that can be stopped now, leaving at least `min_ready` ready instances."""
     obsolete = [*_most_crowded_first(old, tasks), *surplus]
-    starting = sum(not task.ready for task in tasks if task not in obsolete)
+
+    # An unready old instance may be about to get ready, so it stays if `min_ready` needs it. Crashing ones stop first.
+    starting_count = sum(not task.ready for task in tasks if task not in obsolete)
+    unneeded_count = max(0, len(tasks) - len(surplus) - starting_count - min_ready)
     unready = sorted((task for task in old if not task.status.ready), key=lambda task: not task.status.crashing)
-    to_stop = unready[
-        : max(0, len(tasks) - len(surplus) - min_ready - starting)
-    ]  # the others may be about to get ready
+    to_stop = unready[:unneeded_count]
     to_stop += [task for task in surplus if not task.status.ready]
-    if (spare := sum(task.ready for task in tasks) - min_ready) >= 0:
+
+    # An instance on a silent host may still serve requests, so it too stops only if enough others are ready.
+    spare_count = sum(task.ready for task in tasks) - min_ready
+    if spare_count >= 0:
         to_stop += [task for task in obsolete if task.silent]
-        to_stop += [task for task in obsolete if task.ready][:spare]
+        to_stop += [task for task in obsolete if task.ready][:spare_count]
     return to_stop
 
 
@@ -740,9 +834,16 @@ def _tasks_blocking_ports(old: list[AssignedTask], new: list[AssignedTask]) -> l
     """The old instances to stop because a new instance needs their port. Returns at most one, and only when every new
     instance is either ready or waiting for a port.
     """
-    holders = {(task.host, task.task_id): task for task in old}
-    waiting = [holders.get((task.host, task.status.blocked_by)) for task in new if not task.ready]
-    return [] if None in waiting else [task for task in waiting[:1] if task is not None]
+    old_by_host_and_id = {(task.host, task.task_id): task for task in old}
+    blockers = []
+    for task in new:
+        if task.ready:
+            continue
+        blocker = old_by_host_and_id.get((task.host, task.status.blocked_by))
+        if blocker is None:
+            return []
+        blockers.append(blocker)
+    return blockers[:1]
 
 
 def _tasks_on_unfit_hosts(

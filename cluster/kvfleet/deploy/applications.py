@@ -48,9 +48,9 @@ def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
     # Prefer the service that caused the failure to those that only failed with it.
     name = min(failed, key=lambda name: (failed[name].reason.startswith(_PEER_FAILURE_PREFIX), name))
     reason = failed[name].reason
-    return reason if reason.startswith(_PEER_FAILURE_PREFIX) else f"{_PEER_FAILURE_PREFIX}{name}: {reason}", failed[
-        name
-    ].log
+    if not reason.startswith(_PEER_FAILURE_PREFIX):
+        reason = f"{_PEER_FAILURE_PREFIX}{name}: {reason}"
+    return reason, failed[name].log
 
 
 def may_start(name: str, release: Release, peers: Peers) -> bool:

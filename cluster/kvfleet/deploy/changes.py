@@ -1,6 +1,6 @@
 """The difference between two releases, as `kv deploy history` and `kv deploy rollback` print it."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -26,19 +26,18 @@ def describe(before: Release, after: Release, old: Configuration | None, new: Co
     Returns "" if they do not differ. `old` and `new` are the settings of the two releases; their values are never
     shown.
     """
-    pins = before.pinned, after.pinned
+    old_pins = before.pinned
+    new_pins = after.pinned
     packages = [
-        f"{name} {pins[0].get(name, 'none')} -> {pins[1].get(name, 'none')}"
-        for name in sorted({*pins[0], *pins[1]})
-        if pins[0].get(name) != pins[1].get(name)
+        f"{name} {old_pins.get(name, 'none')} -> {new_pins.get(name, 'none')}"
+        for name in _differing_keys(old_pins, new_pins)
     ]
     fields = [
         name
         for name in ServiceSpec.__struct_fields__
         if getattr(before.spec, name) != getattr(after.spec, name) and not (name == "package" and packages)
     ]
-    values = [{} if each is None else each.values for each in (old, new)]
-    settings = [name for name in sorted({*values[0], *values[1]}) if values[0].get(name) != values[1].get(name)]
+    settings = _differing_keys({} if old is None else old.values, {} if new is None else new.values)
     code = f"code: {before.version} -> {after.version}" if _bundle_digest(before) != _bundle_digest(after) else ""
 
     parts = (
@@ -48,6 +47,10 @@ def describe(before: Release, after: Release, old: Configuration | None, new: Co
         _format_names("settings: ", settings),
     )
     return truncate_line("; ".join(filter(None, parts)))
+
+
+def _differing_keys(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
+    return [key for key in sorted({*old, *new}) if old.get(key) != new.get(key)]
 
 
 def _bundle_digest(release: Release) -> str:

@@ -33,10 +33,15 @@ def features_added_after_v0_6(release: Release) -> dict[str, tuple[int, int]]:
     features = [name for name in names if name not in _SPEC_FIELDS_IN_V0_6]
     if (strategy := release.spec.strategy.strategy_type) not in _STRATEGIES_IN_V0_6:
         features.append(str(strategy))
-    features += ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
-    return dict.fromkeys(features, _DEFAULT_MIN_AGENT_VERSION) | (
-        {"several routes": (0, 11)} if " " in release.spec.route else {}
-    )
+    if release.bundle is not None:
+        features.append("--from")
+    if release.app:
+        features.append("[app]")
+
+    versions: dict[str, tuple[int, int]] = dict.fromkeys(features, _DEFAULT_MIN_AGENT_VERSION)
+    if " " in release.spec.route:
+        versions["several routes"] = (0, 11)
+    return versions
 
 
 async def require_agent_version(
@@ -44,7 +49,8 @@ async def require_agent_version(
 ) -> None:
     """Raise BadRequest if any live agent is older than the version `since`. The error message names `feature`."""
     async for entry in hosts_table(client).scan():
-        if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < since:
+        major_minor = tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2])
+        if major_minor < since:
             raise BadRequest(
                 f"{feature!r} needs agents of version {since[0]}.{since[1]} or later, "
                 f"and {entry.key!r} runs {entry.row.version}: upgrade every agent first"

@@ -185,9 +185,8 @@ def decrypt_settings(name: str, configuration: Configuration, key: PrivateKey | 
     """Every setting in plaintext, including the secrets. Raises CannotDecrypt."""
     plaintext = {}
     for setting, value in configuration.values.items():
-        if not _VARIABLE_NAME.fullmatch(
-            setting
-        ):  # it may name a file, and the row's writer may not have used `apply_changes`
+        # The name may become a file's name, and the row's writer may not have used `apply_changes`.
+        if not _VARIABLE_NAME.fullmatch(setting):
             raise CannotDecrypt(f"{setting!r} in the settings of {name!r} is not the name of a variable")
 
         text = value.value

@@ -134,7 +134,8 @@ class DeployedServices:
             # The tokens of earlier releases are needed until their last instance has ended.
             earlier = {deployment.release for deployment in rollout.deployments} & self.running_releases(name)
             for number in {entry.row.release, rollout.good, *earlier} - {0}:
-                used_keys.add(key := (entry.created_revision, release_key(name, number)))
+                key = (entry.created_revision, release_key(name, number))
+                used_keys.add(key)
                 if key not in self._releases:
                     self._releases[key] = await self._fetch_release(name, number)
                 if (release := self._releases[key]) is not None:

@@ -302,8 +302,8 @@ class Deployments:
         """The version number of the settings that are running or being deployed. If the service is not deployed, the
         newest version; 0 if it has no settings.
         """
-        for release in (await self._store.current_release_group_or_empty(name)).values():
-            return release.config
+        if group := await self._store.current_release_group_or_empty(name):
+            return next(iter(group.values())).config
         return max(await self.configurations(name), default=0)
 
     async def reconfigure(self, name: str, number: int) -> int:
@@ -374,7 +374,7 @@ class Deployments:
 
         def stopped(row: Service) -> Service:
             row = row.started()
-            held = row.held and serving_target(row, rollout)[1]
+            held = serving_target(row, rollout)[1] if row.held else 0
             return msgspec.structs.replace(row, replicas=desired_replicas(row, rollout), held=held, stopped=True)
 
         await self._store.services.update(name, stopped)
@@ -403,12 +403,12 @@ class Deployments:
         validate_spec(name, with_scaling_range(spec, Service(0, 0, **bounds)))
         await require_agent_version(self._client, "scaling")
 
-        await self._store.services.update(
-            name,
-            lambda row: msgspec.structs.replace(
-                row.started(), replicas=serving_target(row.started(), rollout)[1], held=0, **bounds
-            ),
-        )
+        def autoscaled(row: Service) -> Service:
+            row = row.started()
+            _, replicas = serving_target(row, rollout)
+            return msgspec.structs.replace(row, replicas=replicas, held=0, **bounds)
+
+        await self._store.services.update(name, autoscaled)
 
     async def promote(self, name: str) -> int:
         """End the canary or blue-green trial early, so that the new release replaces the old one. Returns the new
@@ -498,8 +498,8 @@ class Deployments:
                 history = () if entry is None else entry.row.deployments
                 current = next((deployment for deployment in history if deployment.release == number), None)
                 if current is None and history and history[-1].release > number:
-                    release, reason = await self._store.release(name, number), "came before it had begun"
-                    reason = f"release {history[-1].release} {reason}"
+                    release = await self._store.release(name, number)
+                    reason = f"release {history[-1].release} came before it had begun"
                     current = Deployment.of(number, release, DeploymentStatus.FAILED, history[-1].created_at_ms, reason)
                 if current is not None and current != last_yielded:
                     last_yielded = current
@@ -531,18 +531,16 @@ class Deployments:
         own_release = await self._store.release(name, number)
         newest_release = await self._store.release(name, newest)
         if not settings:
-            is_included = (own_release.spec, own_release.requirements, own_release.bundle) == (
-                newest_release.spec,
-                newest_release.requirements,
-                newest_release.bundle,
+            is_included = (
+                own_release.spec == newest_release.spec
+                and own_release.requirements == newest_release.requirements
+                and own_release.bundle == newest_release.bundle
+                and own_release.config <= newest_release.config
             )
-            is_included = is_included and newest_release.config >= own_release.config
         else:
             versions = await self.configurations(name)
-            own_values, newest_values = (
-                versions[each.config].values if each.config in versions else {}
-                for each in (own_release, newest_release)
-            )
+            own_values = versions[own_release.config].values if own_release.config in versions else {}
+            newest_values = versions[newest_release.config].values if newest_release.config in versions else {}
             is_included = all(own_values.get(setting) == newest_values.get(setting) for setting in settings)
         return newest if is_included and newest > number else 0
 
@@ -553,9 +551,12 @@ class Deployments:
         """
         traffic = (await self._store.rollout(name)).traffic
         watch = "" if traffic is None or traffic.candidate != number else traffic.describe_watch()
-        release = await find_release(self._client, release_key(name, number))
-        releases = {(name, number), *(() if release is None else release.members.items())}
-        return [f"the watch: {watch}; 'kv deploy promote {name}' ends it"] * bool(watch) + [
+        waits = [f"the watch: {watch}; 'kv deploy promote {name}' ends it"] if watch else []
+
+        releases = {(name, number)}
+        if (release := await find_release(self._client, release_key(name, number))) is not None:
+            releases.update(release.members.items())
+        return waits + [
             f"{task_id} on {host}: {task.problem}"
             for host, status in sorted((await find_statuses(self._client)).items())
             for task_id, task in sorted(status.tasks.items())

@@ -60,4 +60,7 @@ async def remaining_instances(client: AsyncClient, host: str) -> list[str]:
     run = await assignments_table(client).get(host)
     status = (await find_statuses(client)).get(host)
     alive = await hosts_table(client).get(host) is not None
-    return sorted({*(() if run is None else run.row.tasks), *(status.tasks if status is not None and alive else ())})
+
+    assigned = () if run is None else run.row.tasks
+    running = status.tasks if status is not None and alive else ()
+    return sorted({*assigned, *running})

@@ -93,9 +93,8 @@ class LogFollowers:
                 task_id: task_dir(task_id) for task_id, task in tasks.items() if task.service_name == follower.service
             }
             if (batch := _next_batch(follower, task_dirs)) is not None:
-                follower.sealed_batch = seal_response(public_key, msgspec.json.encode(batch), follower.service).get(
-                    public_key, ""
-                )
+                boxes = seal_response(public_key, msgspec.json.encode(batch), follower.service)
+                follower.sealed_batch = boxes.get(public_key, "")
 
         return {
             _follower_response_key(public_key): follower.sealed_batch
@@ -114,19 +113,31 @@ class LogFollowers:
 
 
 def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch | None:
-    first = not follower.batch_count
+    """Read the lines that the follower has not got yet. Returns None if there are none."""
+    is_first = not follower.batch_count
+    # An instance that appears after the first batch is new, and so is all of its log.
     follower.readers |= {
-        key: LogReader(task_dirs[key], from_start=not first) for key in task_dirs.keys() - follower.readers.keys()
+        task_id: LogReader(task_dirs[task_id], from_start=not is_first)
+        for task_id in task_dirs.keys() - follower.readers.keys()
     }
-    raw = {key: each.last(follower.lines) if first else each.lines() for key, each in sorted(follower.readers.items())}
+
+    logs = {}
+    for task_id, reader in sorted(follower.readers.items()):
+        raw_lines = reader.last(follower.lines) if is_first else reader.lines()
+        if raw_lines:
+            logs[task_id] = [line.decode(errors="replace") for line in raw_lines]
     for task_id in follower.readers.keys() - task_dirs.keys():  # after its last lines were read
         follower.readers.pop(task_id).close()
-    lines = {task_id: [line.decode(errors="replace") for line in each] for task_id, each in raw.items() if each}
-    follower.batch_count += first or bool(lines)
-    if not lines:
+
+    if is_first or logs:
+        follower.batch_count += 1
+    if not logs:
         return None
-    count, kept = sum(map(len, lines.values())), trim_logs(lines)
-    return LogBatch(follower.batch_count, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
+
+    line_count = sum(map(len, logs.values()))
+    trimmed = trim_logs(logs)
+    dropped = line_count - sum(map(len, trimmed.values()))
+    return LogBatch(follower.batch_count, 0 if is_first else wall_ms(), trimmed, dropped)
 
 
 def _follower_response_key(public_key: str) -> str:
@@ -160,11 +171,8 @@ async def follow_logs(
                 batch = None
                 if event.record is not None and host != exclude_host:
                     with suppress(NotARow, CannotDecrypt, KeyError, msgspec.DecodeError):
-                        box = (
-                            statuses_table(client)
-                            .entry(event.key, event.record)
-                            .row.said[_follower_response_key(key.public)]
-                        )
+                        status = statuses_table(client).entry(event.key, event.record).row
+                        box = status.said[_follower_response_key(key.public)]
                         batch = msgspec.json.decode(key.open(box, SEAL_CONTEXT.format(name)), type=LogBatch)
 
                 if batch is not None and batch.number != last_batch_numbers.get(host):

@@ -123,7 +123,8 @@ async def overview(client: AsyncClient) -> Overview:
                 replicas, rollout.good, serving, rollout.latest, own_instances, scaling, watch
             )
             problems += _service_problems(name, service, services[name])
-            problems += () if good is None else _secret_access_problems(name, good, statuses)
+            if good is not None:
+                problems += _secret_access_problems(name, good, statuses)
 
     for host, status in sorted(statuses.items()):
         for duty, reason in status.problems.items():
@@ -156,11 +157,12 @@ async def _describe_scaling(
         return ""
 
     loads = [status.load[name] for status in statuses.values() if name in status.load]
-    highest = max(
-        aggregate_metrics(policy, release.spec.memory_mib, loads).values(), key=lambda each: each.ratio, default=""
-    )
+    metrics = aggregate_metrics(policy, release.spec.memory_mib, loads)
+    highest = max(metrics.values(), key=lambda metric: metric.ratio, default="")
+
+    dry_run = ", dry run" if policy.dry_run else ""
     would = f", would be {rollout.scaled.would}" if rollout.scaled is not None and rollout.scaled.would else ""
-    return f"({policy.min_replicas}-{policy.max_replicas}{', dry run' * policy.dry_run}{would}) {highest}".strip()
+    return f"({policy.min_replicas}-{policy.max_replicas}{dry_run}{would}) {highest}".strip()
 
 
 def _instances_by_service(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:

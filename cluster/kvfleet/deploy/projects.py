@@ -49,7 +49,8 @@ def is_project_source(text: str) -> bool:
 def source_name(source: str) -> str:
     """The default service name for a source: the name of its repository, folder or wheel."""
     if "git+" in source:
-        return package_name(Repository.parse(source).url.rstrip("/").rpartition("/")[2].removesuffix(".git"))
+        last_segment = Repository.parse(source).url.rstrip("/").rpartition("/")[2]
+        return package_name(last_segment.removesuffix(".git"))
     path = Path(source).resolve()
     return package_name(path.name.partition("-")[0] if path.suffix == ".whl" else path.name)
 
@@ -102,8 +103,10 @@ async def _build_from_project(
     python = python_versions.choose(python or await python_versions.pinned_version(folder), map(str, constraints))
 
     wheels = Wheels(scratch, python, [folder / path for path in included])
-    lines = [*lines, folder.as_uri()] if project.is_package else lines
-    lines = [*dict.fromkeys([await wheels.add(line, project.root, locked=locked) for line in lines])]
+    if project.is_package:
+        lines = [*lines, folder.as_uri()]
+    lines = [await wheels.add(line, project.root, locked=locked) for line in lines]
+    lines = [*dict.fromkeys(lines)]  # without duplicates
     if locked:  # options such as --index-url are left out: they may have credentials
         requirements = "".join(f"{line}\n" for line in lines if not line.startswith("-"))
     else:

@@ -140,10 +140,8 @@ class ReleaseStore:
         """
         service = (await self.service(name)).row
         rollout = await self.rollout(name)
-        failed = any(
-            each.release == service.release and each.status in _FAILED_STATUSES for each in rollout.deployments
-        )
-        if failed and rollout.good:
+        failed = {deployment.release for deployment in rollout.deployments if deployment.status in _FAILED_STATUSES}
+        if service.release in failed and rollout.good:
             return rollout.good, with_serving_replicas(service, rollout), rollout
         return service.release, service, rollout
 
@@ -152,9 +150,11 @@ class ReleaseStore:
         owner = await self.settings_owner(name)
         number = (await self.service(owner)).row.release
         rollout = await self.rollout(owner)
-        status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
-        due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
-        return not due or (await self.base_release(owner)).repeated
+        status = _deployment_status(rollout, number)
+
+        # The command may not have run if the deployment is pending, or has failed with no release to go back to.
+        may_be_due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
+        return not may_be_due or (await self.base_release(owner)).repeated
 
     async def settings_owner(self, name: str) -> str:
         """The name under which the settings of the service `name` are stored: the first service of its application, or
@@ -184,14 +184,19 @@ class ReleaseStore:
         name. Each spec is updated to the currently desired number of instances. Services that have since left the
         application are omitted. Raises NotFound, NotARow.
         """
-        owner, group = release.owner(name), {}
-        for member in sorted(release.members or [name], key=lambda each: each != owner):
-            if member == name or await self.settings_owner(member) == owner:
-                own = release if member == name else await self.release(member, release.members[member])
-                group[member] = own
-                with suppress(NotFound, NotARow):
-                    _, service, rollout = await self._base_release_rows(member)
-                    group[member] = with_desired_replicas(own, service, rollout)
+        owner = release.owner(name)
+        group = {}
+        for member in sorted(release.members or [name], key=lambda member: member != owner):  # the owner first
+            if member == name:
+                group[member] = release
+            elif await self.settings_owner(member) == owner:
+                group[member] = await self.release(member, release.members[member])
+            else:
+                continue
+
+            with suppress(NotFound, NotARow):
+                _, service, rollout = await self._base_release_rows(member)
+                group[member] = with_desired_replicas(group[member], service, rollout)
         return group
 
     async def secret_readers(self, owner: str, group: ReleaseGroup) -> dict[str, SecretReader]:
@@ -200,8 +205,10 @@ class ReleaseStore:
         """
         trusted_keys: dict[str, str] = {}
         if await self.services.get(owner) is not None:
-            key, newest = await self.keys.get(owner), await self.newest_release(owner)
-            trusted_keys = ({} if key is None else key.row.readers) | ({} if newest is None else newest.readers)
+            if (key := await self.keys.get(owner)) is not None:
+                trusted_keys |= key.row.readers
+            if (newest := await self.newest_release(owner)) is not None:
+                trusted_keys |= newest.readers
 
         # Without `readers`, a host does not refuse a release merely because it cannot read the secrets yet.
         releases = {name: msgspec.structs.replace(release, readers={}) for name, release in group.items()}
@@ -234,42 +241,60 @@ class ReleaseStore:
         `repeated`: skip the release command.
         `promoted`: skip the canary or blue-green trial.
         """
-        owner, first = next(iter(group.items()))
-        before, replaced = (
-            {name: await self.services.get(name) for name in group},
-            await self.current_release_group_or_empty(owner),
-        )
+        owner, owner_release = next(iter(group.items()))
+        service_entries = {name: await self.services.get(name) for name in group}
+        replaced = await self.current_release_group_or_empty(owner)
         await self._validate_release_group(group, replaced)
-        configuration = await self._read_configuration(owner, first) if settings is None else settings.configuration
-        readers = await self.secret_readers(owner, group) if has_secrets(configuration) else {}
-        numbers = await self._next_release_numbers(before)
-        shared = {
+
+        compare: list[txn.Comparison] = []
+        steps: list[txn.Step] = []
+        if settings is None:
+            configuration = await self._read_configuration(owner, owner_release)
+        else:
+            configuration = settings.configuration
+            compare += settings.compare
+            steps += settings.steps
+
+        reader_keys = await self._reader_keys(owner, group, trusted) if has_secrets(configuration) else {}
+        numbers = await self._next_release_numbers(service_entries)
+        shared_fields = {
             "created_at_ms": wall_ms(),
-            "readers": {
-                host: each.current_key if host == trusted else each.trusted_key for host, each in readers.items()
-            },
+            "readers": reader_keys,
             "deployed_by": await self._deploying_user(),
-            "members": numbers if first.app else {},
+            "members": numbers if owner_release.app else {},
             "repeated": repeated,
         }
-        compare, steps = ([], []) if settings is None else ([*settings.compare], [*settings.steps])
+
         for name, release in group.items():
             change = await self._describe_change(owner, replaced.get(name), release, configuration, cause)
             token = token_sha256(configuration) if name == owner else ""  # an application calls others by its name
-            written = msgspec.structs.replace(release, change=change, token_sha256=token, **shared)
-            compare += self._service_unchanged_comparisons(name, before[name])
-            steps += await self._release_write_steps(name, numbers[name], written, before[name], promoted)
-        steps += await self._cleanup_steps(numbers, first, with_settings=settings is not None)
-        if first.bundle is not None:
+            new_release = msgspec.structs.replace(release, change=change, token_sha256=token, **shared_fields)
+            compare += self._service_unchanged_comparisons(name, service_entries[name])
+            steps += await self._release_write_steps(name, numbers[name], new_release, service_entries[name], promoted)
+        steps += await self._cleanup_steps(numbers, owner_release, with_settings=settings is not None)
+
+        if owner_release.bundle is not None:
             if archive:
-                await bundles.upload(self._client, owner, first.bundle, archive)
-            compare.append(bundles.is_stored_condition(owner, first.bundle))
+                await bundles.upload(self._client, owner, owner_release.bundle, archive)
+            compare.append(bundles.is_stored_condition(owner, owner_release.bundle))
+
         if not (await self._client.txn(compare, steps)).succeeded:
-            for name in group:
-                if before[name] is None and await self.is_being_removed(name):
-                    raise PreconditionFailed(_STILL_STOPPING_MESSAGE.format(name))
-            raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(owner))
+            raise PreconditionFailed(await self._describe_conflict(owner, service_entries))
         return numbers
+
+    async def _reader_keys(self, owner: str, group: ReleaseGroup, trusted_host: str) -> dict[str, str]:
+        """The public keys that may read the secrets, by host. A changed key is accepted only from `trusted_host`."""
+        return {
+            host: reader.current_key if host == trusted_host else reader.trusted_key
+            for host, reader in (await self.secret_readers(owner, group)).items()
+        }
+
+    async def _describe_conflict(self, owner: str, service_entries: Mapping[str, Entry[Service] | None]) -> str:
+        """The error message for a transaction of `write` whose comparisons have failed."""
+        for name, entry in service_entries.items():
+            if entry is None and await self.is_being_removed(name):
+                return _STILL_STOPPING_MESSAGE.format(name)
+        return CONCURRENT_CHANGE_MESSAGE.format(owner)
 
     async def is_being_removed(self, name: str) -> bool:
         """Whether a service was removed, and its instances are still ending."""
@@ -286,12 +311,15 @@ class ReleaseStore:
 
         for name, release in group.items():
             if features := features_added_after_v0_6(release):
-                await require_agent_version(self._client, *max(features.items(), key=lambda feature: feature[1]))
-            if (other := await self.settings_owner(name)) not in (name, owner):
+                newest_feature = max(features, key=lambda feature: features[feature])
+                await require_agent_version(self._client, newest_feature, features[newest_feature])
+
+            current_owner = await self.settings_owner(name)
+            if current_owner not in (name, owner):
                 raise BadRequest(
-                    f"{name!r} is a service of the application {other!r}: deploy it with that, or remove it"
+                    f"{name!r} is a service of the application {current_owner!r}: deploy it with that, or remove it"
                 )
-            if name != owner and other == name and len(await self.current_release_group_or_empty(name)) > 1:
+            if name != owner and current_owner == name and len(await self.current_release_group_or_empty(name)) > 1:
                 raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
 
         if missing := [name for name in replaced if name not in group]:
@@ -299,12 +327,20 @@ class ReleaseStore:
                 f"{missing[0]!r} is a service of {owner!r} and would be left behind: "
                 f"include it, or remove it first with 'kv deploy remove {missing[0]}'"
             )
-        moved = [name for name in group if name not in replaced or replaced[name].spec.route != group[name].spec.route]
-        if routed := [name for name in moved if group[name].spec.route]:
-            routes = [each for each in await self._routes_in_use() if each[0] not in group]
-            routes += [(name, release.spec.route) for name, release in group.items()]
-            for name in routed:
-                _check_route_is_free(name, group[name].spec.route, routes)
+        await self._check_new_routes(group, replaced)
+
+    async def _check_new_routes(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
+        """Raise BadRequest if a route that `group` adds or changes belongs to another service."""
+        old_routes = {name: release.spec.route for name, release in replaced.items()}
+        new_routes = {name: release.spec.route for name, release in group.items()}
+        rerouted = [name for name, route in new_routes.items() if route and route != old_routes.get(name)]
+        if not rerouted:
+            return
+
+        all_routes = [(name, route) for name, route in await self._routes_in_use() if name not in group]
+        all_routes += new_routes.items()
+        for name in rerouted:
+            _check_route_is_free(name, new_routes[name], all_routes)
 
     async def _routes_in_use(self) -> list[tuple[str, str]]:
         """All (service, route) pairs in use, taken from registered instances, serving releases and releases that are
@@ -359,8 +395,10 @@ class ReleaseStore:
         statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
 
         highest = {name: 0 if entry is None else entry.row.release for name, entry in services.items()}
-        for task in (task for status in statuses for task in status.tasks.values() if task.service_name in highest):
-            highest[task.service_name] = max(highest[task.service_name], task.release)
+        for status in statuses:
+            for task in status.tasks.values():
+                if task.service_name in highest:
+                    highest[task.service_name] = max(highest[task.service_name], task.release)
         return {name: number + 1 for name, number in highest.items()}
 
     def _service_unchanged_comparisons(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
@@ -392,30 +430,32 @@ class ReleaseStore:
         With `with_settings`, versions of the settings that no remaining release uses are deleted too; this needs
         permission to delete settings. The newest version is always kept, so that no version number is reused.
         """
-        owner, keys = next(iter(numbers)), list[bytes]()
-        kept: list[Release] = []
-        for name, number in reversed([*numbers.items()]):  # the owner last
+        owner = next(iter(numbers))
+        keys: list[bytes] = []
+        retained: list[Release] = []  # only the owner's, since it holds the settings and bundles
+        for name, number in reversed([*numbers.items()]):
             if number <= limits.FLEET_RELEASES_KEPT and new_release.bundle is None:
-                continue
+                continue  # the new release displaces no release and no bundle
+
             stored = await self._stored_releases(name)
-            old = _outdated_releases(stored | {number: new_release}, (await self.rollout(name)).good)
-            keys[:0] = [self.releases.key(release_key(name, each)) for each in old]
-            kept = (
-                [new_release, *(release for each, release in stored.items() if each not in old)]
-                if name == owner
-                else []
-            )
-        if not kept:
-            return [txn.Delete(key) for key in keys[:DELETIONS_PER_TXN_MAX]]
-        if with_settings:
-            unused = [*await self.settings_versions(owner)][:-1]
-            unused = [number for number in unused if number not in {release.config for release in kept}]
-            keys += [self.configurations.key(release_key(owner, number)) for number in unused]
-        digests = {release.bundle.digest for release in kept if release.bundle is not None}
-        return [
-            *map(txn.Delete, keys[:DELETIONS_PER_TXN_MAX]),
-            *await bundles.deletion_steps(self._client, owner, digests),
-        ]
+            outdated = _outdated_releases(stored | {number: new_release}, (await self.rollout(name)).good)
+            keys = [self.releases.key(release_key(name, old_number)) for old_number in outdated] + keys
+            if name == owner:
+                retained = [new_release, *(stored[old_number] for old_number in stored if old_number not in outdated)]
+
+        if retained and with_settings:
+            keys += await self._unused_settings_keys(owner, retained)
+        steps: list[txn.Step] = [txn.Delete(key) for key in keys[:DELETIONS_PER_TXN_MAX]]
+        if retained:
+            used_digests = {release.bundle.digest for release in retained if release.bundle is not None}
+            steps += await bundles.deletion_steps(self._client, owner, used_digests)
+        return steps
+
+    async def _unused_settings_keys(self, owner: str, releases: Sequence[Release]) -> list[bytes]:
+        """The keys of the settings versions that none of `releases` uses, except for the newest version."""
+        used = {release.config for release in releases}
+        versions = [*await self.settings_versions(owner)][:-1]
+        return [self.configurations.key(release_key(owner, version)) for version in versions if version not in used]
 
     async def _stored_releases(self, name: str) -> dict[int, Release]:
         """The stored releases of a service, by number. Releases that cannot be decoded are skipped."""
@@ -434,6 +474,14 @@ def with_desired_replicas(release: Release, service: Service, rollout: Rollout) 
     return msgspec.structs.replace(release, spec=spec)
 
 
+def _deployment_status(rollout: Rollout, number: int) -> DeploymentStatus:
+    """The status of the deployment of release `number`; PENDING if the controller has not begun it."""
+    for deployment in rollout.deployments:
+        if deployment.release == number:
+            return deployment.status
+    return DeploymentStatus.PENDING
+
+
 def _release_number(key: str) -> int:
     return int(key.rpartition("/")[2])
 
@@ -443,14 +491,18 @@ def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
     and its bundle (if any) is one of the newest FLEET_BUNDLES_KEPT bundles. The last completely deployed release
     (`good`) is always kept.
     """
-    numbers = sorted(releases, reverse=True)
-    recent = [*dict.fromkeys(releases[number].bundle for number in numbers if releases[number].bundle is not None)]
-    kept = {None, *recent[: limits.FLEET_BUNDLES_KEPT]}
-    return [
-        number
-        for number in reversed(numbers)
-        if number != good and (number <= numbers[0] - limits.FLEET_RELEASES_KEPT or releases[number].bundle not in kept)
-    ]
+    newest_first = sorted(releases, reverse=True)
+    used_bundles = [releases[number].bundle for number in newest_first if releases[number].bundle is not None]
+    recent_bundles = [*dict.fromkeys(used_bundles)][: limits.FLEET_BUNDLES_KEPT]
+
+    outdated = []
+    for number in sorted(releases):
+        bundle = releases[number].bundle
+        is_old = number <= newest_first[0] - limits.FLEET_RELEASES_KEPT
+        has_old_bundle = bundle is not None and bundle not in recent_bundles
+        if number != good and (is_old or has_old_bundle):
+            outdated.append(number)
+    return outdated
 
 
 def _check_route_is_free(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:

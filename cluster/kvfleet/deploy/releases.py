@@ -236,11 +236,11 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether `other` is the same release. Some fields are not compared, because a copy that an older agent has
         saved lacks them.
         """
-        return (self.created_at_ms, self.spec, self.requirements, self.config) == (
-            other.created_at_ms,
-            other.spec,
-            other.requirements,
-            other.config,
+        return (
+            self.created_at_ms == other.created_at_ms
+            and self.spec == other.spec
+            and self.requirements == other.requirements
+            and self.config == other.config
         )
 
     @property
@@ -605,17 +605,17 @@ async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, 
             raise NotFound(f"no host {host!r} is known")
 
         removed = HostInstances(())
-        with suppress(NotARow):
-            removed = removed if record is None else instances.entry(instances.key(host), record).row
+        if record is not None:
+            with suppress(NotARow):
+                removed = instances.entry(instances.key(host), record).row
 
         unchanged = txn.mod_revision(instances.key(host)) == (0 if record is None else record.mod_revision)
         deletions = [txn.Delete(table.key(host)) for table in (instances, statuses)]
-        deletions += [] if await client.get(DRAINS + host) is None else [txn.Delete(DRAINS + host)]
-        if (
-            await writer.write(
-                [~txn.exists(alive_key), unchanged], deletions, change_events(host, removed, HostInstances(()))
-            )
-        ).succeeded:
+        if await client.get(DRAINS + host) is not None:
+            deletions.append(txn.Delete(DRAINS + host))
+        events = change_events(host, removed, HostInstances(()))
+        result = await writer.write([~txn.exists(alive_key), unchanged], deletions, events)
+        if result.succeeded:
             return removed.instances
 
 
@@ -687,6 +687,13 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
         raise BadRequest("a command check is allowed only in the agent's configuration file, not in a deployment")
     # A made-up instance shows whether the registry would accept the real ones.
     validate_instance(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
+
+    _check_ranges(spec)
+    _check_strategy(spec)
+    return spec
+
+
+def _check_ranges(spec: ServiceSpec) -> None:
     strategy = spec.strategy
     for field, value, minimum, maximum in (
         ("replicas", spec.replicas, 0, 1 if spec.single else limits.FLEET_REPLICAS_MAX),
@@ -710,11 +717,14 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     ):
         if not minimum <= value <= maximum:
             raise BadRequest(f"{field} must be {minimum} to {maximum:,}")
+
+
+def _check_strategy(spec: ServiceSpec) -> None:
+    strategy = spec.strategy
     if strategy.has_trial and (spec.single or not spec.route):
         raise BadRequest(f"the strategy '{strategy.strategy_type}' needs a 'route', and a service that is not 'single'")
     if not strategy.max_surge and not strategy.max_unavailable and not spec.one_at_a_time:
         raise BadRequest("max_surge and max_unavailable are 0: nothing could ever be replaced")
-    return spec
 
 
 def _check_callers(spec: ServiceSpec) -> None:
@@ -733,6 +743,8 @@ def _check_callers(spec: ServiceSpec) -> None:
 def no_eligible_host_message(name: str, release: Release, hosts: Iterable[tuple[str, HostStatus]]) -> str:
     """A message that explains why no host can run a release."""
     reasons = [f"{host} {why}" for host, status in sorted(hosts) if (why := status.refuses(host, name, release))]
-    return "no host runs it: " + (
-        "; ".join(reasons[:3]) + "; ..." * (len(reasons) > 3) if reasons else "no agent is alive"
-    )
+    if not reasons:
+        return "no host runs it: no agent is alive"
+    if len(reasons) > 3:
+        reasons = [*reasons[:3], "..."]
+    return "no host runs it: " + "; ".join(reasons)

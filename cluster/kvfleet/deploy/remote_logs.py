@@ -83,7 +83,9 @@ class LogResponder:
         """
         now = asyncio.get_running_loop().time()
         self._responses = {
-            public_key: each for public_key, each in self._responses.items() if now - each[0] < _RESPONSE_TTL_S
+            public_key: (sealed_at, box)
+            for public_key, (sealed_at, box) in self._responses.items()
+            if now - sealed_at < _RESPONSE_TTL_S
         }
 
         while self._pending and len(self._responses) < _CONCURRENT_REQUESTS_MAX:
@@ -128,12 +130,16 @@ def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
     """
     share = limits.FLEET_LOG_RESPONSE_BYTES_MAX // len(logs)
     for lines in logs.values():
-        room, last = share, len(lines) - 1
-        for at in range(last, -1, -1):
-            room -= len(msgspec.json.encode(lines[at])) + 1
-            if room < 0:
-                lines[: at + 1] = [lines[at][: share // _ESCAPED_CHAR_BYTES_MAX]] if at == last else []
-                break
+        bytes_left = share
+        for index in reversed(range(len(lines))):
+            bytes_left -= len(msgspec.json.encode(lines[index])) + 1
+            if bytes_left >= 0:
+                continue
+            if index == len(lines) - 1:  # even the newest line is too long, so send its beginning
+                lines[:] = [lines[index][: share // _ESCAPED_CHAR_BYTES_MAX]]
+            else:
+                del lines[: index + 1]
+            break
     return logs
 
 
@@ -164,9 +170,8 @@ async def read_logs(
                 while pending:
                     await changed.wait()
                     changed.clear()
-                    for host in [
-                        each for each in pending if each in statuses and key.public in statuses[each].row.said
-                    ]:
+                    responded = [host for host in pending if host in statuses and key.public in statuses[host].row.said]
+                    for host in responded:
                         pending.discard(host)
                         with suppress(CannotDecrypt, msgspec.DecodeError):  # an unreadable response counts as none
                             text = key.open(statuses[host].row.said[key.public], SEAL_CONTEXT.format(name))

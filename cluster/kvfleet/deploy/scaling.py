@@ -109,7 +109,8 @@ class DemandHistory:
 
     def __init__(self) -> None:
         self._peaks: deque[tuple[float, float]] = deque()  # times ascending, demands descending
-        self._since_s = self._last_s = -math.inf
+        self._since_s = -math.inf
+        self._last_s = -math.inf
 
     def peak(self, demand: float, now_s: float) -> float:
         """Record the current demand, and return the highest demand of the last FLEET_SCALE_DOWN_S. Returns infinity
@@ -216,10 +217,11 @@ def _instances_needed(observation: Observation, replicas: int) -> float:
     """The number of instances at which the load would be exactly at its threshold. An unmeasured instance counts as
     fully loaded.
     """
-    cpu, response = (
-        observation.figures[name].ratio if name in observation.figures else 0.0 for name in (CPU, RESPONSE)
-    )
-    return max(cpu * observation.measured + max(0, replicas - observation.measured), response * replicas)
+    figures = observation.figures
+    cpu_ratio = figures[CPU].ratio if CPU in figures else 0.0
+    response_ratio = figures[RESPONSE].ratio if RESPONSE in figures else 0.0
+    unmeasured = max(0, replicas - observation.measured)
+    return max(cpu_ratio * observation.measured + unmeasured, response_ratio * replicas)
 
 
 def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, float]]) -> LoadMetric | None:

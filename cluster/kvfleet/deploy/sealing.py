@@ -110,11 +110,8 @@ def load_or_create_key(path: str) -> PrivateKey | None:
 
 def _derive_cipher(shared: bytes, ephemeral_public: bytes, recipient_public: bytes) -> Cipher:
     _, hkdf, sha256 = _import_cryptography()
-    return Cipher(
-        hkdf(
-            algorithm=sha256(), length=KEY_BYTES, salt=None, info=_HKDF_INFO + ephemeral_public + recipient_public
-        ).derive(shared)
-    )
+    info = _HKDF_INFO + ephemeral_public + recipient_public
+    return Cipher(hkdf(algorithm=sha256(), length=KEY_BYTES, salt=None, info=info).derive(shared))
 
 
 def _load_private_key(raw: bytes) -> Any:
