@@ -75,9 +75,11 @@ class AgentClient(Calls):
         content = None if body is None else msgspec.json.encode(body)
         query_string = query((parameters or {}).items())
         write = method != "GET"
+
         # An agent takes no names, and a late copy could undo a later change. A heartbeat counts only until the next.
         request_type = RepeatableRequest if method == "POST" and path.endswith("/heartbeat") else Request
         message = request_type(method, path, query_string, headers, content, write=write, timed=False)
+
         try:
             return msgspec.json.decode((await self._send(message, None)).body)
         except CannotConnect as error:
@@ -170,7 +172,11 @@ class Fleet:
 
     def healthy(self, service: str, *, tag: str | None = None) -> list[FoundInstance]:
         """The instances that should get requests, optionally only those with `tag`."""
-        return [each for each in self._services.get(service, ()) if each.usable and (tag is None or tag in each.tags)]
+        return [
+            instance
+            for instance in self._services.get(service, ())
+            if instance.usable and (tag is None or tag in instance.tags)
+        ]
 
     def age_s(self) -> float:
         """The maximum staleness of the local copy of the registry, in seconds."""
@@ -196,7 +202,8 @@ class Fleet:
         service, followed by a progress event. Any service that was not sent before that event is removed from the local
         copy.
         """
-        parser, received = Parser(), set[str]()
+        parser = Parser()
+        received = set[str]()
         while chunk := await stream.read():
             for event in parser.feed(chunk):
                 document = msgspec.json.decode(event.data)
@@ -208,6 +215,7 @@ class Fleet:
                 elif event.name == "progress":
                     for name in self._services.keys() - received:
                         self._set_instances(name, [])
+                    # The age is -1 if the agent has never reached the store.
                     if document["age_ms"] >= 0:
                         self._synced_at = asyncio.get_running_loop().time() - document["age_ms"] / 1000
                     self._loaded.set()
@@ -254,6 +262,7 @@ class Fleet:
             "metadata": metadata or {},
             "check": Check(http=http, tcp=tcp, ttl_s=ttl_s, interval_s=interval_s),
         }
+
         await self.agent.register(name, registration)
         renewal = self._tasks.start(self._keep_registered(name, registration))
         try:

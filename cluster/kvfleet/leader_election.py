@@ -40,11 +40,13 @@ class ElectedWorker(ABC):
         self.is_leader = False
         self.problem = ""
         """Why this agent cannot stand for election or act as the leader; "" if there is no problem."""
+
         self._client = client
         self._election = election
         self._host = host
         self._caches = caches
         self._retry_range_s = retry_range_s
+
         self._changed = asyncio.Event()
         """Set by each change of the caches."""
         self._logged_problems: set[str] = set()
@@ -100,6 +102,7 @@ class ElectedWorker(ABC):
         if now - self._last_failure_s >= _LOG_AGAIN_AFTER_S:
             self._logged_problems.clear()
         self._last_failure_s = now
+
         logged = self.problem in self._logged_problems
         self._logged_problems.add(self.problem)
         return not logged

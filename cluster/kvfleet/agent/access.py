@@ -62,6 +62,7 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
             schedules.LAST_RUNS_PREFIX: _WRITE_ACTIONS,
             SCHEDULES_STREAM: _PUBLISH_ACTIONS,
         }
+
     for stream in (SERVICE_EVENTS, DEPLOYMENTS_STREAM, SCHEDULES_STREAM):  # agents may not set their bounds
         await ensure_bounded_stream(client, stream)
     return await _ensure_user_and_roles(client, agent_user(host), password, roles)
@@ -91,6 +92,7 @@ async def _ensure_user_and_roles(
         for name, verbs in permissions.items():
             key, prefix = (None, name) if name.endswith("/") else (name, None)
             await client.grant_permission(role, verbs, key=key, prefix=prefix)
+
     if password is not None:  # done late, so that an earlier failure leaves no user whose password was never shown
         await client.add_user(user, password)
     for role in roles:

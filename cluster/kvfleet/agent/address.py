@@ -33,12 +33,12 @@ def detect_address(endpoints: Sequence[str], previous: str) -> str:
             loopback_sources[endpoint] = min(source, loopback_sources.get(endpoint, source))
 
     # Debian maps the machine's own name to 127.0.1.1, so a name that leads to loopback shows no such intention.
-    loopback_is_intended = all(is_loopback(urlsplit(each).hostname or "") for each in endpoints)
+    loopback_is_intended = all(is_loopback(urlsplit(endpoint).hostname or "") for endpoint in endpoints)
     if not loopback_is_intended and previous and not is_loopback(previous) and is_own_address(previous):
         log.warning("no endpoint leads to another host; keeping the previous address", address=previous)
         return previous
 
-    if unreachable := [each for each in endpoints if each not in loopback_sources]:
+    if unreachable := [endpoint for endpoint in endpoints if endpoint not in loopback_sources]:
         raise UnknownAddress(
             f"cannot determine this host's address, because {unreachable[0]} does not resolve or has no route. "
             "Correct the endpoints, or set 'address' in [agent]"

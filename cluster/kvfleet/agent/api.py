@@ -166,6 +166,7 @@ class AgentApi:
         if not self._agent.instances:
             await wait_for_registry(self._agent)
         await self._block_on_index(request, "", registry.index)
+
         body = {
             name: {"instances": len(service.instances), "healthy": len(service.healthy)}
             for name in registry.names()
@@ -175,16 +176,18 @@ class AgentApi:
 
     async def _get_service(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        if all(each.service_name != name for each in self._agent.instances):
+        if all(instance.service_name != name for instance in self._agent.instances):
             await wait_for_registry(self._agent)
         await self._block_on_index(request, name, self._agent.registry.service(name).index)
+
         service = self._agent.registry.service(name)
-        healthy = _bool_parameter(request, "healthy")
-        instances = service.healthy if healthy else service.instances
+        only_healthy = _bool_parameter(request, "healthy")
+        instances = service.healthy if only_healthy else service.instances
         if (tag := request.query.get("tag")) is not None:
-            instances = tuple(each for each in instances if tag in each.instance.tags)
+            instances = tuple(registered for registered in instances if tag in registered.instance.tags)
         return self._respond(
-            {"service": name, "instances": [instance_to_json(each, service) for each in instances]}, service.index
+            {"service": name, "instances": [instance_to_json(registered, service) for registered in instances]},
+            service.index,
         )
 
     async def _get_hosts(self, _request: web.Request) -> web.Response:
@@ -194,7 +197,8 @@ class AgentApi:
         return self._respond({"hosts": dict(sorted((alive | silent).items()))}, registry.index)
 
     async def _get_agent(self, _request: web.Request) -> web.Response:
-        agent, registry = self._agent, self._agent.registry
+        agent = self._agent
+        registry = self._agent.registry
         body = {
             "name": agent.name,
             "address": agent.address,
@@ -212,21 +216,22 @@ class AgentApi:
         that they are down.
         """
         await wait_for_registry(self._agent)
-        wanted, tag = request.query.get("service"), request.query.get("tag")
+        service_name = request.query.get("service")
+        tag = request.query.get("tag")
         registry = self._agent.registry
         body = [
             {
-                "targets": [_host_and_port(each.instance)],
+                "targets": [_host_and_port(registered.instance)],
                 "labels": {
                     "service": name,
-                    "instance_id": each.instance.id,
-                    "host": each.host_name,
-                    "tags": f",{','.join(each.instance.tags)}," if each.instance.tags else "",
+                    "instance_id": registered.instance.id,
+                    "host": registered.host_name,
+                    "tags": f",{','.join(registered.instance.tags)}," if registered.instance.tags else "",
                 },
             }
-            for name in ([wanted] if wanted is not None else registry.names())
-            for each in registry.service(name).instances
-            if tag is None or tag in each.instance.tags
+            for name in ([service_name] if service_name is not None else registry.names())
+            for registered in registry.service(name).instances
+            if tag is None or tag in registered.instance.tags
         ]
         return self._respond(body, registry.index)
 
@@ -238,27 +243,28 @@ class AgentApi:
         with self._count_blocking_request():
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
             await response.prepare(request)
-            sent: dict[str, int] = {}
+
+            sent_indexes: dict[str, int] = {}
             while True:
                 index = registry.index
-                for name in {*sent, *registry.names()}:
+                for name in {*sent_indexes, *registry.names()}:
                     service = registry.service(name)
-                    if sent.get(name) != service.index:
-                        sent[name] = service.index
-                        instances = [instance_to_json(each, service) for each in service.instances]
+                    if sent_indexes.get(name) != service.index:
+                        sent_indexes[name] = service.index
+                        instances = [instance_to_json(registered, service) for registered in service.instances]
                         await response.write(_encode_event("service", {"service": name, "instances": instances}))
                 await response.write(_encode_event("progress", {"index": index, "age_ms": self._age_ms()}))
                 await registry.wait("", index, _WATCH_PROGRESS_S)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
-        body, kind = agent_exposition(metric_readers(self._agent), request.headers.get(hdrs.ACCEPT, ""))
-        return web.Response(body=body, headers={hdrs.CONTENT_TYPE: kind})
+        body, content_type = agent_exposition(metric_readers(self._agent), request.headers.get(hdrs.ACCEPT, ""))
+        return web.Response(body=body, headers={hdrs.CONTENT_TYPE: content_type})
 
     # -- this host
 
     async def _get_instances(self, _request: web.Request) -> web.Response:
         return self._respond(
-            {"instances": [row_to_dict(each) for each in self._agent.instances]}, self._agent.registry.index
+            {"instances": [row_to_dict(instance) for instance in self._agent.instances]}, self._agent.registry.index
         )
 
     async def _put_instance(self, request: web.Request) -> web.Response:

@@ -51,7 +51,8 @@ class ConsulApi:
         )
 
     async def _get_agent_self(self, _request: web.Request) -> web.Response:
-        name, address = self._agent.name, self._agent.address
+        name = self._agent.name
+        address = self._agent.address
         config = {
             "Datacenter": self._datacenter,
             "PrimaryDatacenter": self._datacenter,
@@ -76,7 +77,7 @@ class ConsulApi:
     async def _get_services(self, request: web.Request) -> web.Response:
         await self._block_on_index(request, "")
         body = {
-            name: sorted({tag for each in instances for tag in each.instance.tags})
+            name: sorted({tag for registered in instances for tag in registered.instance.tags})
             for name in self._registry.names()
             if (instances := self._filter_instances(request, self._registry.service(name).instances))
         }
@@ -85,8 +86,9 @@ class ConsulApi:
     async def _get_catalog_service(self, request: web.Request) -> web.Response:
         service = await self._query_service(request)
         body = []
-        for each in self._filter_instances(request, service.instances):
-            instance, node = each.instance, self._instance_node_json(each)
+        for registered in self._filter_instances(request, service.instances):
+            instance = registered.instance
+            node = self._instance_node_json(registered)
             body.append(
                 {
                     **{name: value for name, value in node.items() if name != "Meta"},
@@ -114,9 +116,10 @@ class ConsulApi:
         passing = _BOOLEAN_BY_TEXT.get(request.query.get("passing", "false").lower())
         if passing is None:
             raise BadRequest("'passing' must be true or false")
+
         body = []
-        for each in self._filter_instances(request, service.healthy if passing else service.instances):
-            instance = each.instance
+        for registered in self._filter_instances(request, service.healthy if passing else service.instances):
+            instance = registered.instance
             entry = {
                 "ID": instance.id,
                 "Service": instance.service_name,
@@ -129,36 +132,37 @@ class ConsulApi:
                 "CreateIndex": service.index,
                 "ModifyIndex": service.index,
             }
-            checks = [self._health_check_json(each, usable=each in service.healthy)]
-            body.append({"Node": self._instance_node_json(each), "Service": entry, "Checks": checks})
+            checks = [self._health_check_json(registered, usable=registered in service.healthy)]
+            body.append({"Node": self._instance_node_json(registered), "Service": entry, "Checks": checks})
         return self._respond(body, service.index)
 
     async def _get_checks_in_state(self, request: web.Request) -> web.Response:
         await self._block_on_index(request, "")
-        wanted = request.match_info["state"]
-        if wanted not in ("any", "passing", "warning", "critical"):
-            raise BadRequest(f"{wanted!r} is not one of any, passing, warning, critical")
-        body = [
-            self._health_check_json(each, usable=each in service.healthy)
+        state = request.match_info["state"]
+        if state not in ("any", "passing", "warning", "critical"):
+            raise BadRequest(f"{state!r} is not one of any, passing, warning, critical")
+
+        checks = [
+            self._health_check_json(registered, usable=registered in service.healthy)
             for name in self._registry.names()
             for service in (self._registry.service(name),)
-            for each in self._filter_instances(request, service.instances)
+            for registered in self._filter_instances(request, service.instances)
         ]
-        return self._respond([each for each in body if wanted in ("any", each["Status"])], self._registry.index)
+        return self._respond([check for check in checks if state in ("any", check["Status"])], self._registry.index)
 
     def _filter_instances(
         self, request: web.Request, instances: tuple[RegisteredInstance, ...]
     ) -> list[RegisteredInstance]:
         tags = set(request.query.getall("tag", []))
         return [
-            each
-            for each in instances
-            if tags <= set(each.instance.tags) and self._matches_node_meta(request, each.host_name)
+            registered
+            for registered in instances
+            if tags <= set(registered.instance.tags) and self._matches_node_meta(request, registered.host_name)
         ]
 
     def _matches_node_meta(self, request: web.Request, host: str) -> bool:
-        wanted = (each.partition(":") for each in request.query.getall("node-meta", []))
-        return all(self._host_labels(host).get(key) == value for key, _, value in wanted)
+        required_labels = (label.partition(":") for label in request.query.getall("node-meta", []))
+        return all(self._host_labels(host).get(key) == value for key, _, value in required_labels)
 
     # -- response formats
 
@@ -209,17 +213,23 @@ class ConsulApi:
         query = request.query
         if (dc := query.get("dc") or self._datacenter) != self._datacenter:
             raise BadRequest(f"there is no datacenter {dc!r} here")
-        if unsupported := [each for each in _UNSUPPORTED_PARAMETERS if query.get(each, "") not in ("", "default")]:
+        if unsupported := [
+            parameter for parameter in _UNSUPPORTED_PARAMETERS if query.get(parameter, "") not in ("", "default")
+        ]:
             raise BadRequest(
                 f"the parameter {unsupported[0]!r} is not supported; 'tag' and 'node-meta' select instances"
             )
-        index, wait_s = query.get("index") or "0", parse_duration_s(query.get("wait") or "0") or _DEFAULT_WAIT_S
+
+        index = query.get("index") or "0"
+        wait_s = parse_duration_s(query.get("wait") or "0") or _DEFAULT_WAIT_S
         if not (index.isascii() and index.isdecimal() and len(index) <= 20):
             raise BadRequest("'index' must be a whole number")
+
         try:
             await wait_for_registry(self._agent)
         except Unavailable:
             raise web.HTTPInternalServerError(text="No cluster leader") from None
+
         current = self._registry.service(name).index if name else self._registry.index
         if int(index) == _consul_index(current):
             await self._registry.wait(name, current, min(wait_s, limits.FLEET_WAIT_S_MAX))

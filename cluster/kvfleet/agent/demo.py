@@ -58,7 +58,7 @@ class LoadGenerator:
 
     async def _send_requests(self, session: aiohttp.ClientSession) -> None:
         while True:
-            kills = self._kills
+            kills_before = self._kills
             try:
                 async with session.get(self._url) as response:
                     await response.read()
@@ -66,7 +66,7 @@ class LoadGenerator:
                         self.failed.append(f"{response.status} {response.reason}")
                     self.succeeded += response.status == 200
             except aiohttp.ClientError as error:
-                if isinstance(error, aiohttp.ClientPayloadError) and self._kills > kills:
+                if isinstance(error, aiohttp.ClientPayloadError) and self._kills > kills_before:
                     self.interrupted += 1
                     continue
                 self.failed.append(str(error) or type(error).__name__)
@@ -102,6 +102,7 @@ async def run(write: Callable[[str], None]) -> bool:
     versions = (*_GOOD_VERSIONS, _BAD_VERSION)
     report(f"{_DEMO_PACKAGE} {', '.join(versions)} and their dependencies are being resolved")
     locked = await asyncio.gather(*(lock(f"{_DEMO_PACKAGE}=={version}") for version in versions))
+
     with TemporaryDirectory(prefix="kv-demo-") as name:
         directory = Path(name)
         directory.chmod(0o755)  # HAProxy and the services may run as another user
@@ -114,12 +115,14 @@ async def run(write: Callable[[str], None]) -> bool:
                 report(f"a store, an agent and HAProxy are running; web page: {addresses.store}/ui#/services")
                 requests = LoadGenerator(f"http://{addresses.proxy}/-/versions.json")
                 await _deploy(client, _GOOD_VERSIONS[0], locked[0], report)
+
                 async with requests.running():
                     report(
                         f"http://{addresses.proxy}/ gets continuous requests from {_CLIENT_COUNT} clients from now on"
                     )
                     for version, requirements in zip(versions[1:], locked[1:], strict=True):
                         await _deploy(client, version, requirements, report)
+
                     requests.kill(await _instance_pid(addresses))
                     report("one of the three instances is killed")
                     await asyncio.sleep(_WAIT_AFTER_FAULT_S)
@@ -127,11 +130,13 @@ async def run(write: Callable[[str], None]) -> bool:
                         report(
                             f"    responses that were interrupted, and retried by the clients: {requests.interrupted}"
                         )
+
                     await asyncio.to_thread(cluster.kill, cluster.topology.names[0])
                     report("the store is killed")
                     await asyncio.sleep(_WAIT_AFTER_FAULT_S)
         finally:
             await asyncio.to_thread(purge, cluster)
+
     for problem in dict.fromkeys(requests.failed):
         write(f"        failed: {problem}")
     failed = len(requests.failed)
@@ -152,7 +157,8 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, report: 
     )
     deployments = Deployments(client)
     number = await deployments.deploy(_DEMO_PACKAGE, spec, requirements=requirements)
-    latest = [each async for each in deployments.follow(_DEMO_PACKAGE, number)][-1]
+    latest = [deployment async for deployment in deployments.follow(_DEMO_PACKAGE, number)][-1]
+
     report(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
     lines = [line for line in latest.log if not line.startswith("[agent]")]
     if lines:
@@ -163,15 +169,18 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, report: 
 async def _run_agent(directory: Path, store: str) -> AsyncIterator[_Addresses]:
     """Run an agent with HAProxy while the block executes; afterwards stop it and everything that it has started."""
     agent, proxy = (f"127.0.0.1:{port}" for port in free_ports(2))
-    config, data = directory / "agent.toml", directory / "agent"
+    config = directory / "agent.toml"
+    data = directory / "agent"
     user = pwd.getpwuid(os.geteuid()).pw_name
     config.write_text(
         f'[agent]\nlisten = "{agent}"\nlisten_proxy = "{proxy}"\naddress = "127.0.0.1"\n'
         f'data_dir = "{data}"\nservices = ["{_DEMO_PACKAGE}"]\nuser = "{user}"\n'
     )
+
     command = [sys.executable, "-m", "kvcli", "--endpoints", store, "agent", "--config", str(config)]
     with (directory / "agent.log").open("wb") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+
     try:
         async with AgentClient(f"http://{agent}") as client:
             deadline = time.monotonic() + _AGENT_START_TIMEOUT_S
@@ -191,4 +200,4 @@ async def _instance_pid(addresses: _Addresses) -> int:
     """The pid of one instance of the demo's service."""
     async with AgentClient(addresses.agent) as client:
         tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
-    return next(int(each["pid"]) for each in tasks if each["service"] == _DEMO_PACKAGE and each["pid"] is not None)
+    return next(int(task["pid"]) for task in tasks if task["service"] == _DEMO_PACKAGE and task["pid"] is not None)

@@ -96,16 +96,18 @@ class DeployApi:
     async def _get_deployment(self, request: web.Request) -> web.Response:
         async with self._deployments(request) as deployments:
             history = await deployments.history(request.match_info["name"])
-        return json_response({"deployments": [deployment_to_json(each) for each in history]})
+        return json_response({"deployments": [deployment_to_json(deployment) for deployment in history]})
 
     async def _post_deployment(self, request: web.Request) -> web.Response:
-        name, spec = request.match_info["name"], await parse_body(request, ServiceSpec)
+        name = request.match_info["name"]
+        spec = await parse_body(request, ServiceSpec)
         validate_spec(name, spec)
         async with self._deployments(request) as deployments:
             # Check permissions first: resolving packages may run their code.
             await self._assignments.check_store()
             await deployments.check(name)
             check_user(spec, self._user)
+
             try:
                 requirements = (
                     await lock(spec.package, resolve_user(spec, self._user), spec.python or PYTHON)
@@ -133,10 +135,11 @@ class DeployApi:
         name = request.match_info["name"]
         async with self._client(request) as client:
             instances = await remove_host(client, name)
-        return json_response({"host": name, "instances": [row_to_dict(each) for each in instances]})
+        return json_response({"host": name, "instances": [row_to_dict(instance) for instance in instances]})
 
     async def _put_replicas(self, request: web.Request) -> web.Response:
-        name, body = request.match_info["name"], await parse_body(request, ScaleRequest)
+        name = request.match_info["name"]
+        body = await parse_body(request, ScaleRequest)
         async with self._deployments(request) as deployments:
             await deployments.scale(name, body.replicas)
         return json_response({"service": name, "replicas": body.replicas})

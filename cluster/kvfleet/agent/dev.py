@@ -40,6 +40,7 @@ async def run(settings: Settings, services: dict[str, LocalService], write: Call
             listen_dns=settings.listen_dns or f"{_LOOPBACK}:8600",
             listen_consul=settings.listen_consul or f"{_LOOPBACK}:8500",
         )
+
         ports = free_ports(len(_EXAMPLE_SERVICES))
         for name, port in zip(_EXAMPLE_SERVICES, ports, strict=True):
             stack.enter_context(_run_example_server(Path(directory) / name, port))

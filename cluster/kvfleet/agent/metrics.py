@@ -28,11 +28,11 @@ def metric_readers(agent: Agent) -> dict[str, MetricReader]:
         "fleet_hosts_silent": lambda: len(registry.silent),
         "fleet_hosts_vanished_together": lambda: int(registry.widespread_outage),
         "fleet_instances_silent": lambda: sum(
-            not each.connected for name in registry.names() for each in registry.service(name).instances
+            not registered.connected for name in registry.names() for registered in registry.service(name).instances
         ),
         "fleet_own_instances": lambda: len(agent.instances),
         "fleet_own_instances_unhealthy": lambda: sum(
-            each.health_status.status is HealthState.UNHEALTHY for each in agent.instances
+            instance.health_status.status is HealthState.UNHEALTHY for instance in agent.instances
         ),
     }
     for component in agent.components:
@@ -52,10 +52,10 @@ def _component_readers(component: Component) -> dict[str, MetricReader]:
             "fleet_requests_total": lambda: _response_counts(component.requests),
             "fleet_request_duration_seconds": lambda: component.durations.histograms,
             "fleet_requests_refused_total": lambda: component.requests.refusals,
-            "fleet_requests_active": lambda: {name: each.active for name, each in component.requests.current.items()},
+            "fleet_requests_active": lambda: {name: stats.active for name, stats in component.requests.current.items()},
             "fleet_response_seconds": lambda: {
-                (name, routes.get(name, "")): each.response_ms / 1000
-                for name, each in component.requests.current.items()
+                (name, routes.get(name, "")): stats.response_ms / 1000
+                for name, stats in component.requests.current.items()
             },
         }
     if isinstance(component, Controller):
@@ -69,10 +69,10 @@ def _component_readers(component: Component) -> dict[str, MetricReader]:
             "fleet_controller": lambda: int(component.is_leader),
             "fleet_deployments": lambda: Counter(map(str, component.latest_statuses().values())),
             "fleet_deployed_instances_wanted": lambda: {
-                name: each.desired for name, each in component.replica_counts().items()
+                name: counts.desired for name, counts in component.replica_counts().items()
             },
             "fleet_deployed_instances_ready": lambda: {
-                name: each.ready for name, each in component.replica_counts().items()
+                name: counts.ready for name, counts in component.replica_counts().items()
             },
         }
     return {}

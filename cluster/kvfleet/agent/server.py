@@ -78,7 +78,8 @@ async def serve(
     caller's token (None if the caller sent none). Raises InvalidSettings, UnknownAddress, and the exception of an
     essential task.
     """
-    stop_requested, stop_tasks_too = asyncio.Event(), asyncio.Event()
+    stop_requested = asyncio.Event()
+    stop_tasks_too = asyncio.Event()
     failures: list[Exception] = []
 
     def on_sigquit() -> None:
@@ -93,6 +94,7 @@ async def serve(
     asyncio.get_running_loop().add_signal_handler(signal.SIGQUIT, on_sigquit)
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
+
     name = settings.name or socket.gethostname()
     if not settings.address:
         address = detect_address(client.endpoints, saved_address(Path(settings.data_dir), name))
@@ -102,17 +104,20 @@ async def serve(
         agent = Agent(client, Path(settings.data_dir), name=name, address=settings.address, roles=roles)
     except BadRequest as error:
         raise InvalidSettings(f"name: {error}") from None
+
     async with AsyncExitStack() as stack:
         stack.enter_context(_lock_data_dir(Path(settings.data_dir)))
         _check_task_owners(Path(settings.data_dir))
         _warn_of_unusable_user(settings.user, Path(settings.data_dir).absolute())
         await agent.start()
         stack.push_async_callback(agent.stop)
+
         local = local_assignments(services)
         await _register_external_services(agent, settings, services)
         runner = Runner(agent, Path(settings.data_dir), user=settings.user)
         assignments = await _start_service_components(stack, client, agent, runner, settings, local)
         await _start_event_components(stack, client, agent, settings, assignments)
+
         application = AgentApi(agent, settings.allowed_hosts).application
         caller_client = client_for_token or (lambda token: AsyncClient(client.endpoints, token=token))
         DeployApi(runner, assignments, settings.user, caller_client).add_to(application)
@@ -125,6 +130,7 @@ async def serve(
             listeners["consul"] = await _start_http(stack, application, "listen_consul", settings.listen_consul)
         if settings.listen_dns:
             listeners["dns"] = await _start_dns(stack, agent, settings)
+
         ready(listeners)
         await stop_requested.wait()
         if failures:
@@ -169,7 +175,9 @@ async def _start_service_components(
     assigned through the store.
     """
     directory = Path(settings.data_dir)
-    proxy, frontend, deployed = None, frontend_settings(settings), DeployedServices(client, agent.registry)
+    proxy = None
+    frontend = frontend_settings(settings)
+    deployed = DeployedServices(client, agent.registry)
     if frontend is not None:
         if PROXY_TASK in local:
             raise InvalidSettings(
@@ -181,6 +189,7 @@ async def _start_service_components(
         agent.components += [proxy, certificates]
         await proxy.start()
         stack.push_async_callback(proxy.stop)
+
     stack.push_async_callback(runner.stop)
     assignments = AssignmentSync(
         client, agent, runner, directory, services=settings.services, labels=settings.labels, user=settings.user
@@ -188,6 +197,7 @@ async def _start_service_components(
     agent.components += [assignments, runner]
     if proxy is not None:
         assignments.reporters.append(proxy.report)
+
     if proxy is not None or settings.services:
         meter = LoadMeter(runner, deployed, None if proxy is None else proxy.requests)
         assignments.reporters.append(meter.report)
@@ -195,6 +205,7 @@ async def _start_service_components(
         for component in (deployed, meter):
             await component.start()
             stack.push_async_callback(component.stop)
+
     try:
         firewall = Firewall(agent, directory, settings.firewall, runner.is_running)
     except BadRequest as error:
@@ -205,8 +216,10 @@ async def _start_service_components(
     runner.before_start = firewall.before_start
     if settings.services:
         assignments.reporters.append(firewall.report)
+
     await assignments.start(local)
     stack.push_async_callback(assignments.stop)
+
     if settings.controller or (settings.controller is None and settings.services):
         controller = Controller(client, agent.name, agent.registry)
         agent.components.append(controller)
@@ -229,10 +242,17 @@ async def _start_event_components(
             raise InvalidSettings(f"webhook_networks: {error}") from None
         duties["sending webhooks"] = WebhookDispatcher(client, agent.name, networks)
         duties["starting schedules"] = Scheduler(client, agent.name)
+
     if settings.schedules:
-        runs = Path(settings.data_dir) / "scheduled"
+        runs_dir = Path(settings.data_dir) / "scheduled"
         duties["running scheduled commands"] = ScheduledRuns(
-            client, agent.name, lambda: agent.id, settings.schedules, runs, settings.user, assignments.task_in_release
+            client,
+            agent.name,
+            lambda: agent.id,
+            settings.schedules,
+            runs_dir,
+            settings.user,
+            assignments.task_in_release,
         )
 
     def report(status: HostStatus) -> HostStatus:
@@ -251,8 +271,10 @@ async def stop(directory: Path) -> list[str]:
     """Stop the agent that uses the data directory `directory`, if it is running, and stop all its tasks. Returns the
     ids of the tasks that were running.
     """
-    supervisor, agent = Supervisor(directory / TASKS_DIR), _read_pid_file(directory)
+    supervisor = Supervisor(directory / TASKS_DIR)
+    agent = _read_pid_file(directory)
     running = [task_id for task_id, status in supervisor.statuses().items() if status.state != "ended"]
+
     if agent is not None and processes.send(agent, signal.SIGQUIT):
         while not await asyncio.to_thread(processes.wait_dead, agent, _AGENT_EXIT_WAIT_S):
             processes.send(agent, signal.SIGTERM)
@@ -273,17 +295,17 @@ def _lock_data_dir(directory: Path) -> Iterator[None]:
     """Lock the data directory: two agents that shared one would undo each other's work."""
     directory.mkdir(parents=True, exist_ok=True)
     secret_files.mark_new_folder(directory)
-    file = os.open(directory / _PID_FILE, os.O_RDWR | os.O_CREAT, 0o644)
+    descriptor = os.open(directory / _PID_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # Truncating first would free the file's block, which a full disk may not give back.
-        length = os.write(file, msgspec.json.encode(processes.identify(os.getpid())))
-        os.ftruncate(file, length)
+        length = os.write(descriptor, msgspec.json.encode(processes.identify(os.getpid())))
+        os.ftruncate(descriptor, length)
         yield
     except BlockingIOError:
         raise InvalidSettings(f"data_dir: another agent is using {directory}") from None
     finally:
-        os.close(file)
+        os.close(descriptor)
 
 
 def _read_pid_file(directory: Path) -> processes.Process | None:
@@ -298,25 +320,29 @@ async def _register_external_services(agent: Agent, settings: Settings, services
     that have been removed from the file.
     """
     external = {name: service for name, service in services.items() if not service.command}
-    wanted = {
-        each.id: each for each in (configured_instance(name, service, settings) for name, service in external.items())
+    configured = {
+        instance.id: instance
+        for instance in (configured_instance(name, service, settings) for name, service in external.items())
     }
-    for each in agent.instances:
-        if each.configured and each.id not in wanted:
+
+    for instance in agent.instances:
+        if instance.configured and instance.id not in configured:
             with suppress(OSError):  # the agent saves its state once the disk has room
-                await agent.deregister(each.id)
-    for each in wanted.values():
+                await agent.deregister(instance.id)
+
+    for instance in configured.values():
         try:
             with suppress(OSError):
-                await agent.register(each, trusted=True)
+                await agent.register(instance, trusted=True)
         except BadRequest as error:
-            raise InvalidSettings(f"[service.{each.service_name}]: {error}") from None
+            raise InvalidSettings(f"[service.{instance.service_name}]: {error}") from None
 
 
 async def _start_http(stack: AsyncExitStack, application: web.Application, setting: str, text: str) -> str:
     address = parse_listener(setting, text)
     if address is None:
         raise InvalidSettings(f"{setting}: an address is required")
+
     server = HttpServer(application, (address.host, address.port))
     stack.push_async_callback(server.close)
     try:

@@ -109,13 +109,15 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, L
             raise InvalidSettings(f"{path}: {error.strerror or error}") from None
         except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
             raise InvalidSettings(f"{path}: {error}") from None
+
     overrides = {name: value for name, value in flags.items() if value is not None}
     return _with_home_expanded(msgspec.structs.replace(file.agent, **overrides)), file.service
 
 
 def _with_home_expanded(settings: Settings) -> Settings:
     """Expand ~ in the paths of the settings. They come from a file, so no shell has expanded them."""
-    expand, certificates = os.path.expanduser, settings.proxy_certificate
+    expand = os.path.expanduser
+    certificates = settings.proxy_certificate
     return msgspec.structs.replace(
         settings,
         data_dir=expand(settings.data_dir),
@@ -134,6 +136,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
             raise InvalidSettings(f"[service.{name}] needs a 'command' to start, or the 'port' of a running server")
         if not service.command:
             continue
+
         try:
             validate_program(service)
             validate_service_name(name)
@@ -141,6 +144,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
                 raise BadRequest(f"replicas must be 1 to {limits.FLEET_REPLICAS_MAX}")
         except BadRequest as error:
             raise InvalidSettings(f"[service.{name}]: {error}") from None
+
         program = Program(**{field: getattr(service, field) for field in Program.__struct_fields__})
         check = (
             service.check
@@ -151,6 +155,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
         )
         route = service.route if isinstance(service.route, str) else " ".join(service.route)
         metadata = service.metadata | ({"route": route} if route else {})
+
         for number in range(service.replicas):
             port = service.port and service.port + number
             assignments[f"{name}-{number + 1}"] = Assignment(
@@ -188,10 +193,11 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
         raise InvalidSettings(f"{error.filename or path}: {error.strerror or error}") from None
     except BadRequest as error:
         raise InvalidSettings(str(error)) from None
-    for each in commands:
-        name, _, command = each.partition("=")
+
+    for definition in commands:
+        name, _, command = definition.partition("=")
         if not command.strip():
-            raise InvalidSettings(f"{each!r} is not NAME=COMMAND")
+            raise InvalidSettings(f"{definition!r} is not NAME=COMMAND")
         services[name] = LocalService(command=command)
     return services
 
@@ -215,12 +221,14 @@ def frontend_settings(settings: Settings) -> Frontend | None:
         raise InvalidSettings("'listen_proxy_tls' and 'proxy_certificate' must be set together")
     if settings.proxy_client_ca and secure is None:
         raise InvalidSettings("'proxy_client_ca' needs 'listen_proxy_tls'")
+
     try:
-        trusted = tuple(str(ipaddress.ip_network(each)) for each in settings.proxy_trusted)
+        trusted = tuple(str(ipaddress.ip_network(network)) for network in settings.proxy_trusted)
     except ValueError as error:
         raise InvalidSettings(f"proxy_trusted: {error}") from None
     if not 1 <= settings.proxy_idle_s <= limits.FLEET_PROXY_IDLE_S_MAX:
         raise InvalidSettings(f"proxy_idle_s must be 1 to {limits.FLEET_PROXY_IDLE_S_MAX:,}")
+
     if plain is None and secure is None:
         return None
     return Frontend(plain, secure, trusted, acme, settings.proxy_access_log, settings.proxy_idle_s)

@@ -60,6 +60,7 @@ def pack(files: Mapping[str, Path]) -> bytes:
                 entry = zipfile.ZipInfo(name)
                 entry.external_attr = (stat.S_IFREG | (0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644)) << 16
                 archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+
     if not fits or buffer.tell() > limits.FLEET_BUNDLE_BYTES_MAX:
         largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
         listing = ", ".join(f"{name.partition('/')[2]!r} ({sizes[name] >> 10:,} KiB)" for name in largest)
@@ -78,7 +79,7 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
     directory.mkdir(mode=0o700)
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            if sum(each.file_size for each in archive.infolist()) > limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
+            if sum(member.file_size for member in archive.infolist()) > limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
                 raise CannotInstall("the bundle is too large")
             for entry in archive.infolist():
                 top, _, rest = entry.filename.partition("/")
@@ -88,6 +89,7 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
                 os.chmod(archive.extract(entry, directory), 0o755 if entry.external_attr >> 16 & 0o100 else 0o644)
     except zipfile.BadZipFile as error:
         raise CannotInstall(f"the bundle is damaged: {error}") from None
+
     for top in (FILES_DIR, WHEELS_DIR):
         (directory / top).mkdir(exist_ok=True)
         (directory / top).chmod(0o700)
@@ -105,8 +107,10 @@ def is_stored_condition(name: str, bundle: Bundle) -> txn.Comparison:
 async def upload(client: AsyncClient, name: str, bundle: Bundle, archive: bytes) -> None:
     """Stores a bundle of the service `name`, unless it is stored already. Raises PreconditionFailed."""
     offsets = range(0, bundle.size, _PART_BYTES)
+    # The parts are written in order, so the last one shows that the upload was complete.
     if (await client.txn([txn.exists(_part_key(name, bundle, offsets[-1]))])).succeeded:
         return
+
     await client.put(_index_key(name, bundle.digest), b"")
     for offset in offsets:
         part = txn.Put(_part_key(name, bundle, offset), archive[offset : offset + _PART_BYTES])

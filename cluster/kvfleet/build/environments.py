@@ -59,21 +59,24 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
         if "PIP_EXTRA_INDEX_URL" in os.environ or any(line.startswith("--extra-index-url") for line in lines):
             command += [] if "UV_INDEX_STRATEGY" in os.environ else [_SEARCH_ALL_INDEXES_FLAG]
         return await installers.run(command, directory, stdin=text, user=user)
+
     if (interpreter := installers.python_interpreters().get(python)) is None:
         raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
     options = ["--dry-run", "--ignore-installed", "--quiet", "--report", "-", "-r", "/dev/stdin"]
     report = await installers.run([*installers.pip(interpreter), "install", *options], directory, stdin=text, user=user)
-    return "".join(f"{_locked_requirement(each)}\n" for each in json.loads(report or "{}").get("install", ()))
+    return "".join(f"{_locked_requirement(item)}\n" for item in json.loads(report or "{}").get("install", ()))
 
 
 def _locked_requirement(item: Mapping[str, Any]) -> str:
-    name, download = item["metadata"]["name"], item["download_info"]
+    name = item["metadata"]["name"]
+    download = item["download_info"]
     digest = download.get("archive_info", {}).get("hashes", {}).get("sha256")
     if digest is None and (path := _local_file(download["url"])) is not None:  # pip reports none for a folder of wheels
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
     if digest is None:
         origin = without_credentials(download["url"])
         raise CannotInstall(f"{name} comes from {origin}, which has no hash; build a wheel of it")
+
     requirement = f"{name} @ {download['url']}" if item["is_direct"] else f"{name}=={item['metadata']['version']}"
     return f"{requirement} --hash=sha256:{digest}"
 
@@ -125,6 +128,7 @@ class Environments:
             if markers.is_complete(venv):
                 os.utime(venv / markers.READY_FILE)
                 return venv / "bin"
+
             self._directory.mkdir(parents=True, exist_ok=True)
             if self._caches_may_be_damaged() or self._free_bytes() < limits.FLEET_DISK_FREE_BYTES_MIN:
                 for cache in self._directory.glob(f"{_CACHE_DIR_PREFIX}*"):
@@ -166,6 +170,7 @@ class Environments:
         await self._create_venv(self._make_owned_dir(venv, user), environment, env)
         if not requirements.strip():
             return
+
         if wheels is not None:
             requirements = requirements.replace(f" @ {BUNDLE_URL_PREFIX}", f" @ {wheels.as_uri()}/")
         python = str(venv / "bin" / "python")
@@ -182,19 +187,21 @@ class Environments:
         installed, uv finds or downloads that version.
         """
         _, user, python = environment
-        installed, uv = installers.python_interpreters(), installers.uv()
+        installed = installers.python_interpreters()
+        uv = installers.uv()
         if python != PYTHON and uv:
             downloads = venv.with_name(f"{_PYTHON_DOWNLOADS_DIR_PREFIX}{os.geteuid() if user is None else user.uid}")
             env = {"UV_PYTHON_INSTALL_DIR": str(self._make_owned_dir(downloads, user))} | env
             command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(venv)]
         else:
             command = [installed.get(python, f"python{python}"), "-I", "-m", "venv", "--without-pip", str(venv)]
+
         try:
             await installers.run(command, "/", user=user, env=env)
         except (CannotInstall, FileNotFoundError) as error:
             if python == PYTHON:
                 raise
-            others = ", ".join(each for each in installed if each != python)
+            others = ", ".join(version for version in installed if version != python)
             raise CannotInstall(f"Python {python} is not available, only {others}: {error}") from None
 
     @staticmethod
@@ -212,13 +219,14 @@ class Environments:
             await asyncio.to_thread(self._prune, used)
 
     def _prune(self, used: Sequence[Path]) -> None:
-        ready = list(self._directory.glob(f"*/{markers.READY_FILE}"))
-        ready.sort(key=lambda path: path.lstat().st_mtime, reverse=True)
-        unused = [path.parent for path in ready if path.parent / "bin" not in used]
+        ready_files = list(self._directory.glob(f"*/{markers.READY_FILE}"))
+        ready_files.sort(key=lambda path: path.lstat().st_mtime, reverse=True)
+        unused = [path.parent for path in ready_files if path.parent / "bin" not in used]
+
         venvs = {
-            each
-            for each in self._directory.iterdir()
-            if each.is_dir() and not each.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
+            path
+            for path in self._directory.iterdir()
+            if path.is_dir() and not path.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
         }
-        for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready})):
+        for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready_files})):
             markers.remove_directory(venv)

@@ -73,12 +73,14 @@ class Repository(NamedTuple):
         """Clone into `scratch`, and return the project's folder in the clone. Raises CannotInstall."""
         if self.reference.startswith("-"):
             raise CannotInstall(f"{self.reference!r} is not a branch, tag or commit")
+
         folder = Path(mkdtemp(dir=scratch))
         await git(folder, "clone", "--quiet", "--", self.url, ".")
         if self.reference:
             await git(folder, "checkout", "--quiet", self.reference, "--")
         if (folder / ".gitmodules").exists():
             await git(folder, "submodule", "update", "--quiet", "--init", "--recursive")
+
         if not (folder / self.subdirectory).is_dir():
             raise CannotInstall(f"the repository has no folder {self.subdirectory!r}")
         return folder / self.subdirectory

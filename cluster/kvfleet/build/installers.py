@@ -43,6 +43,7 @@ def pip(python: str = sys.executable) -> list[str]:
 
 def python_interpreters() -> dict[str, str]:
     """The path of each Python interpreter on the PATH, and of the running one, by version (such as "3.12")."""
+    # Reversed, so that an earlier folder of the PATH overrides a later one.
     paths = [path for folder in reversed(os.get_exec_path()) for path in Path(folder).glob("python3.*")]
     named = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}
     return dict(sorted((named | {PYTHON: sys.executable}).items(), key=lambda each: int(each[0][2:])))
@@ -57,9 +58,9 @@ def index_variables(settings: Mapping[str, str]) -> dict[str, str]:
     """The variables in `settings` that configure package indexes. The values of pip's variables are also set under the
     names that uv reads.
     """
-    chosen = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
+    variables = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
     aliases = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
-    return {alias: chosen[name] for name, alias in aliases.items() if name in chosen} | chosen
+    return {alias: variables[name] for name, alias in aliases.items() if name in variables} | variables
 
 
 async def run(
@@ -79,6 +80,7 @@ async def run(
     inherited = {name: value for name, value in os.environ.items() if inherit and not name.startswith("KV_")}
     # uv trusts the system's certificates, as pip does. Before uv 0.11 the variable was UV_NATIVE_TLS.
     variables = {"UV_SYSTEM_CERTS": "1", "UV_NATIVE_TLS": "1"} | index_variables(inherited) | inherited
+
     # Not a pipe: pip and uv open /dev/stdin by its name, which only the owner of a pipe may.
     with tempfile.TemporaryFile() as source:
         os.fchmod(source.fileno(), 0o644)
@@ -96,6 +98,7 @@ async def run(
             group=None if user is None else user.gid,
             extra_groups=None if user is None else user.groups,
         )
+
     try:
         async with asyncio.timeout(limits.FLEET_INSTALL_S_MAX):
             output, errors = await process.communicate()
@@ -106,6 +109,7 @@ async def run(
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
+
     if process.returncode:
         raise CannotInstall(
             _summarize_failure((errors or output).decode(errors="replace"), command[0], process.returncode)

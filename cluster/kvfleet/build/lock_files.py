@@ -34,8 +34,9 @@ async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
     """Read the project's main dependencies, and those of the dependency groups `groups`. They come from the first file
     in LOCK_FILE_NAMES that exists. Raises CannotInstall.
     """
+    # A member of a uv workspace uses only the workspace's uv.lock.
     candidates = LOCK_FILE_NAMES if project.root == project.folder else LOCK_FILE_NAMES[:1]
-    name = next((each for each in candidates if (project.root / each).is_file()), "")
+    name = next((candidate for candidate in candidates if (project.root / candidate).is_file()), "")
     try:
         return await _read(project, name, groups)
     except (KeyError, TypeError, AttributeError, ValueError, ExceptionGroup) as error:
@@ -67,6 +68,7 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
             if hashed and groups:
                 raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
             return Dependencies(name, [*lines, *_group_requirements(project, groups)], hashed)
+
     _require_lock_file(project)
     lines = [] if project.is_package else project.table("project").get("dependencies", [])
     return Dependencies("", [*lines, *_group_requirements(project, groups)], False)
@@ -116,16 +118,21 @@ def _read_poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterato
     if any("groups" not in package for package in packages):  # development dependencies would look like the others
         raise CannotInstall("poetry.lock was written before Poetry 2: run 'poetry lock' with a current version")
     _check_groups(groups, {"main", *(group for package in packages for group in package["groups"])})
+
     for package in packages:
         if not (selected := [group for group in package["groups"] if group in ("main", *groups)]):
             continue
-        marker, source = package.get("markers", ""), package.get("source", {})
+
+        marker = package.get("markers", "")
+        source = package.get("source", {})
         if isinstance(marker, dict):
             marker = _join_markers_with_or([marker.get(group, "") for group in selected])
         if package.get("optional") and selected == ["main"] and "extra" not in marker:
             continue
+        # No extra is installed, so `extra == "x"` is false and `extra != "x"` is true.
         marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant_marker(test[1] == "!"), marker)
-        hashes = [each["hash"] for each in package.get("files", ())]
+
+        hashes = [file["hash"] for file in package.get("files", ())]
         if source.get("type") == "git":
             yield _requirement_line(
                 _git_requirement(source["url"], source["resolved_reference"], source.get("subdirectory")), marker
@@ -150,9 +157,10 @@ def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
         return _constant_marker(chosen != bool(test[2]))
 
     for package in lock["packages"]:
-        marker, archive = _GROUP_MARKER.sub(selected, package.get("marker", "")), package.get("archive", {})
-        files = [each for each in (*package.get("wheels", ()), package.get("sdist"), archive) if each]
-        hashes = [f"sha256:{each['hashes']['sha256']}" for each in files]
+        marker = _GROUP_MARKER.sub(selected, package.get("marker", ""))
+        archive = package.get("archive", {})
+        files = [file for file in (*package.get("wheels", ()), package.get("sdist"), archive) if file]
+        hashes = [f"sha256:{file['hashes']['sha256']}" for file in files]
         if vcs := package.get("vcs"):
             yield _requirement_line(_git_requirement(vcs["url"], vcs["commit-id"], vcs.get("subdirectory")), marker)
         elif path := package.get("directory", archive).get("path"):
@@ -169,8 +177,10 @@ def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterat
     """
     _check_groups(groups, lock.keys() - {"_meta"})
     packages = {name: package for group in (*groups, "default") for name, package in lock.get(group, {}).items()}
+
     for name, package in packages.items():
-        marker, hashes = package.get("markers", ""), package.get("hashes", ())
+        marker = package.get("markers", "")
+        hashes = package.get("hashes", ())
         location = package.get("path") or package.get("file", "")
         if "git" in package:
             yield _requirement_line(
@@ -206,4 +216,4 @@ def _path_requirement(path: str) -> str:
 
 
 def _requirement_line(requirement: str, marker: str, hashes: Iterable[str] = ()) -> str:
-    return " ".join([requirement, *([f"; {marker}"] if marker else []), *(f"--hash={each}" for each in hashes)])
+    return " ".join([requirement, *([f"; {marker}"] if marker else []), *(f"--hash={digest}" for digest in hashes)])

@@ -27,6 +27,7 @@ async def shipped_files(folder: Path) -> list[str]:
     """
     if await git.work_tree_root(folder) is None:
         return _list_files(folder, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
+
     names = []
     for name in await git.unignored_files(folder):
         path = folder / name
@@ -37,7 +38,7 @@ async def shipped_files(folder: Path) -> list[str]:
         if path.is_file():
             names.append(name)
         elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
-            names += [f"{name}/{each}" for each in await shipped_files(path.resolve())]
+            names += [f"{name}/{inner_name}" for inner_name in await shipped_files(path.resolve())]
     return names
 
 
@@ -51,10 +52,14 @@ async def untracked(folder: Path, names: Iterable[str]) -> list[str]:
     stands for its files.
     """
     if await git.work_tree_root(folder) is None:
+        # "src/app.py" gives "src/".
         return sorted({"".join(name.partition("/")[:2]) for name in names})
-    others = set(await git.untracked_files(folder))
+
+    untracked_paths = set(await git.untracked_files(folder))
     # git lists a nested repository as a single path.
-    return sorted(name for name in names if name in others or others.intersection(map(str, Path(name).parents)))
+    return sorted(
+        name for name in names if name in untracked_paths or untracked_paths.intersection(map(str, Path(name).parents))
+    )
 
 
 def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
@@ -68,6 +73,7 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             paths = [path for path in folder.glob(pattern) if path.resolve().is_relative_to(folder)]
         except ValueError as error:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
+
         files = [path for path in paths if path.is_file()]
         files += [
             path / name
@@ -75,6 +81,7 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             if path.is_dir()
             for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
         ]
+
         matches = [name for path in files if not _is_never_shipped(name := path.relative_to(folder).as_posix())]
         if not matches:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
@@ -89,13 +96,15 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
     the project is in a git repository, the whole repository is copied with its history, because build backends read
     versions from it. Otherwise `root`, which contains `folder`, is copied.
     """
-    top = await git.work_tree_root(folder)
-    if top is not None and await git.unignored_files(folder):
-        root, names = top, await _repository_files(top)
-        await git.git(top, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
+    work_tree = await git.work_tree_root(folder)
+    if work_tree is not None and await git.unignored_files(folder):
+        root = work_tree
+        names = await _repository_files(work_tree)
+        await git.git(work_tree, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
         names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
+
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
         if path.is_relative_to(root) and not stale and not is_secret(path, root):
@@ -116,7 +125,7 @@ async def _repository_files(folder: Path) -> list[str]:
         if (path := folder / name).is_symlink() or path.is_file():
             names.append(name)
         elif (path / ".git").exists():
-            names += [f"{name}/{each}" for each in await _repository_files(path)]
+            names += [f"{name}/{inner_name}" for inner_name in await _repository_files(path)]
     return names
 
 
@@ -127,9 +136,10 @@ def _is_never_shipped(name: str) -> bool:
 def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     names = []
     for root, folders, files in os.walk(folder):
-        kept = {each for each in (*folders, *files) if not any(fnmatch(each, pattern) for pattern in skipped)}
-        folders[:] = [each for each in folders if each in kept and not Path(root, each, "pyvenv.cfg").exists()]
-        paths = [Path(root, each) for each in files if each in kept]
+        allowed = {name for name in (*folders, *files) if not any(fnmatch(name, pattern) for pattern in skipped)}
+        # `os.walk` enters only the folders that stay in this list. pyvenv.cfg marks a virtual environment.
+        folders[:] = [name for name in folders if name in allowed and not Path(root, name, "pyvenv.cfg").exists()]
+        paths = [Path(root, name) for name in files if name in allowed]
         inside = [path for path in paths if path.is_file() and path.resolve().is_relative_to(folder)]
         names += [path.relative_to(folder).as_posix() for path in inside]
     return names

@@ -20,11 +20,11 @@ async def pinned_version(folder: Path) -> str:
     """The Python version in the nearest `.python-version` file; "" if there is none. The search goes from `folder`
     upwards, and stops at the root of the git repository.
     """
-    top = await git.work_tree_root(folder)
+    work_tree = await git.work_tree_root(folder)
     for directory in (folder, *folder.parents):
         if (file := directory / ".python-version").is_file():
             return version[1] if (version := _PINNED_VERSION.search(read_text(file))) else ""
-        if directory == top:
+        if directory == work_tree:
             break
     return ""
 
@@ -37,9 +37,12 @@ def choose(requested: str, constraints: Iterable[str]) -> str:
     """
     constraints = [*dict.fromkeys(filter(None, constraints))]
     candidates = [PYTHON, *installers.python_interpreters(), *(f"3.{minor}" for minor in _MINOR_VERSIONS)]
-    fitting = (version for version in candidates if all(_constraint_allows(each, version) for each in constraints))
+    fitting = (
+        version for version in candidates if all(_constraint_allows(constraint, version) for constraint in constraints)
+    )
     required = " and ".join(constraints)
-    if requested and all(_constraint_allows(each, requested) for each in constraints):
+
+    if requested and all(_constraint_allows(constraint, requested) for constraint in constraints):
         return requested
     if (version := next(fitting, None)) is None:
         raise CannotInstall(f"the project requires Python {required}, which no version satisfies")
@@ -51,10 +54,10 @@ def choose(requested: str, constraints: Iterable[str]) -> str:
 def _constraint_allows(constraint: str, version: str) -> bool:
     """Whether a patch release of `version` satisfies `constraint`, which is in the syntax of PEP 440 or of Poetry."""
     try:
-        alternatives = [SpecifierSet(_to_pep_440(each)) for each in re.split(r"\|\|?", constraint)]
+        alternatives = [SpecifierSet(_to_pep_440(text)) for text in re.split(r"\|\|?", constraint)]
     except InvalidSpecifier:
         raise CannotInstall(f"the project requires Python {constraint!r}, which is not a range of versions") from None
-    return any(each.contains(f"{version}.{patch}") for each in alternatives for patch in _PATCH_VERSIONS)
+    return any(specifier.contains(f"{version}.{patch}") for specifier in alternatives for patch in _PATCH_VERSIONS)
 
 
 def _to_pep_440(constraint: str) -> str:

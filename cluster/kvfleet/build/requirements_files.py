@@ -22,11 +22,13 @@ def read(path: Path, including: tuple[Path, ...] = ()) -> list[str]:
     """
     if path.resolve() in including:
         raise CannotInstall(f"{path} includes itself")
+
     lines: list[str] = []
     for line in logical_lines(read_text(path)):
         if (include := _INCLUDE.fullmatch(expand_variables(line))) is None or "://" in include[2]:
             lines.append(line)
             continue
+
         target = path.parent / include[2].strip("\"'")
         if include[1] in ("-r", "--requirement"):
             lines += read(target, (*including, path.resolve()))

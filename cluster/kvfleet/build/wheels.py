@@ -62,6 +62,7 @@ class Wheels:
         expanded = expand_variables(line)
         if (match := _DIRECT_REFERENCE.fullmatch(expanded)) is None:
             return expanded
+
         origin = match["origin"].strip()
         if origin.startswith(("http:", "https:")):
             if expanded == line:
@@ -69,10 +70,14 @@ class Wheels:
             origin += match["hashes"] or ""
         elif not origin.startswith("git+"):
             origin = str((base / (unquote(urlsplit(origin).path) if origin.startswith("file:") else origin)).resolve())
+
         if origin not in self._built:
             self._built[origin] = Path(shutil.copy(await self._build_wheel(origin), self._folder))
-        wheel, marker = self._built[origin], f" ; {match['marker']}" if match["marker"] else ""
-        name, extras = canonicalize_name(wheel.name.partition("-")[0]), match["named"] or match["extras"] or ""
+
+        wheel = self._built[origin]
+        marker = f" ; {match['marker']}" if match["marker"] else ""
+        name = canonicalize_name(wheel.name.partition("-")[0])
+        extras = match["named"] or match["extras"] or ""
         if not locked:
             return f"{name}{extras} @ {wheel.as_uri()}{marker}"
         return f"{name} @ {wheel.as_uri()}{marker} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
@@ -100,6 +105,7 @@ class Wheels:
             await installers.run([uv, "build", "--quiet", "--wheel", *python, "--out-dir", str(output), str(source)])
         else:
             await installers.run([*pip, str(source)])
+
         (wheel,) = output.glob("*.whl")
         return wheel
 
@@ -120,7 +126,7 @@ def required_python(wheel: Path) -> str:
     """The Requires-Python field of a wheel's metadata; "" if the field is missing. Raises CannotInstall, OSError."""
     try:
         with zipfile.ZipFile(wheel) as archive:
-            (name,) = (each for each in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", each))
+            (name,) = (member for member in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", member))
             return BytesHeaderParser().parsebytes(archive.read(name)).get("Requires-Python", "")
     except (zipfile.BadZipFile, ValueError):
         raise CannotInstall(f"{wheel} is not a wheel") from None

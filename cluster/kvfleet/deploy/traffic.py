@@ -93,19 +93,22 @@ def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]
     `instances` holds (release number, configured weight) pairs. A release whose share is 0 still gets requests if no
     other release can take them.
     """
-    own = [0 if traffic.is_idle(release) else weight for release, weight in instances]
-    if not any(own):
+    active = [0 if traffic.is_idle(release) else weight for release, weight in instances]
+    if not any(active):
         standby = [0 if release in traffic.excluded else weight for release, weight in instances]
         return standby if any(standby) else [weight for _, weight in instances]
+
     is_candidate = [release == traffic.candidate for release, _ in instances]
-    new = sum(weight for weight, candidate in zip(own, is_candidate, strict=True) if candidate)
-    old = sum(own) - new
-    if traffic.share is None or not new or not old:
-        return own
-    per_weight = {True: traffic.share / new, False: (1 - traffic.share) / old}
-    exact = [weight * per_weight[candidate] for weight, candidate in zip(own, is_candidate, strict=True)]
-    scale = limits.FLEET_WEIGHT_MAX / max(exact)
-    return [max(1, round(each * scale)) if each else 0 for each in exact]
+    new_total = sum(weight for weight, candidate in zip(active, is_candidate, strict=True) if candidate)
+    old_total = sum(active) - new_total
+    if traffic.share is None or not new_total or not old_total:
+        return active
+
+    # For example, with a share of 10 %, one new and three old instances of equal weight get 10, 30, 30 and 30 %.
+    share_per_weight = {True: traffic.share / new_total, False: (1 - traffic.share) / old_total}
+    shares = [weight * share_per_weight[candidate] for weight, candidate in zip(active, is_candidate, strict=True)]
+    scale = limits.FLEET_WEIGHT_MAX / max(shares)
+    return [max(1, round(share * scale)) if share else 0 for share in shares]
 
 
 class RequestTally(NamedTuple):
@@ -155,18 +158,22 @@ class CanaryAnalyzer:
     def __init__(self) -> None:
         self._traffic: Mapping[str, Traffic] = {}
         self._analyses: dict[str, _CanaryAnalysis] = {}
+        # For each service, the requests outside a trial release, in buckets: (start time, tally).
         self._recent: dict[str, deque[tuple[float, RequestTally]]] = {}
 
     def update_traffic(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
         """Update the traffic shares of every deployed service from the store."""
-        before, self._analyses, self._traffic = self._analyses, {}, traffic
-        self._recent = {name: each for name, each in self._recent.items() if name in traffic}
-        for name, each in traffic.items():
-            if name in before and before[name].traffic.candidate == each.candidate:
-                before[name].traffic = each  # a verdict outlasts the watch: it may not have reached the store yet
-                self._analyses[name] = before[name]
-            elif each.on_trial:
-                self._analyses[name] = _CanaryAnalysis(each, self._baseline_tally(name, each, now_s))
+        previous = self._analyses
+        self._analyses = {}
+        self._traffic = traffic
+        self._recent = {name: buckets for name, buckets in self._recent.items() if name in traffic}
+
+        for name, split in traffic.items():
+            if name in previous and previous[name].traffic.candidate == split.candidate:
+                previous[name].traffic = split  # a verdict outlasts the watch: it may not have reached the store yet
+                self._analyses[name] = previous[name]
+            elif split.on_trial:
+                self._analyses[name] = _CanaryAnalysis(split, self._baseline_tally(name, split, now_s))
 
     def observe(self, tallies: Iterable[tuple[str, int, RequestTally]], now_s: float) -> bool:
         """Add new request counts, given as (service, release, tally). Returns True if they cause a new release to be
@@ -180,16 +187,20 @@ class CanaryAnalyzer:
                 self._record_baseline(name, tally, now_s)
                 if analysis is not None:
                     analysis.old = analysis.old.plus(tally)
-        pending = [each for each in self._analyses.values() if each.traffic.on_trial and not each.verdict]
+
+        pending = [
+            analysis for analysis in self._analyses.values() if analysis.traffic.on_trial and not analysis.verdict
+        ]
         for analysis in pending:
             analysis.verdict = rejection_reason(analysis.new, analysis.old)
-        return any(each.verdict for each in pending)
+        return any(analysis.verdict for analysis in pending)
 
     def traffic(self, name: str) -> Traffic:
         """The traffic shares that this HAProxy applies to a service. They are the shares in the store, except that a
         release rejected by this HAProxy gets no requests.
         """
-        traffic, analysis = self._traffic.get(name, Traffic(0)), self._analyses.get(name)
+        traffic = self._traffic.get(name, Traffic(0))
+        analysis = self._analyses.get(name)
         if analysis is not None and analysis.verdict and traffic.on_trial:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
         return traffic
@@ -199,12 +210,17 @@ class CanaryAnalyzer:
         host sends these reports to the controller.
         """
         analyses = self._analyses.items()
-        return {name: TrialReport(each.traffic.candidate, each.verdict) for name, each in analyses if each.new.requests}
+        return {
+            name: TrialReport(analysis.traffic.candidate, analysis.verdict)
+            for name, analysis in analyses
+            if analysis.new.requests
+        }
 
     def _record_baseline(self, name: str, tally: RequestTally, now_s: float) -> None:
         buckets = self._recent.setdefault(name, deque(maxlen=_BASELINE_BUCKETS_MAX))
         if buckets and now_s - buckets[-1][0] < _BASELINE_BUCKET_S:
-            buckets[-1] = buckets[-1][0], buckets[-1][1].plus(tally)
+            started_s, bucket = buckets[-1]
+            buckets[-1] = (started_s, bucket.plus(tally))
         else:
             buckets.append((now_s, tally))
 
@@ -214,4 +230,4 @@ class CanaryAnalyzer:
         """
         recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
         tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BASELINE_BUCKET_S]
-        return RequestTally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))
+        return RequestTally(sum(tally.requests for tally in tallies), sum(tally.failures for tally in tallies))
