@@ -90,8 +90,10 @@ async def _ensure_user_and_roles(
         if role not in existing:
             await client.add_role(role)
         for name, verbs in permissions.items():
-            key, prefix = (None, name) if name.endswith("/") else (name, None)
-            await client.grant_permission(role, verbs, key=key, prefix=prefix)
+            if name.endswith("/"):
+                await client.grant_permission(role, verbs, prefix=name)
+            else:
+                await client.grant_permission(role, verbs, key=name)
 
     if password is not None:  # done late, so that an earlier failure leaves no user whose password was never shown
         await client.add_user(user, password)

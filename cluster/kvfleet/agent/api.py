@@ -124,7 +124,10 @@ def _is_allowed_host(host: str, allowed_names: set[str]) -> bool:
     """Whether a request's Host header is allowed. Any IP address is allowed, but a name must match one of
     `allowed_names`.
     """
-    name = host.lower() if host.endswith("]") or ":" not in host else host.lower().rpartition(":")[0]
+    name = host.lower()
+    if ":" in name and not name.endswith("]"):  # it has a port, unlike "[::1]"
+        name = name.rpartition(":")[0]
+
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
     except ValueError:
@@ -167,11 +170,10 @@ class AgentApi:
             await wait_for_registry(self._agent)
         await self._block_on_index(request, "", registry.index)
 
-        body = {
-            name: {"instances": len(service.instances), "healthy": len(service.healthy)}
-            for name in registry.names()
-            for service in (registry.service(name),)
-        }
+        body = {}
+        for name in registry.names():
+            service = registry.service(name)
+            body[name] = {"instances": len(service.instances), "healthy": len(service.healthy)}
         return self._respond({"services": body}, registry.index)
 
     async def _get_service(self, request: web.Request) -> web.Response:

@@ -71,8 +71,12 @@ class ConsulApi:
 
     async def _get_nodes(self, request: web.Request) -> web.Response:
         await self._block_on_index(request, "")
-        hosts = [each for each in sorted(self._registry.hosts.items()) if self._matches_node_meta(request, each[0])]
-        return self._respond([self._node_json(name, host.address) for name, host in hosts], self._registry.index)
+        nodes = [
+            self._node_json(name, host.address)
+            for name, host in sorted(self._registry.hosts.items())
+            if self._matches_node_meta(request, name)
+        ]
+        return self._respond(nodes, self._registry.index)
 
     async def _get_services(self, request: web.Request) -> web.Response:
         await self._block_on_index(request, "")
@@ -142,12 +146,13 @@ class ConsulApi:
         if state not in ("any", "passing", "warning", "critical"):
             raise BadRequest(f"{state!r} is not one of any, passing, warning, critical")
 
-        checks = [
-            self._health_check_json(registered, usable=registered in service.healthy)
-            for name in self._registry.names()
-            for service in (self._registry.service(name),)
-            for registered in self._filter_instances(request, service.instances)
-        ]
+        checks = []
+        for name in self._registry.names():
+            service = self._registry.service(name)
+            checks += [
+                self._health_check_json(registered, usable=registered in service.healthy)
+                for registered in self._filter_instances(request, service.instances)
+            ]
         return self._respond([check for check in checks if state in ("any", check["Status"])], self._registry.index)
 
     def _filter_instances(

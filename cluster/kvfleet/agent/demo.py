@@ -62,9 +62,10 @@ class LoadGenerator:
             try:
                 async with session.get(self._url) as response:
                     await response.read()
-                    if response.status != 200:
+                    if response.status == 200:
+                        self.succeeded += 1
+                    else:
                         self.failed.append(f"{response.status} {response.reason}")
-                    self.succeeded += response.status == 200
             except aiohttp.ClientError as error:
                 if isinstance(error, aiohttp.ClientPayloadError) and self._kills > kills_before:
                     self.interrupted += 1
@@ -140,9 +141,8 @@ async def run(write: Callable[[str], None]) -> bool:
     for problem in dict.fromkeys(requests.failed):
         write(f"        failed: {problem}")
     failed = len(requests.failed)
-    report(
-        f"{requests.succeeded + failed:,} requests were made, and {f'{failed:,} of them' if failed else 'none'} failed"
-    )
+    how_many = f"{failed:,} of them" if failed else "none"
+    report(f"{requests.succeeded + failed:,} requests were made, and {how_many} failed")
     return not failed
 
 

@@ -150,7 +150,7 @@ def _check_task_owners(directory: Path) -> None:
 
 
 def _warn_of_unusable_user(name: str, directory: Path) -> None:
-    """It is no error, because each service may name a user of its own."""
+    """Warn if the default user cannot run services. That is no error, because each service may name its own user."""
     try:
         user = resolve_user(Program(), name) if name else None
         if user is not None:
@@ -319,11 +319,10 @@ async def _register_external_services(agent: Agent, settings: Settings, services
     """Register the externally managed services: those in the configuration file that have no `command`. Deregister any
     that have been removed from the file.
     """
-    external = {name: service for name, service in services.items() if not service.command}
-    configured = {
-        instance.id: instance
-        for instance in (configured_instance(name, service, settings) for name, service in external.items())
-    }
+    instances = [
+        configured_instance(name, service, settings) for name, service in services.items() if not service.command
+    ]
+    configured = {instance.id: instance for instance in instances}
 
     for instance in agent.instances:
         if instance.configured and instance.id not in configured:

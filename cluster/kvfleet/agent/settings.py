@@ -52,17 +52,23 @@ class LocalService(Program, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The [agent] table of the configuration file. Each `listen*` setting is HOST:PORT, or "" to disable that listener.
 
-    `dns_domain`, `datacenter`: as in Consul. `user`: the default user that programs run as. `services`: name patterns
-    of the services that the store may assign to this host. `controller`: whether this agent may be elected controller.
-    The default is true if `services` is not empty. `events`: whether this agent may be elected to send webhooks and
-    start schedules. `webhook_networks`: the networks that this agent may send webhooks to. `schedules`: name patterns
-    of the schedules whose commands this agent runs. `allowed_hosts`: patterns of additional host names that clients may
-    use for its HTTP listeners. `listen_proxy`: where HAProxy accepts requests for services that have a route.
-    `listen_proxy_tls`: where HAProxy accepts HTTPS, using the files of `proxy_certificate`. `proxy_client_ca`: the CA
-    that HAProxy verifies client certificates with. `proxy_trusted`: the networks of proxies whose X-Forwarded headers
-    are kept. `proxy_acme`: where certbot or lego listens for ACME challenges. `proxy_idle_s`: how long HAProxy keeps a
-    client's connection open between requests. `firewall`: the hosts and networks that may connect to the instances of
-    services that restrict their `callers`.
+    `dns_domain`, `datacenter`: as in Consul.
+    `allowed_hosts`: patterns of additional host names that clients may use for its HTTP listeners.
+    `user`: the default user that programs run as.
+    `services`: name patterns of the services that the store may assign to this host.
+    `controller`: whether this agent may be elected controller. The default is true if `services` is not empty.
+    `firewall`: the hosts and networks that may connect to the instances of services that restrict their `callers`.
+
+    `listen_proxy`: where HAProxy accepts requests for services that have a route.
+    `listen_proxy_tls`: where HAProxy accepts HTTPS, using the files of `proxy_certificate`.
+    `proxy_client_ca`: the CA that HAProxy verifies client certificates with.
+    `proxy_trusted`: the networks of proxies whose X-Forwarded headers are kept.
+    `proxy_acme`: where certbot or lego listens for ACME challenges.
+    `proxy_idle_s`: how long HAProxy keeps a client's connection open between requests.
+
+    `events`: whether this agent may be elected to send webhooks and start schedules.
+    `webhook_networks`: the networks that this agent may send webhooks to.
+    `schedules`: name patterns of the schedules whose commands this agent runs.
     """
 
     name: str = ""
@@ -146,18 +152,14 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
             raise InvalidSettings(f"[service.{name}]: {error}") from None
 
         program = Program(**{field: getattr(service, field) for field in Program.__struct_fields__})
-        check = (
-            service.check
-            if service.check.kind != "none"
-            else Check(tcp=True)
-            if service.port or service.route
-            else None
-        )
+        check: Check | None = service.check
+        if service.check.kind == "none":
+            check = Check(tcp=True) if service.port or service.route else None
         route = service.route if isinstance(service.route, str) else " ".join(service.route)
         metadata = service.metadata | ({"route": route} if route else {})
 
         for number in range(service.replicas):
-            port = service.port and service.port + number
+            port = service.port + number if service.port else 0
             assignments[f"{name}-{number + 1}"] = Assignment(
                 name,
                 program,
@@ -176,19 +178,8 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
     """The services defined by the Procfile at `path` and by `commands`, each of the form NAME=COMMAND. The Procfile's
     services get the variables of the `.env` file in its folder. Raises InvalidSettings.
     """
-    services: dict[str, LocalService] = {}
     try:
-        directory = os.path.dirname(os.path.abspath(path)) if path is not None else ""
-        env = env_files.read(Path(directory, ".env")) if directory and Path(directory, ".env").is_file() else {}
-        port = env.pop("PORT", "")  # as in honcho: the first line's port; each further line adds 100
-        for name, command in (read_procfile(path) if path is not None else {}).items():
-            port_variable = (
-                {"PORT": str(int(port) + 100 * len(services.keys() - {"release"}))} if port.isdecimal() else {}
-            )
-            listen_port = int(port_variable["PORT"]) if port_variable and name == "web" else 0
-            services[name] = LocalService(
-                command=command, directory=directory, env=env | port_variable, port=listen_port
-            )
+        services = {} if path is None else _procfile_services(path)
     except OSError as error:
         raise InvalidSettings(f"{error.filename or path}: {error.strerror or error}") from None
     except BadRequest as error:
@@ -199,6 +190,25 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
         if not command.strip():
             raise InvalidSettings(f"{definition!r} is not NAME=COMMAND")
         services[name] = LocalService(command=command)
+    return services
+
+
+def _procfile_services(path: str) -> dict[str, LocalService]:
+    """The services of a Procfile. Raises OSError, BadRequest."""
+    directory = os.path.dirname(os.path.abspath(path))
+    env_file = Path(directory, ".env")
+    env = env_files.read(env_file) if env_file.is_file() else {}
+    first_port = env.pop("PORT", "")
+
+    services: dict[str, LocalService] = {}
+    for name, command in read_procfile(path).items():
+        service_env = dict(env)
+        port = 0
+        if first_port.isdecimal():  # as in honcho, each further line adds 100
+            port = int(first_port) + 100 * len(services.keys() - {"release"})
+            service_env["PORT"] = str(port)
+        listen_port = port if name == "web" else 0
+        services[name] = LocalService(command=command, directory=directory, env=service_env, port=listen_port)
     return services
 
 
@@ -214,9 +224,9 @@ def parse_listener(setting: str, text: str) -> Address | None:
 
 def frontend_settings(settings: Settings) -> Frontend | None:
     """The settings of HAProxy's frontend; None if this host runs no HAProxy. Raises InvalidSettings."""
-    plain, secure, acme = (
-        parse_listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
-    )
+    plain = parse_listener("listen_proxy", settings.listen_proxy)
+    secure = parse_listener("listen_proxy_tls", settings.listen_proxy_tls)
+    acme = parse_listener("proxy_acme", settings.proxy_acme)
     if (secure is None) != (not settings.proxy_certificate):
         raise InvalidSettings("'listen_proxy_tls' and 'proxy_certificate' must be set together")
     if settings.proxy_client_ca and secure is None:

@@ -29,6 +29,7 @@ FILES_DIR: Final = "app"
 WHEELS_DIR: Final = "wheels"
 
 _PART_BYTES: Final = 512 << 10
+_MODE_SHIFT: Final = 16  # a zip entry has the file's mode in the upper half of `external_attr`
 
 
 class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -54,11 +55,12 @@ def pack(files: Mapping[str, Path]) -> bytes:
     """A reproducible zip archive of `files`, which maps archive names to paths. Raises CannotInstall, OSError."""
     sizes = {name: path.stat().st_size for name, path in files.items()}
     buffer = io.BytesIO()
-    if fits := sum(sizes.values()) <= limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
+    fits = sum(sizes.values()) <= limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX
+    if fits:
         with zipfile.ZipFile(buffer, "w") as archive:
             for name, path in sorted(files.items()):
                 entry = zipfile.ZipInfo(name)
-                entry.external_attr = (stat.S_IFREG | (0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644)) << 16
+                entry.external_attr = (stat.S_IFREG | _permissions(path.stat().st_mode)) << _MODE_SHIFT
                 archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
 
     if not fits or buffer.tell() > limits.FLEET_BUNDLE_BYTES_MAX:
@@ -86,7 +88,7 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
                 if top not in (FILES_DIR, WHEELS_DIR) or {"", ".", ".."} & {*rest.split("/")}:
                     raise CannotInstall(f"the bundle has a file outside its folders: {entry.filename!r}")
                 # zipfile creates only regular files, so no link can lead a later entry elsewhere.
-                os.chmod(archive.extract(entry, directory), 0o755 if entry.external_attr >> 16 & 0o100 else 0o644)
+                os.chmod(archive.extract(entry, directory), _permissions(entry.external_attr >> _MODE_SHIFT))
     except zipfile.BadZipFile as error:
         raise CannotInstall(f"the bundle is damaged: {error}") from None
 
@@ -97,6 +99,11 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
         for path in directory.rglob("*"):
             os.chown(path, user.uid, user.gid)
     directory.chmod(0o711)  # last: until now the user could not reach, and replace, any of it
+
+
+def _permissions(mode: int) -> int:
+    """Of a file's mode, a bundle keeps only whether the file is executable."""
+    return 0o755 if mode & stat.S_IXUSR else 0o644
 
 
 def is_stored_condition(name: str, bundle: Bundle) -> txn.Comparison:
@@ -124,7 +131,9 @@ async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
     for offset in range(0, min(bundle.size, limits.FLEET_BUNDLE_BYTES_MAX), _PART_BYTES):
         record = await client.get(_part_key(name, bundle, offset))
         parts.append(b"" if record is None else record.value)
-    if hashlib.sha256(archive := b"".join(parts)).hexdigest() != bundle.digest:
+
+    archive = b"".join(parts)
+    if hashlib.sha256(archive).hexdigest() != bundle.digest:
         raise CannotInstall(f"the bundle {bundle.label!r} is missing from the store, or damaged: deploy it again")
     return archive
 
@@ -134,8 +143,9 @@ async def deletion_steps(client: AsyncClient, name: str, kept: Container[str]) -
     steps cover at most FLEET_BUNDLES_KEPT bundles.
     """
     stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index_key(name, ""))]
+    unused = [digest for digest in stored if digest not in kept]
     steps: list[txn.Step] = []
-    for digest in [each for each in stored if each not in kept][: limits.FLEET_BUNDLES_KEPT]:
+    for digest in unused[: limits.FLEET_BUNDLES_KEPT]:
         steps += [txn.Delete(_index_key(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES_PREFIX}{name}/{digest}/")]
     return steps
 

@@ -55,9 +55,13 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
     if uv := installers.uv():
         command = [uv, "pip", "compile", "-", "--generate-hashes", "--no-header", "--no-annotate", "--quiet"]
         command += ["--no-emit-index-url", "--python-version", python]
-        command += [] if sys.platform == "linux" else ["--python-platform", "linux"]
-        if "PIP_EXTRA_INDEX_URL" in os.environ or any(line.startswith("--extra-index-url") for line in lines):
-            command += [] if "UV_INDEX_STRATEGY" in os.environ else [_SEARCH_ALL_INDEXES_FLAG]
+        if sys.platform != "linux":
+            command += ["--python-platform", "linux"]
+        has_extra_index = "PIP_EXTRA_INDEX_URL" in os.environ or any(
+            line.startswith("--extra-index-url") for line in lines
+        )
+        if has_extra_index and "UV_INDEX_STRATEGY" not in os.environ:
+            command.append(_SEARCH_ALL_INDEXES_FLAG)
         return await installers.run(command, directory, stdin=text, user=user)
 
     if (interpreter := installers.python_interpreters().get(python)) is None:
@@ -228,5 +232,6 @@ class Environments:
             for path in self._directory.iterdir()
             if path.is_dir() and not path.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
         }
-        for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready_files})):
+        incomplete = venvs - {path.parent for path in ready_files}
+        for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *incomplete):
             markers.remove_directory(venv)

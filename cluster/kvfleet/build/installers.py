@@ -45,8 +45,10 @@ def python_interpreters() -> dict[str, str]:
     """The path of each Python interpreter on the PATH, and of the running one, by version (such as "3.12")."""
     # Reversed, so that an earlier folder of the PATH overrides a later one.
     paths = [path for folder in reversed(os.get_exec_path()) for path in Path(folder).glob("python3.*")]
-    named = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}
-    return dict(sorted((named | {PYTHON: sys.executable}).items(), key=lambda each: int(each[0][2:])))
+    interpreters = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}
+    interpreters[PYTHON] = sys.executable
+    oldest_first = sorted(interpreters, key=lambda version: int(version.removeprefix("3.")))
+    return {version: interpreters[version] for version in oldest_first}
 
 
 def without_credentials(text: str) -> str:
@@ -121,9 +123,15 @@ def _summarize_failure(text: str, program: str, code: int) -> str:
     """Summarize an installer's failure: the most informative line, then the last lines."""
     lines = [line for line in without_credentials(text).splitlines() if line.strip()]
     lines = [line for line in lines if not line.lower().startswith(("warning", "[notice]"))]
-    errors = [at for at, line in enumerate(lines) if line.lower().startswith(("error", "fatal"))]
-    first = f"{program} ended with status {code}" if not lines else lines[-1]
-    if errors:  # uv explains an error in the indented lines below it
-        causes = [line.strip() for line in lines[errors[-1] + 1 :] if line.startswith(" ")]
-        first = " ".join([lines[errors[-1]], *causes])
-    return "\n".join([first, *(lines[-limits.FLEET_ERROR_LOG_LINES :] if len(lines) > 1 else ())])
+    if not lines:
+        return f"{program} ended with status {code}"
+
+    headline = lines[-1]
+    error_indexes = [index for index, line in enumerate(lines) if line.lower().startswith(("error", "fatal"))]
+    if error_indexes:  # uv explains an error in the indented lines below it
+        last_error, *following = lines[error_indexes[-1] :]
+        causes = [line.strip() for line in following if line.startswith(" ")]
+        headline = " ".join([last_error, *causes])
+
+    tail = lines[-limits.FLEET_ERROR_LOG_LINES :] if len(lines) > 1 else []
+    return "\n".join([headline, *tail])

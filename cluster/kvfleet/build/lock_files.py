@@ -100,7 +100,8 @@ def _check_groups(groups: Sequence[str], known: Collection[str]) -> None:
 
 def _group_requirements(project: Project, groups: Sequence[str]) -> Sequence[str]:
     """The requirements of `groups` in [dependency-groups] (PEP 735)."""
-    _check_groups(groups, declared := project.table("dependency-groups"))
+    declared = project.table("dependency-groups")
+    _check_groups(groups, declared)
     return resolve_dependency_groups(declared, *groups)
 
 
@@ -152,12 +153,13 @@ def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
     default = lock.get("default-groups", ())
     _check_groups(groups, [*default, *lock.get("dependency-groups", ())])
 
-    def selected(test: re.Match[str]) -> str:
-        chosen = test[3] == "dependency_groups" and test[1] in (*default, *groups)
-        return _constant_marker(chosen != bool(test[2]))
+    def evaluate(test: re.Match[str]) -> str:
+        name, negation, collection = test.groups()  # as in: "dev" not in dependency_groups
+        is_selected = collection == "dependency_groups" and name in (*default, *groups)
+        return _constant_marker(not is_selected if negation else is_selected)
 
     for package in lock["packages"]:
-        marker = _GROUP_MARKER.sub(selected, package.get("marker", ""))
+        marker = _GROUP_MARKER.sub(evaluate, package.get("marker", ""))
         archive = package.get("archive", {})
         files = [file for file in (*package.get("wheels", ()), package.get("sdist"), archive) if file]
         hashes = [f"sha256:{file['hashes']['sha256']}" for file in files]
@@ -198,11 +200,12 @@ def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterat
 def _join_markers_with_or(markers: Sequence[str]) -> str:
     """Join environment markers with "or". An empty marker is always true."""
     if len(markers) == 1 or not all(markers):
-        return min(markers)
+        return min(markers)  # the only marker, or an empty one
     return " or ".join(f"({marker})" for marker in markers)
 
 
 def _constant_marker(value: bool) -> str:
+    """An environment marker that is always `value`; their syntax has no literal for that."""
     return f'python_version {">=" if value else "<"} "0"'
 
 
@@ -216,4 +219,5 @@ def _path_requirement(path: str) -> str:
 
 
 def _requirement_line(requirement: str, marker: str, hashes: Iterable[str] = ()) -> str:
-    return " ".join([requirement, *([f"; {marker}"] if marker else []), *(f"--hash={digest}" for digest in hashes)])
+    marker_part = f" ; {marker}" if marker else ""
+    return requirement + marker_part + "".join(f" --hash={digest}" for digest in hashes)

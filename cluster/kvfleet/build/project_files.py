@@ -108,14 +108,18 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
         if path.is_relative_to(root) and not stale and not is_secret(path, root):
-            copy = target / path.relative_to(root)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            inside = path.resolve().is_relative_to(root) and path.is_symlink() and not path.readlink().is_absolute()
-            if inside or not path.is_file():
-                copy.symlink_to(path.readlink() if inside else path.resolve())
-            else:
-                shutil.copy(path, copy)
+            _copy_file_or_link(path, root, target / path.relative_to(root))
     return target / folder.relative_to(root)
+
+
+def _copy_file_or_link(path: Path, root: Path, copy: Path) -> None:
+    copy.parent.mkdir(parents=True, exist_ok=True)
+    if path.resolve().is_relative_to(root) and path.is_symlink() and not path.readlink().is_absolute():
+        copy.symlink_to(path.readlink())  # a relative link within `root` works in the copy too
+    elif path.is_file():
+        shutil.copy(path, copy)
+    else:
+        copy.symlink_to(path.resolve())
 
 
 async def _repository_files(folder: Path) -> list[str]:

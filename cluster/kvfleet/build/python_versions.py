@@ -23,7 +23,8 @@ async def pinned_version(folder: Path) -> str:
     work_tree = await git.work_tree_root(folder)
     for directory in (folder, *folder.parents):
         if (file := directory / ".python-version").is_file():
-            return version[1] if (version := _PINNED_VERSION.search(read_text(file))) else ""
+            match = _PINNED_VERSION.search(read_text(file))
+            return match[1] if match else ""
         if directory == work_tree:
             break
     return ""

@@ -29,8 +29,9 @@ def read(path: Path, including: tuple[Path, ...] = ()) -> list[str]:
             lines.append(line)
             continue
 
-        target = path.parent / include[2].strip("\"'")
-        if include[1] in ("-r", "--requirement"):
+        option, file_name = include.groups()
+        target = path.parent / file_name.strip("\"'")
+        if option in ("-r", "--requirement"):
             lines += read(target, (*including, path.resolve()))
         else:
             lines.append(f"-c {target.resolve()}")

@@ -69,7 +69,8 @@ class Wheels:
                 return line
             origin += match["hashes"] or ""
         elif not origin.startswith("git+"):
-            origin = str((base / (unquote(urlsplit(origin).path) if origin.startswith("file:") else origin)).resolve())
+            path = unquote(urlsplit(origin).path) if origin.startswith("file:") else origin
+            origin = str((base / path).resolve())
 
         if origin not in self._built:
             self._built[origin] = Path(shutil.copy(await self._build_wheel(origin), self._folder))
