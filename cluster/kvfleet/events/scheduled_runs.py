@@ -63,6 +63,7 @@ class RunFiles:
             path.unlink(missing_ok=True)  # a daemon that the last run left behind may still hold them
         with open(self._record, "w", opener=_open_owner_only) as record:
             print(_run_label(run), file=record)
+
         with open(self._record) as lock, open(self._log, "ab", opener=_open_owner_only) as output:
             fcntl.flock(lock, fcntl.LOCK_EX)
             process = await asyncio.create_subprocess_exec(
@@ -123,6 +124,7 @@ class ScheduledRuns:
         """
         self.problem = ""
         """Why this host runs no schedules; "" if it does."""
+
         self._task_in_release = task_in_release
         self._client = client
         self._writer = EventWriter(client, SCHEDULES_STREAM)
@@ -131,6 +133,7 @@ class ScheduledRuns:
         self._allowed = allowed
         self._directory = directory
         self._user = user
+
         self._schedules: Cache[Schedule] = schedules_table(client).cache()
         self._runs: Cache[Run] = last_runs_table(client).cache()
         self._changed = asyncio.Event()
@@ -171,14 +174,16 @@ class ScheduledRuns:
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
     async def _claim_or_resume_run(self, name: str, entry: Entry[Run]) -> None:
-        schedule, run = self._schedules.get(name), entry.row
+        schedule = self._schedules.get(name)
+        run = entry.row
         if schedule is None or schedule.row.program is None or name in self._running:
             return
+
         if run.state is RunState.RUNNING and run.agent == self._agent_id():
             self._running[name] = self._supervisors.start(self._supervise(name, entry, None))
         elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
             self._running[name] = self._supervisors.start(self._supervise(name, None, None))
-        elif run.state is RunState.DUE and any(fnmatchcase(name, each) for each in self._allowed):
+        elif run.state is RunState.DUE and any(fnmatchcase(name, pattern) for pattern in self._allowed):
             if (
                 schedule.row.service
                 and self._task_in_release(schedule.row.service, schedule.row.program.command) is None
@@ -199,13 +204,15 @@ class ScheduledRuns:
         """Wait for the command of the schedule `name` to exit. If `schedule` is given, start the command first. If
         `entry` (the run's record in the store) is given, write the outcome to that record.
         """
-        files, failure = RunFiles(self._directory, name), ""
+        files = RunFiles(self._directory, name)
+        failure = ""
         try:
             if entry is not None and schedule is not None:
                 try:
                     await files.start(entry.row, self._build_task(name, schedule, entry.row))
                 except (BadRequest, OSError) as error:
                     failure = f"cannot be started: {error}"
+
             while files.is_running():
                 await asyncio.sleep(_POLL_S)
             if entry is not None:
@@ -225,6 +232,7 @@ class ScheduledRuns:
                 break
             except (KvError, LocalError):
                 await asyncio.sleep(_RETRY_S)
+
         while (cached := self._runs.get(name)) is not None and cached.revision == entry.revision:
             await asyncio.sleep(_POLL_S)  # or the run would be adopted again
 
@@ -233,6 +241,7 @@ class ScheduledRuns:
         check_user(program, self._user)
         due = datetime.fromtimestamp(run.due_ms / 1_000, UTC).isoformat()
         variables = {"SCHEDULE": name, "SCHEDULE_DUE": due, "SCHEDULE_ATTEMPT": str(run.attempt)}
+
         if not schedule.service:
             return build_task(program, variables, user=self._user)
         if (task := self._task_in_release(schedule.service, program.command)) is None:

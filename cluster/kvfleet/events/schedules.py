@@ -124,6 +124,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
     never be due, or has no action.
     """
     schedule = msgspec.structs.replace(schedule, cron=_CRON_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
+
     if (schedule.program is None) == (not schedule.stream):
         raise BadRequest("a schedule must either publish an event or run a command")
     if schedule.program is not None:
@@ -132,6 +133,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
         raise BadRequest("a schedule in the release of a service needs a command, and runs as that service's user")
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
         raise BadRequest(f"retry must be 0 to {limits.SCHEDULE_RETRY_MAX}")
+
     # the library also supports a seconds field, which 0.3.0 accepted
     if len(schedule.cron.split()) != _CRON_FIELD_COUNT:
         raise BadRequest(
@@ -145,12 +147,13 @@ def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> st
     """Explain why none of the live agents can run a schedule. Returns "" if an agent can run it. Also returns "" if
     this cannot be determined, because an agent's version is too old to publish its roles.
     """
-    roles = [host.roles for host in hosts]
-    if None in roles:
+    all_roles = [host.roles for host in hosts]
+    if None in all_roles:
         return ""
-    if not any(each and each.events for each in roles):
+
+    if not any(roles and roles.events for roles in all_roles):
         return "no agent runs schedules: start one with 'events = true' in its file"
-    patterns = [pattern for each in roles if each for pattern in each.schedules]
+    patterns = [pattern for roles in all_roles if roles for pattern in roles.schedules]
     if schedule.program is not None and not any(fnmatchcase(name, pattern) for pattern in patterns):
         return f"no agent may run its command: add 'schedules = [\"{name}\"]' to the file of one"
     return ""
@@ -166,11 +169,12 @@ def _time_zone(name: str) -> tzinfo:
 def next_due_ms(schedule: Schedule, ms: int) -> int:
     """The first due time after `ms`, in milliseconds since 1970. Raises BadRequest if there is none."""
     try:
-        at = datetime.fromtimestamp(ms / 1_000, _time_zone(schedule.timezone))
+        start = datetime.fromtimestamp(ms / 1_000, _time_zone(schedule.timezone))
     except (ValueError, OverflowError, OSError):
         raise BadRequest(f"{ms} ms since 1970 is not a valid time") from None
+
     try:
-        for due in CronSim(schedule.cron, at):
+        for due in CronSim(schedule.cron, start):
             due_ms = round(due.timestamp() * 1_000)
             if due_ms > ms:  # when clocks are set back, the library can return the same instant again
                 return due_ms
@@ -213,6 +217,7 @@ class Scheduler(ElectedWorker):
         self._silent_since.clear()
         self._problems.clear()
         checked_offset_s = 0.0
+
         while not election.lost:
             self._changed.clear()
             now_ms = self._now_ms()
@@ -221,10 +226,12 @@ class Scheduler(ElectedWorker):
             if abs(offset_s - checked_offset_s) > _CLOCK_JUMP_THRESHOLD_S:
                 await self._check_clock(election, now_ms)
                 checked_offset_s = offset_s
+
             for name in self._problems.keys() - self._schedules.keys():
                 self._set_problem(name, "")
             for name in self._next_due.keys() - self._schedules.keys():
                 del self._next_due[name]
+
             rows = [(name, entry.row) for name, entry in self._schedules.items()]
             # Step all schedules concurrently: a write that the store does not accept is retried for a while.
             steps = (self._try_advance_schedule(name, row, election, now_ms) for name, row in rows)
@@ -251,12 +258,13 @@ class Scheduler(ElectedWorker):
         """Record why a schedule does not run, and log it once; "" clears the problem."""
         if self._problems.get(name, "") == problem:
             return
+
         if problem:
             log.warning("schedule cannot be used", schedule=name, problem=problem)
             self._problems[name] = problem
         else:
             del self._problems[name]
-        self.problem = "; ".join(f"schedule {each}: {why}" for each, why in [*self._problems.items()][:3])
+        self.problem = "; ".join(f"schedule {name}: {why}" for name, why in [*self._problems.items()][:3])
 
     async def _check_clock(self, election: AsyncElection, now_ms: int) -> None:
         """Raises LocalError if this host's clock is more than SCHEDULE_AHEAD_S_MAX ahead of the store's."""
@@ -272,8 +280,8 @@ class Scheduler(ElectedWorker):
         """
         last = self._runs.get(name)
         if last is not None and last.row.state is RunState.RUNNING:
-            if lost := self._lost_run_reason(last.row):
-                await self._write_run(name, last, finished_run(last.row, RunState.LOST, lost, now_ms), election)
+            if reason := self._lost_run_reason(last.row):
+                await self._write_run(name, last, finished_run(last.row, RunState.LOST, reason, now_ms), election)
             return now_ms + 1_000
         if (
             last is not None
@@ -319,6 +327,7 @@ class Scheduler(ElectedWorker):
         if host is not None:
             self._silent_since.pop(run.host, None)
             return "" if host.row.agent == run.agent else f"{run.host} has another agent now"
+
         now = asyncio.get_running_loop().time()
         silent_s = now - self._silent_since.setdefault(run.host, now)
         return f"{run.host} is silent" if silent_s >= limits.SCHEDULE_LOST_S else ""
@@ -341,12 +350,14 @@ class Scheduler(ElectedWorker):
         events = [
             outcome_event(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None
         ]
+
         result = await self._writer.write(
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_TIMEOUT_S
         )
         if not result.succeeded:
             election.check()
             return
+
         log.info("schedule", schedule=name, due_ms=run.due_ms, state=run.state, attempt=run.attempt)
         while self._runs.revision < result.revision and not election.lost:
             await asyncio.sleep(0.01)

@@ -112,10 +112,12 @@ def validate_webhook(webhook: Webhook) -> Webhook:
         valid = False
     if not valid:
         raise BadRequest("the URL of a webhook must begin with http:// or https://, and have no password")
+
     try:
         signature_headers(webhook.secret, "", b"", 0)
     except ValueError:
         raise BadRequest("a secret that begins with whsec_ must continue in base64") from None
+
     if not webhook.stream:
         raise BadRequest("a webhook needs a stream")
     if not 1 <= webhook.tries <= limits.WEBHOOK_TRIES_MAX:
@@ -132,21 +134,24 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
     with the next event, and an existing webhook keeps its position. If the secret is empty or unchanged, the stored
     secret is kept.
     """
-    webhooks, before = webhooks_table(client), await webhooks_table(client).get(name)
+    webhooks = webhooks_table(client)
+    existing = await webhooks_table(client).get(name)
     try:
         await client.add_group(webhook.stream, consumer_group_name(name), after=after)
     except GroupExists:
         if after is not None:
             await client.move_group(webhook.stream, consumer_group_name(name), after=after)
-    if before is not None and webhook.secret in ("", before.row.secret):
-        webhook = msgspec.structs.replace(webhook, secret=before.row.secret)
+
+    if existing is not None and webhook.secret in ("", existing.row.secret):
+        webhook = msgspec.structs.replace(webhook, secret=existing.row.secret)
     elif _is_base64(webhook.secret):
         webhook = msgspec.structs.replace(webhook, secret=_BASE64_PREFIX + webhook.secret)
     await webhooks.put(name, webhook)
-    if before is not None and before.row.stream != webhook.stream:
+
+    if existing is not None and existing.row.stream != webhook.stream:
         # The old stream would keep its events for ever.
         with suppress(StreamNotFound):
-            await client.delete_group(before.row.stream, consumer_group_name(name))
+            await client.delete_group(existing.row.stream, consumer_group_name(name))
     return webhook
 
 
@@ -177,7 +182,7 @@ class AllowedNetworks:
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
         """Raises ValueError for an invalid network."""
-        self._networks = [ipaddress.ip_network(each) for each in networks]
+        self._networks = [ipaddress.ip_network(network) for network in networks]
 
     def allows(self, address: str) -> bool:
         """Whether events may be sent to this address."""
@@ -218,14 +223,16 @@ class WebhookDispatcher(ElectedWorker):
             try:
                 while not election.lost:
                     self._changed.clear()
-                    wanted = self._valid_webhooks()
+                    webhooks = self._valid_webhooks()
+
                     for name, (entry, task) in list(senders.items()):
-                        if wanted.get(name) != entry:
+                        if webhooks.get(name) != entry:
                             task.cancel()
                             await asyncio.gather(task, return_exceptions=True)
                             del senders[name]
                             self._set_problem(name, "")
-                    for name, entry in wanted.items():
+
+                    for name, entry in webhooks.items():
                         if name not in senders:
                             sender = WebhookSender(
                                 self._client, session, election, name, entry.row, self._host, self._set_problem
@@ -256,6 +263,7 @@ class WebhookDispatcher(ElectedWorker):
         """Record why the events of a webhook do not arrive; "" clears the problem."""
         if self.problems.get(name, "") == problem:
             return
+
         if problem:
             if name not in self.problems:
                 log.warning("webhook delivery fails", webhook=name, problem=problem)
@@ -332,8 +340,9 @@ class WebhookSender:
         consume = partial(self._client.consume, stream, self._group, self._host, limit=_BATCH_SIZE, idle_s=0.0)
         events = await consume(wait_s=_CONSUME_WAIT_S)
         if events and all(event.deliveries == 1 for event in events):
+            # If the group has more pending events than these new ones, the others are older and must be sent first.
             groups = (await self._client.stream(stream))["groups"]
-            if any(each["name"] == self._group and each["pending"] > len(events) for each in groups):
+            if any(group["name"] == self._group and group["pending"] > len(events) for group in groups):
                 events = await consume()
         return sorted(events, key=lambda event: parse_id(event.id))
 
@@ -385,9 +394,11 @@ class WebhookSender:
             with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
                 await ensure_bounded_stream(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
             self._dead_letters_bounded = True
+
         details = {"deadid": event.id, "deadgroup": self._group, "deadreason": reason[:500], "deadtries": str(tries)}
         acknowledge = txn.Acknowledge(self._webhook.stream, self._group, [event.id])
         letter: dict[str, str | bytes] = {**event.fields, **details}
+
         while True:
             self._election.check()
             try:
@@ -416,6 +427,7 @@ class WebhookSender:
         headers, body = to_structured(cloud_event) if webhook.structured else to_binary(cloud_event)
         if webhook.secret:
             headers |= signature_headers(webhook.secret, cloud_event.attributes["id"], body, int(time.time()))
+
         try:
             async with asyncio.timeout(webhook.timeout_s):
                 response = await self._session.post(webhook.url, data=body, headers=headers, allow_redirects=False)
@@ -427,6 +439,7 @@ class WebhookSender:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             # Omit the error's text: it can contain the URL, which may hold the receiver's secrets.
             raise DeliveryFailed(f"invalid response: {type(error).__name__}") from None
+
         if response.status == HTTPStatus.GONE:
             raise ReceiverGone
         if not 200 <= response.status < 300:

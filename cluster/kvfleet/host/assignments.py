@@ -90,6 +90,7 @@ class AssignmentSync:
         """Why this host does not follow the store."""
         self.reporters: list[Callable[[HostStatus], HostStatus]] = []
         """Each adds its measurements to the host's status. With one, a host that runs no services has a status, too."""
+
         self._client = client
         self._agent = agent
         self._runner = runner
@@ -101,6 +102,7 @@ class AssignmentSync:
             self._status = msgspec.structs.replace(
                 self._status, pythons=(*installers.python_interpreters(),), uv=installers.uv() is not None
             )
+
         self._preparer = ReleasePreparer(
             client,
             self._file,
@@ -113,12 +115,14 @@ class AssignmentSync:
         self._one_offs = OneOffJobs(client, agent.name, self._file, self._preparer, self._wakeup.set)
         self._followers = LogFollowers()
         self._logs = LogResponder(client, self._wakeup.set, self._followers.on_request)
+
         # The prefix also matches hosts whose names begin with this one's; their rows are ignored.
         self._row_cache: Cache[HostRun] = Table(client, RUNS + agent.name, HostRun).cache()
         self._watching = self._applied = self._restored = False
         self._lease = 0  # the lease under which the row was last read
         self._keys_shared_at = 0.0
         self._published: tuple[int, HostStatus] | None = None
+
         self._local: dict[str, Assignment] = {}
         self._id_conflicts: dict[str, Assigned] = {}
         self._last_assignments: dict[str, Assignment] = {}
@@ -134,6 +138,7 @@ class AssignmentSync:
             self._status = msgspec.structs.replace(self._status, public_key=self._keys.load())
         self._file.load()
         state = self._file.state
+
         for task_id in local:
             state.ending.pop(task_id, None)
         for task_id in local.keys() & state.run.tasks.keys():
@@ -141,6 +146,7 @@ class AssignmentSync:
                 f"[service.{local[task_id].service_name}]: {task_id} is an instance of "
                 f"{state.run.tasks[task_id].service_name}, which is deployed here; rename this service"
             )
+
         self._preparer.resume()
         self._agent.redact = self._redact
         await self._runner.start(self._runnable_assignments())
@@ -168,9 +174,9 @@ class AssignmentSync:
         that release. Raises BadRequest, OSError.
         """
         keys = [
-            each.key
-            for each in sorted(self._file.state.run.tasks.values(), key=lambda each: each.release)
-            if each.service_name == service
+            task.key
+            for task in sorted(self._file.state.run.tasks.values(), key=lambda task: task.release)
+            if task.service_name == service
         ]
         # The oldest: a newer one is still being deployed, and may fail.
         key = next((key for key in keys if self._preparer.results.get(key) == ""), None)
@@ -187,10 +193,12 @@ class AssignmentSync:
             pull_error = await self._run_and_catch_error(self._pull_assignments)
             apply_error = await self._run_and_catch_error(self._apply_assignments)  # with or without the store
             publish_error = "" if pull_error else await self._run_and_catch_error(self._publish_status)
+
             problem = pull_error or apply_error or publish_error or (_RESTORED_STORE_MESSAGE if self._restored else "")
             if problem and problem != self.problem:
                 log.warning("deployments", problem=problem)
             self.problem = problem
+
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.FLEET_RECONCILE_S):
                     await self._wakeup.wait()
@@ -213,6 +221,7 @@ class AssignmentSync:
     async def _pull_assignments(self) -> None:
         if not self._status.services:
             return
+
         state = self._file.state
         if not self._watching:
             await self.check_store()
@@ -224,7 +233,9 @@ class AssignmentSync:
                 state.revision, self._row_cache.revision
             )  # it may be another store, with lower revisions
             self._watching = True
-        entry, lease = self._row_cache.get(""), self._agent.lease
+
+        entry = self._row_cache.get("")
+        lease = self._agent.lease
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
         if lease != self._lease or (_revision_or_zero(entry) < state.revision and not self._restored):
@@ -232,25 +243,36 @@ class AssignmentSync:
                 self._agent.name
             )  # read from the store: the cache may be behind
             if _revision_or_zero(entry) < state.revision:
-                self._restored, self._published = True, None  # the status in the store is as old as the row
+                self._restored = True
+                self._published = None  # the status in the store is as old as the row
         if entry is not None and entry.revision >= state.revision + self._applied:
             await self._accept_assignments(entry)
         self._lease = lease
 
     async def _accept_assignments(self, entry: Entry[HostRun]) -> None:
         """Make the assignments in `entry`, which was read from the store, this host's current ones, and save them."""
-        state, row = self._file.state, entry.row
-        await self._fetch_releases({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
+        state = self._file.state
+        row = entry.row
+        await self._fetch_releases({*row.prepare, *row.jobs, *(task.key for task in row.tasks.values())})
+
         # An id is the name of a directory on this host.
-        tasks = {key: each for key, each in row.tasks.items() if each.key in state.releases and is_task_id(key, each)}
+        tasks = {
+            task_id: task
+            for task_id, task in row.tasks.items()
+            if task.key in state.releases and is_task_id(task_id, task)
+        }
         self._id_conflicts = {task_id: tasks.pop(task_id) for task_id in [*tasks] if task_id in self._local}
-        state.ending = {key: each for key, each in (state.ending | state.run.tasks).items() if key not in tasks}
+        state.ending = {
+            task_id: task for task_id, task in (state.ending | state.run.tasks).items() if task_id not in tasks
+        }
         state.run = HostRun(
             tasks, *(tuple(key for key in keys if key in state.releases) for keys in (row.prepare, row.jobs))
         )
+
         state.revision = entry.revision
         state.prune()
-        self._applied, self._restored = True, False
+        self._applied = True
+        self._restored = False
         with suppress(OSError):  # `_apply_assignments` tries again, and reports it
             await self._file.save()
 
@@ -258,14 +280,18 @@ class AssignmentSync:
         """Fetch the releases with these `keys`, unless the cached copies are still current. A cached release can be
         outdated: a service that was removed and deployed again has different releases under the same numbers.
         """
-        table, state = releases_table(self._client), self._file.state
-        stale, known = sorted(keys - state.releases.keys()), sorted(keys & state.releases.keys())
+        table = releases_table(self._client)
+        state = self._file.state
+        stale = sorted(keys - state.releases.keys())
+        cached = sorted(keys & state.releases.keys())
         for batch in (
-            known[at : at + store_limits.TXN_OPS_MAX] for at in range(0, len(known), store_limits.TXN_OPS_MAX)
+            cached[start : start + store_limits.TXN_OPS_MAX]
+            for start in range(0, len(cached), store_limits.TXN_OPS_MAX)
         ):
             unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in batch]
             if not (await self._client.txn(unchanged)).succeeded:
                 stale += batch
+
         for key in stale:
             entry = None
             with suppress(NotARow):
@@ -277,9 +303,11 @@ class AssignmentSync:
             if not await is_member(self._client, key, entry.row):
                 log.warning("release is not part of the application that it names", release=key, app=entry.row.app)
                 continue
+
             if key in state.releases and not entry.row.is_same(state.releases[key]):
                 self._preparer.discard(key)
-            state.releases[key], state.revisions[key] = entry.row, entry.revision
+            state.releases[key] = entry.row
+            state.revisions[key] = entry.revision
 
     # -- on this host
 
@@ -310,26 +338,28 @@ class AssignmentSync:
 
         runnable = dict(self._local)
         file_errors = {}
-        for task_id, each in state.run.tasks.items():
-            if self._preparer.results.get(each.key) != "":
+        for task_id, assigned in state.run.tasks.items():
+            if self._preparer.results.get(assigned.key) != "":
                 continue
-            single = state.releases[each.key].spec.single
+            single = state.releases[assigned.key].spec.single
             if single and not may_start and not self._runner.is_running(task_id):
                 continue
             try:
                 if single and deadline_s > _boottime_s():
                     self._runner.supervisor.set_lease_deadline(task_id, deadline_s)
-                runnable[task_id] = self._runner_assignment(task_id, each)
+                runnable[task_id] = self._runner_assignment(task_id, assigned)
             except OSError as error:  # its files cannot be written; if it runs already, it continues unchanged
                 file_errors[task_id] = str(error)
                 if task_id in self._last_assignments:
                     runnable[task_id] = self._last_assignments[task_id]
-        self._last_assignments, self._file_errors = runnable, file_errors
+        self._last_assignments = runnable
+        self._file_errors = file_errors
         return runnable
 
     def _runner_assignment(self, task_id: str, assigned: Assigned) -> Assignment:
         release = self._file.state.releases[assigned.key]
-        spec, metadata = release.spec, {"release": str(assigned.release), "version": release.version}
+        spec = release.spec
+        metadata = {"release": str(assigned.release), "version": release.version}
         metadata |= route_metadata(spec)
         return Assignment(
             assigned.service_name,
@@ -353,9 +383,11 @@ class AssignmentSync:
         status = await self._current_status()
         for add_report in self.reporters:
             status = add_report(status)
+
         published = self._agent.lease, status  # with another lease the row may be missing
         if published == self._published or not self._agent.lease or not (status.services or self.reporters):
             return
+
         table = statuses_table(self._client)
         holds_lease = txn.lease(hosts_table(self._client).key(self._agent.name)) == self._agent.lease
         try:
@@ -371,22 +403,31 @@ class AssignmentSync:
     async def _current_status(self) -> HostStatus:
         await self._clean_up_stopped_tasks()
         await self._share_service_keys()
-        state, processes = self._file.state, self._runner.tasks()
-        known = state.run.tasks | state.ending
+
+        state = self._file.state
+        processes = self._runner.tasks()
+        deployed = state.run.tasks | state.ending
         tasks = {}
-        for task_id, each in known.items():
+        for task_id, assigned in deployed.items():
             process, instance = processes.get(task_id, (None, None))
-            tasks[task_id] = self._reports.status(task_id, each, process, instance, self._file_errors.get(task_id, ""))
-        for task_id, each in self._id_conflicts.items():
-            tasks[task_id] = TaskStatus(each.service_name, each.release, failed=True, problem=_ID_CONFLICT_MESSAGE)
+            tasks[task_id] = self._reports.status(
+                task_id, assigned, process, instance, self._file_errors.get(task_id, "")
+            )
+        for task_id, assigned in self._id_conflicts.items():
+            tasks[task_id] = TaskStatus(
+                assigned.service_name, assigned.release, failed=True, problem=_ID_CONFLICT_MESSAGE
+            )
+
         task_dir = self._runner.supervisor.task_dir
-        others = {*self._local, *(each.id for each in self._agent.instances)} - known.keys()
+        other_ids = {*self._local, *(instance.id for instance in self._agent.instances)} - deployed.keys()
         return msgspec.structs.replace(
             self._status,
             prepared=dict(self._preparer.results),
             tasks=tasks,
-            taken=tuple(sorted(each for each in others if _DEPLOYED_INSTANCE_ID.fullmatch(each))),
-            said=self._logs.responses(known, task_dir) | self._followers.batches(known, task_dir),
+            taken=tuple(
+                sorted(instance_id for instance_id in other_ids if _DEPLOYED_INSTANCE_ID.fullmatch(instance_id))
+            ),
+            said=self._logs.responses(deployed, task_dir) | self._followers.batches(deployed, task_dir),
             heard=state.revision,
             jobs=self._one_offs.statuses(),
         )

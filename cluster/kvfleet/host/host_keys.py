@@ -34,6 +34,8 @@ class HostKeys:
         self._services: Cache[Service] = services_table(client).cache()
         self._key_rows: Cache[ServiceKey] = service_keys_table(client).cache()
         self._watching = False
+
+        # All by service. `_sealed_revisions`: those of the service's row and its key's row, when last sealed for others.
         self._sealed_keys: dict[str, str] = {}
         self._keys: dict[str, PrivateKey] = {}
         self._sealed_for_others: dict[str, dict[str, str]] = {}
@@ -43,6 +45,7 @@ class HostKeys:
         """Load the keys from disk. Returns the host's public key, or "" if `cryptography` is not installed."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._host_key = load_or_create_key(str(self._directory / _HOST_KEY_FILE))
+
         try:
             boxes = msgspec.json.decode((self._directory / _SERVICE_KEYS_FILE).read_bytes(), type=dict[str, str])
         except (FileNotFoundError, msgspec.DecodeError):
@@ -79,12 +82,14 @@ class HostKeys:
         """
         if self._host_key is None:
             raise CannotDecrypt(f"{CRYPTOGRAPHY_MISSING_MESSAGE}, and then restart the agent")
+
         self._import_keys_from_store()
         if service not in self._key_rows:
             return False
         public = self._key_rows[service].row.public
         if service in self._keys and self._keys[service].public == public:
             return True
+
         for status in (await find_statuses(self._client)).values():
             if self._import_key(service, status.handed.get(service, {}).get(self._name), public):
                 self._save()
@@ -95,6 +100,7 @@ class HostKeys:
         """Delete the keys of removed services, except those still `needed` on this host."""
         if not self._watching:
             return
+
         existing = {*self._services, *self._services.unreadable, *self._key_rows, *self._key_rows.unreadable}
         if removed := [service for service in self._sealed_keys if service not in existing and service not in needed]:
             for service in removed:
@@ -114,17 +120,21 @@ class HostKeys:
         """
         self._import_keys_from_store()
         for service, key in [*self._keys.items()]:  # `fetch_service_key` may add one meanwhile
-            wanted, row = self._services.get(service), self._key_rows.get(service)
-            if wanted is None or row is None or row.row.public != key.public:
+            service_entry = self._services.get(service)
+            key_entry = self._key_rows.get(service)
+            if service_entry is None or key_entry is None or key_entry.row.public != key.public:
                 self._sealed_for_others.pop(service, None)
                 continue
-            if self._sealed_revisions.get(service) == (wanted.revision, row.revision):
+            if self._sealed_revisions.get(service) == (service_entry.revision, key_entry.revision):
                 continue
-            release = await find_release(self._client, release_key(service, wanted.row.release))
+
+            release = await find_release(self._client, release_key(service, service_entry.row.release))
             readers = {} if release is None else release.readers
-            new = {host: public for host, public in readers.items() if row.row.readers.get(host) != public}
-            self._sealed_for_others[service] = seal_for(new, key.private, service)
-            self._sealed_revisions[service] = wanted.revision, row.revision
+            new_readers = {
+                host: public for host, public in readers.items() if key_entry.row.readers.get(host) != public
+            }
+            self._sealed_for_others[service] = seal_for(new_readers, key.private, service)
+            self._sealed_revisions[service] = service_entry.revision, key_entry.revision
         return {service: boxes for service, boxes in self._sealed_for_others.items() if boxes}
 
     def _import_keys_from_store(self) -> None:
@@ -150,7 +160,8 @@ class HostKeys:
             return False  # sealed for an earlier host with this name
         if public not in (None, key.public):
             return False
-        self._sealed_keys[service], self._keys[service] = box, key
+        self._sealed_keys[service] = box
+        self._keys[service] = key
         return True
 
     def _save(self) -> None:

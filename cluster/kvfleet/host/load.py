@@ -45,9 +45,9 @@ def read_usage(pid: int, with_memory: bool) -> Usage:
     included in that of their parents. Shared memory is counted once.
     """
     ticks = 0
-    for each in shim.descendants(pid):
+    for process_id in shim.descendants(pid):
         with suppress(OSError, ValueError):  # it has just ended
-            ticks += sum(map(int, Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()[11:15]))
+            ticks += sum(map(int, Path(f"/proc/{process_id}/stat").read_bytes().rpartition(b")")[2].split()[11:15]))
     return Usage(ticks / os.sysconf("SC_CLK_TCK"), shim.memory_bytes(pid, 0) / (1 << 20) if with_memory else 0.0)
 
 
@@ -105,20 +105,27 @@ class LoadMeter:
         """Sample every autoscaled service once, and update the reported loads."""
         scaled = {
             name: (policy, spec.memory_mib)
-            for name, each in self._deployed.services.items()
-            if (spec := each.serving_spec) is not None
-            and (policy := scaling_policy(each.service, each.rollout, spec)) is not None
+            for name, deployed in self._deployed.services.items()
+            if (spec := deployed.serving_spec) is not None
+            and (policy := scaling_policy(deployed.service, deployed.rollout, spec)) is not None
         }
-        size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
+
+        window_size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
         samples = self._take_samples(scaled, now_s) if scaled else {}
-        self._windows = {key: deque([*self._windows.get(key, ()), each], size) for key, each in samples.items()}
+        self._windows = {
+            key: deque([*self._windows.get(key, ()), sample], window_size) for key, sample in samples.items()
+        }
+
         loads = {}
         for name, (policy, memory_mib) in scaled.items():
-            full = {
-                pid: each for (service, pid), each in self._windows.items() if service == name and len(each) == size
+            full_windows = {
+                pid: window
+                for (service, pid), window in self._windows.items()
+                if service == name and len(window) == window_size
             }
-            if full:
-                load, last = self._average_load(name, full), self._loads.get(name)
+            if full_windows:
+                load = self._average_load(name, full_windows)
+                last = self._loads.get(name)
                 loads[name] = (
                     load if last is None or _has_changed_significantly(policy, memory_mib, last, load) else last
                 )
@@ -138,6 +145,7 @@ class LoadMeter:
                 continue
             if not self._deployed.services[name].traffic.is_idle(release_number(instance)):
                 samples[name, status.pid] = _Sample(now_s, *self._usage(status.pid, bool(scaled[name][1])))
+
         for name, (policy, _) in scaled.items():
             if policy.response_time_threshold_ms and self._requests is not None and name in self._requests.current:
                 samples[name, 0] = _Sample(now_s, self._requests.total(name))
@@ -146,8 +154,9 @@ class LoadMeter:
     def _average_load(self, name: str, windows: dict[int, deque[_Sample]]) -> Load:
         requests, load = windows.pop(0, None), Load()
         if windows:
-            memory_mib = fmean(sample.memory_mib for each in windows.values() for sample in each)
+            memory_mib = fmean(sample.memory_mib for window in windows.values() for sample in window)
             load = Load(len(windows), round(fmean(map(_rate_per_s, windows.values())), 4), round(memory_mib, 1))
+
         if requests is not None and self._requests is not None:
             recent = requests[-1].total - requests[0].total >= _RECENT_REQUESTS_MIN
             response_ms = self._requests.current[name].response_ms if recent else 0
@@ -165,6 +174,7 @@ def _has_changed_significantly(policy: ScalingPolicy, memory_mib: int, last: Loa
     before, after = (aggregate_metrics(policy, memory_mib, [each]) for each in (last, load))
     if last.instances != load.instances or before.keys() != after.keys():
         return True
+
     slow = RESPONSE in after and after[RESPONSE].ratio > 1  # then the rate shows whether a step has helped
     if slow and abs(load.requests_per_s - last.requests_per_s) > _SIGNIFICANT_CHANGE_FRACTION * last.requests_per_s:
         return True

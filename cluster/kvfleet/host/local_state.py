@@ -44,7 +44,7 @@ class LocalState(msgspec.Struct):
     @property
     def assigned_releases(self) -> set[str]:
         """The keys of the releases that have an instance assigned to this host."""
-        return {each.key for each in self.run.tasks.values()}
+        return {task.key for task in self.run.tasks.values()}
 
     @property
     def needed_releases(self) -> set[str]:
@@ -67,13 +67,14 @@ class LocalState(msgspec.Struct):
         """Drop the data of releases that are not running, stopping or being prepared on this host."""
         used = {
             *self.needed_releases,
-            *(each.key for each in self.ending.values()),
-            *(each.release for each in self.jobs.values()),
+            *(task.key for task in self.ending.values()),
+            *(job.release for job in self.jobs.values()),
         }
-        self.releases = {key: each for key, each in self.releases.items() if key in used}
-        self.revisions = {key: each for key, each in self.revisions.items() if key in used}
-        named = {self.config_key(key) for key in self.releases}
-        self.configurations = {key: each for key, each in self.configurations.items() if key in named}
+        self.releases = {key: release for key, release in self.releases.items() if key in used}
+        self.revisions = {key: revision for key, revision in self.revisions.items() if key in used}
+
+        used_configs = {self.config_key(key) for key in self.releases}
+        self.configurations = {key: config for key, config in self.configurations.items() if key in used_configs}
 
 
 class StateFile:

@@ -65,17 +65,23 @@ class OneOffJobs:
         """Start the requested commands, and remove those that are no longer requested. Raises OSError."""
         if not self._watching:
             return
-        state, requests = self._file.state, self._requests_for_this_host()
-        wanted = {*state.run.jobs, *requests}
-        self._start_errors = {key: problem for key, problem in self._start_errors.items() if key in wanted}
+
+        state = self._file.state
+        requests = self._requests_for_this_host()
+        requested = {*state.run.jobs, *requests}
+        self._start_errors = {key: problem for key, problem in self._start_errors.items() if key in requested}
         for key, job in [*state.jobs.items()]:
             # the service was removed and deployed again
             replaced = job.created_at_ms != state.releases[job.release].created_at_ms
-            if key not in wanted or replaced:
+            if key not in requested or replaced:
                 await self._remove_job(key, job)
+
+        # Release commands.
         for key in state.run.jobs:
             if key not in state.jobs and self._preparer.results.get(key) == "":
                 await self._start_job(key, key, state.releases[key].spec.release)
+
+        # The commands of `kv run`.
         for key in requests.keys() - state.jobs.keys() - self._start_errors.keys():
             release = release_key(key.partition("/")[0], requests[key].release)
             if self._preparer.results.get(release) != "":
@@ -117,6 +123,7 @@ class OneOffJobs:
             if key != job.release:
                 self._supervisor.request_stop(task_id)
             return
+
         await self._supervisor.stop(task_id)  # kill any processes that a killed shim has left behind
         if self._supervisor.remove(task_id):
             del self._file.state.jobs[key]
@@ -126,12 +133,11 @@ class OneOffJobs:
 
     def statuses(self) -> dict[str, JobStatus]:
         """The status of each job, for `HostStatus.jobs`."""
-        statuses, requests = {}, self._requests_for_this_host()
+        statuses = {}
+        requests = self._requests_for_this_host()
         for key, job in self._file.state.jobs.items():
-            process, task_dir = (
-                self._supervisor.status(_task_id(key, job)),
-                self._supervisor.task_dir(_task_id(key, job)),
-            )
+            process = self._supervisor.status(_task_id(key, job))
+            task_dir = self._supervisor.task_dir(_task_id(key, job))
             if key in requests:
                 statuses[key] = self._status_with_output(key, requests[key], task_dir, _job_status(process))
             elif key == job.release:
@@ -146,13 +152,15 @@ class OneOffJobs:
         """Build the status of a `kv run` job, with the next part of its output encrypted for the caller. The job's exit
         `result` is included only with the last part.
         """
-        offset, data = max(0, request.received), b""
+        offset = max(0, request.received)
+        data = b""
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
             problem = f"was stopped: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
             return JobStatus(problem=problem, offset=offset)
         with suppress(FileNotFoundError), (task_dir / LOG_FILE).open("rb") as file:
             file.seek(offset)
             data = file.read(limits.FLEET_LOG_RESPONSE_BYTES_MAX)
+
         # reuse the box: sealing again gives different bytes, which would cause a write
         if self._output_parts.get(key, ())[:2] != (offset, len(data)):
             try:

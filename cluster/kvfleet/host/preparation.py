@@ -56,6 +56,7 @@ class ReleasePreparer:
         """`refusal` returns why this host may not run a release of a service, or "" if it may."""
         self.results: dict[str, str] = {}
         """For each release whose preparation has ended: "" or the problem."""
+
         directory = file.path.parent.absolute()
         self._client = client
         self._file = file
@@ -63,11 +64,13 @@ class ReleasePreparer:
         self._user = user
         self._refusal_reason = refusal
         self._on_result = on_result
+
         self._files = directory / _SETTINGS_FILES_DIR
         self._environments = Environments(directory / _ENVIRONMENTS_DIR)
         self._release_dirs = ReleaseDirs(directory / _RELEASES_DIR)
         self._releases_on_disk: set[str] = set()
         self._settings: dict[str, dict[str, str]] = {}
+
         self._tasks = Tasks("preparation of releases", essential=True)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._retry_at: dict[str, float] = {}
@@ -90,16 +93,19 @@ class ReleasePreparer:
         """Start preparing the releases that the host needs. Retry failed preparations of releases that have assigned
         instances. Forget the results for releases that are no longer needed.
         """
-        state, now = self._file.state, asyncio.get_running_loop().time()
+        state = self._file.state
+        now = asyncio.get_running_loop().time()
         needed = state.needed_releases
         for key in sorted(needed - self.results.keys() - self._running.keys()):
             self._running[key] = self._tasks.start(self._prepare(key))
+
         for key, problem in [*self.results.items()]:
             if key not in needed or (
                 problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)
             ):
                 del self.results[key]
                 self._retry_at.pop(key, None)
+
         self._settings = {key: values for key, values in self._settings.items() if key in state.releases}
         self._logged_problems = {
             key: problem for key, problem in self._logged_problems.items() if key in state.releases
@@ -120,7 +126,8 @@ class ReleasePreparer:
         marked as a file, its value is written to a file for this task, and the variable holds that file's path instead.
         Raises OSError.
         """
-        release, variables = self._file.state.releases[key], dict(self._settings.get(key, {}))
+        release = self._file.state.releases[key]
+        variables = dict(self._settings.get(key, {}))
         configuration = self._file.state.configuration(key)
         for name, value in () if configuration is None else configuration.values.items():
             if value.file:
@@ -128,7 +135,9 @@ class ReleasePreparer:
                 if not path.exists():
                     _write_private_file(path, variables[name], resolve_user(release.spec, self._user))
                 variables[name] = str(path)
-        release_dir, directory = self._release_dir(key), release.spec.directory
+
+        release_dir = self._release_dir(key)
+        directory = release.spec.directory
         directory = directory if release_dir is None else str(release_dir / bundles.FILES_DIR / directory)
         return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
@@ -166,12 +175,14 @@ class ReleasePreparer:
         state = self._file.state
         if not state.releases[key].config:
             return truncate_line(line)
-        settings, configuration = self._settings.get(key), state.configuration(key)
+        settings = self._settings.get(key)
+        configuration = state.configuration(key)
         if settings is None or configuration is None:
             return _REDACTED  # a restarted agent does not decrypt the secrets of a release that is stopping
+
         names = [name for name, value in configuration.values.items() if value.encrypted]
-        secrets = {each for name in names for each in settings[name].splitlines()}
-        secrets = {each for each in secrets if len(each.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
+        secrets = {secret_line for name in names for secret_line in settings[name].splitlines()}
+        secrets = {secret_line for secret_line in secrets if len(secret_line.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
         for secret in sorted(secrets, key=len, reverse=True):  # longest first: one secret may be a prefix of another
             line = line.replace(secret, _REDACTED)
         return truncate_line(line)
@@ -193,6 +204,7 @@ class ReleasePreparer:
             problem = f"internal error in the agent: {type(error).__name__}"
             if self._logged_problems.get(key) != problem:
                 log.exception("internal error", release=key)
+
         self.results[key] = self._logged_problems[key] = problem
         self._retry_at[key] = asyncio.get_running_loop().time() + _RETRY_S
         del self._running[key]
@@ -201,14 +213,17 @@ class ReleasePreparer:
     async def _install_release(self, key: str) -> None:
         release = self._validate_release(key)
         if release.bundle is None:
+            # Only as a check: it raises if this host cannot run the program.
             build_task(_release_program(release), {}, user=self._user)
         if release.config:
             await self._fetch_settings(key, release)
         if release.config or self._file.dirty:  # a host with a full disk must not count as prepared
             await self._file.save()
+
         if release.bundle is None or (release_dir := self._release_dir(key)) is None:
             await self._make_environment(key, None)
             return
+
         async with self._release_dirs.lock:
             if not (complete := markers.is_complete(release_dir)):
                 archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
@@ -243,7 +258,8 @@ class ReleasePreparer:
 
     def _validate_release(self, key: str) -> Release:
         """Validate and return a release. Raises BadRequest if this host may not run it."""
-        name, release = key.rpartition("/")[0], self._file.state.releases[key]
+        name = key.rpartition("/")[0]
+        release = self._file.state.releases[key]
         if refusal := self._refusal_reason(name, release):
             raise BadRequest(f"this host {refusal}")
         validate_spec(name, release.spec)
@@ -252,10 +268,12 @@ class ReleasePreparer:
 
     async def _fetch_settings(self, key: str, release: Release) -> None:
         """Fetch the settings of a release. If they include secrets, also fetch the service's key and decrypt them."""
-        config_key, name = self._file.state.config_key(key), self._file.state.owner(key)
+        config_key = self._file.state.config_key(key)
+        name = self._file.state.owner(key)
         entry = await configurations_table(self._client).get(config_key)
         if entry is None:
             raise NotFound(f"there is no version {release.config} of the settings of {name}")
+
         deadline = asyncio.get_running_loop().time() + _SERVICE_KEY_TIMEOUT_S
         while has_secrets(entry.row) and not await self._keys.fetch_service_key(name):
             if asyncio.get_running_loop().time() >= deadline:
@@ -263,6 +281,7 @@ class ReleasePreparer:
                     f"no live host can share the key of {name}: set its secrets again with 'kv config set'"
                 )
             await asyncio.sleep(limits.FLEET_CONTROLLER_STEP_S)
+
         self._settings[key] = self._keys.decrypt(name, entry.row)
         self._file.state.configurations[config_key] = entry.row
 
@@ -270,12 +289,15 @@ class ReleasePreparer:
         """Whether everything that a release needs is on disk. Also validates the release again (raising BadRequest),
         because it may have been refused before, and the agent's configuration file may have changed since.
         """
-        release, state = self._validate_release(key), self._file.state
+        release = self._validate_release(key)
+        state = self._file.state
         if release.config:
             if (configuration := state.configuration(key)) is None:
                 return False
             self._settings[key] = self._keys.decrypt(state.owner(key), configuration)
-        environment, release_dir = self._environment(key), self._release_dir(key)
+
+        environment = self._environment(key)
+        release_dir = self._release_dir(key)
         unpacked = release_dir is None or markers.is_complete(release_dir)
         return unpacked and (environment is None or self._environments.is_complete(environment))
 

@@ -42,14 +42,17 @@ class TaskStatusBuilder:
         """Build the status of one instance. `problem`: why the instance could not be passed to the runner; "" if it
         was.
         """
-        status, refusal = TaskStatus(assigned.service_name, assigned.release), self._preparer.results.get(assigned.key)
-        if refusal is None and task_id in self._file.state.run.tasks:
+        status = TaskStatus(assigned.service_name, assigned.release)
+        preparation_problem = self._preparer.results.get(assigned.key)
+        if preparation_problem is None and task_id in self._file.state.run.tasks:
             return msgspec.structs.replace(status, problem="is being prepared")
-        problem = refusal or problem or self._runner.problems.get(task_id, "")
-        if refusal or process is None or instance is None or (problem and process.state == "ended"):
-            holder, problem = self._runner.blocked.get(task_id, ""), truncate_line(problem.partition("\n")[0])
+
+        problem = preparation_problem or problem or self._runner.problems.get(task_id, "")
+        if preparation_problem or process is None or instance is None or (problem and process.state == "ended"):
+            port_holder = self._runner.blocked.get(task_id, "")
+            problem = truncate_line(problem.partition("\n")[0])
             return msgspec.structs.replace(
-                status, failed=bool(problem and not holder), problem=problem, blocked_by=holder
+                status, failed=bool(problem and not port_holder), problem=problem, blocked_by=port_holder
             )
         return self._started_task_status(task_id, assigned, process, instance)
 
@@ -60,6 +63,8 @@ class TaskStatusBuilder:
         # The later of both times: after a crash, the check's last result is about the previous process.
         healthy_ms = wall_ms() - max(instance.health_status.since_ms, process.since_ms)
         ready = process.state == "running" and instance.healthy and healthy_ms >= 1000 * min_ready_s
+
+        # The crash count starts afresh when the instance first gets ready, and whenever it has run for long.
         steady = wall_ms() - process.since_ms >= 1000 * limits.FLEET_CRASH_RESET_S
         if ready and (steady or task_id not in self._exits_before_ready):
             self._exits_before_ready[task_id] = process.exits
@@ -70,7 +75,9 @@ class TaskStatusBuilder:
         )
         if ready:
             return status
-        health, crashing = instance.health_status, crashes >= limits.FLEET_CRASHES_MAX
+
+        health = instance.health_status
+        crashing = crashes >= limits.FLEET_CRASHES_MAX
         problem = last_exit
         if health.status is HealthState.UNHEALTHY and process.state == "running" and not crashing:
             problem = health.error_message + (f"; the previous process {last_exit}" if last_exit else "")
@@ -87,8 +94,8 @@ class TaskStatusBuilder:
         periodically.
         """
         now = asyncio.get_running_loop().time()
-        read_at, read_after, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))
-        if exits != read_after or (task_id not in self._exits_before_ready and now >= read_at + _LOG_REFRESH_S):
+        read_at, exits_at_read, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))
+        if exits != exits_at_read or (task_id not in self._exits_before_ready and now >= read_at + _LOG_REFRESH_S):
             tail = last_lines(self._runner.supervisor.task_dir(task_id), limits.FLEET_ERROR_LOG_LINES)
             lines = tuple(self._preparer.redact(key, line.decode(errors="replace")) for line in tail)
             self._logs[task_id] = now, exits, lines

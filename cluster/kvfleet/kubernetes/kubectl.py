@@ -38,6 +38,7 @@ class Kubectl(NamedTuple):
         options = [f"--{name}={value}" for name, value in self._asdict().items() if value is not None]
         command = ["kubectl", *options, *arguments, *(("--filename=-",) if objects else ())]
         document = json.dumps(as_list(objects)) if objects else ""
+
         try:
             result = subprocess.run(
                 command,
@@ -52,6 +53,7 @@ class Kubectl(NamedTuple):
             raise KubectlFailed("'kubectl' is not installed, or not on the PATH") from None
         except subprocess.TimeoutExpired:
             raise KubectlFailed(f"'kubectl {arguments[0]}' did not finish within {timeout_s:g} s") from None
+
         if result.returncode:
             lines = result.stderr.strip().splitlines()[-limits.FLEET_ERROR_LOG_LINES :]
             raise KubectlFailed(f"'kubectl {arguments[0]}' failed: " + "\n".join(lines))

@@ -92,13 +92,15 @@ def render_objects(name: str, workload: Workload) -> list[Object]:
     """
     spec = workload.spec
     _validate_workload(name, workload)
+
     settings = _render_immutable_object("ConfigMap", name, "settings", spec.env) if spec.env else None
     requirements = None
     if workload.requirements and not spec.image:
         requirements = _render_immutable_object(
             "ConfigMap", name, "requirements", {"requirements.txt": workload.requirements}
         )
-    objects = [each for each in (settings, requirements) if each is not None]
+    objects = [config_map for config_map in (settings, requirements) if config_map is not None]
+
     objects.append(_render_deployment(name, spec, _render_pod_spec(name, workload, settings, requirements)))
     if spec.wanted_check is not None:
         port = {"name": "http", "port": _SERVICE_PORT, "targetPort": "http"}
@@ -115,16 +117,20 @@ def render_objects(name: str, workload: Workload) -> list[Object]:
 def unmapped_fields(spec: ServiceSpec) -> list[str]:
     """The fields that are set in `spec`, but have no equivalent in the Kubernetes objects."""
     restricted = _enforced_callers(spec) is not None
-    conditional = {
+    # These fields have an equivalent only under a condition.
+    is_mapped = {
         "directory": spec.image,
         "user": _user_id(spec),
         "callers": restricted,
         "route": not restricted,
         "scaling": _active_scaling_policy(spec) is not None,
     }
-    given = msgspec.to_builtins(spec)
-    fields = [field for field in given if field not in _SUPPORTED_FIELDS and not conditional.get(field)]
-    fields += [f"strategy.{field}" for field in given.get("strategy", ()) if field not in _SUPPORTED_STRATEGY_FIELDS]
+
+    set_fields = msgspec.to_builtins(spec)
+    fields = [field for field in set_fields if field not in _SUPPORTED_FIELDS and not is_mapped.get(field)]
+    fields += [
+        f"strategy.{field}" for field in set_fields.get("strategy", ()) if field not in _SUPPORTED_STRATEGY_FIELDS
+    ]
     if spec.strategy.has_trial:
         fields.append("strategy.strategy_type")
     if spec.check.ttl_s:
@@ -189,6 +195,7 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
     if sources:
         common["envFrom"] = sources  # for the installer too, which finds its index there
     container = common | _render_container(name, spec, installed=requirements is not None)
+
     pod: Object = {
         "containers": [container],
         "securityContext": {
@@ -200,12 +207,14 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
         "enableServiceLinks": False,
         "terminationGracePeriodSeconds": math.ceil(spec.stop_s),
     }
+
     if spec.wanted_check is not None and spec.drain_s:
         delay_s = min(math.ceil(spec.drain_s), _ENDPOINT_REMOVAL_WAIT_S)
         container["lifecycle"] = {"preStop": {"sleep": {"seconds": delay_s}}}
         pod["terminationGracePeriodSeconds"] = math.ceil(spec.drain_s + spec.stop_s)
     if spec.labels:
         pod["nodeSelector"] = spec.labels
+
     if requirements is not None:
         venv = {"name": "venv", "mountPath": _VENV}
         mounts = [venv, {"name": "requirements", "mountPath": _REQUIREMENTS_DIR}]
@@ -234,14 +243,17 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
         *({"name": key, "value": value} for key, value in variables.items() if key not in spec.env),
         {"name": "SERVICE_ID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
     ]
+
     if spec.command:
         words = ("/bin/sh", "-c", _INIT_SCRIPT, "init", spec.command) if isinstance(spec.command, str) else spec.command
         # Kubernetes expands $(NAME) in commands, and turns $$ into $.
         container["command"] = [re.sub(r"\$(?=[$(])", "$$", word) for word in words]
+
     memory = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
     cpu = {} if (policy := _active_scaling_policy(spec)) is None else {"cpu": f"{math.ceil(policy.cpus * 1000)}m"}
     if memory or cpu:
         container["resources"] = {"requests": memory | cpu, **({"limits": memory} if memory else {})}
+
     container["terminationMessagePolicy"] = "FallbackToLogsOnError"  # the last lines of a crash, in the pod's status
     if (check := spec.wanted_check) is not None:
         container["ports"] = [{"name": "http", "containerPort": port}]

@@ -74,12 +74,17 @@ class Releases:
         """
         history = self._history_with_current_status()
         if number is None:
-            live = [each for each in history if each.status in (DeploymentStatus.SUCCESS, DeploymentStatus.IN_PROGRESS)]
-            earlier = _last_successful_release([each for each in live if each.workload != live[-1].workload])
+            live = [
+                release
+                for release in history
+                if release.status in (DeploymentStatus.SUCCESS, DeploymentStatus.IN_PROGRESS)
+            ]
+            earlier = _last_successful_release([release for release in live if release.workload != live[-1].workload])
             if earlier is None and live and live[-1] is not history[-1]:  # only the failed release can be undone
                 earlier = _last_successful_release(live)
         else:
-            earlier = next((each for each in history if each.number == number), None)
+            earlier = next((release for release in history if release.number == number), None)
+
         if earlier is None:
             raise NotFound(f"{self._name!r} has no {'earlier complete release' if number is None else 'such release'}")
         return self._apply_new_release(history, earlier.workload, [])
@@ -92,6 +97,7 @@ class Releases:
         history = self.history()
         if history and history[-1].number != release.number:
             return self._record_outcome(release, f"superseded by release {history[-1].number}")
+
         if reason and (good := _last_successful_release(history)) is not None:
             self._apply(manifest.render_objects(self._name, good.workload))
             if problem := self._await_rollout(good.workload):
@@ -132,17 +138,20 @@ class Releases:
                     f"{kind} {name!r} exists and was not made by 'kv deploy'; remove it, or rename the service"
                 )
         self._kubectl.apply(objects, dry_run=True)  # so that nothing is applied if anything would be refused
+
         release = Release(history[-1].number + 1 if history else 1, workload, DeploymentStatus.IN_PROGRESS)
         self._kubectl.run("create", objects=[self._release_config_map(release)])
         self._apply(objects)
         return release
 
     def _apply(self, objects: Sequence[Object]) -> None:
-        by_kind = {each["kind"]: each["spec"] for each in objects if "spec" in each}
-        if (autoscaler := by_kind.get("HorizontalPodAutoscaler")) is not None:
+        spec_by_kind = {document["kind"]: document["spec"] for document in objects if "spec" in document}
+        if (autoscaler := spec_by_kind.get("HorizontalPodAutoscaler")) is not None:
             # Without a number, a Deployment that had a fixed one would fall to a single replica.
-            current = [each["spec"]["replicas"] for each in self._kubectl.get("deployments.apps", self._name)]
-            by_kind["Deployment"]["replicas"] = max([autoscaler["minReplicas"], *current])
+            current_replicas = [
+                deployment["spec"]["replicas"] for deployment in self._kubectl.get("deployments.apps", self._name)
+            ]
+            spec_by_kind["Deployment"]["replicas"] = max([autoscaler["minReplicas"], *current_replicas])
         self._kubectl.apply(objects)
         self._prune_objects(objects)
 
@@ -152,13 +161,15 @@ class Releases:
         """
         existing = self._kubectl.get(_MANAGED_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
+
         needed = set(map(_kind_and_name, objects))
         for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful_release(history)]):
             own = [self._release_config_map(release), *manifest.render_objects(self._name, release.workload)]
-            needed |= {_kind_and_name(each) for each in own if each.get("immutable")} | {
+            needed |= {_kind_and_name(document) for document in own if document.get("immutable")} | {
                 ("Secret", release.workload.secret)
             }
-        unused = [each for each in existing if _kind_and_name(each) not in needed]
+
+        unused = [document for document in existing if _kind_and_name(document) not in needed]
         if unused:
             self._kubectl.run("delete", "--ignore-not-found", "--wait=false", objects=unused)
 
@@ -167,12 +178,16 @@ class Releases:
         pod becomes ready within the deadline, not counting the wait for `min_ready_s`.
         """
         strategy = workload.spec.strategy
-        deadline_s, most_ready = strategy.deadline_s, 0
+        deadline_s = strategy.deadline_s
+        most_ready = 0
         deadline = time.monotonic() + deadline_s
+
         while not self._is_rolled_out(workload):
             pods = self._pods(workload)
             if (ready := sum(map(_is_pod_ready, pods))) > most_ready:
-                most_ready, deadline = ready, time.monotonic() + strategy.min_ready_s + deadline_s
+                most_ready = ready
+                deadline = time.monotonic() + strategy.min_ready_s + deadline_s
+
             problems = sorted((problem for pod in pods for problem in _pod_problems(pod)), reverse=True)
             restarts, problem = problems[0] if problems else (0, "")
             if restarts >= limits.FLEET_CRASHES_MAX:
@@ -236,7 +251,7 @@ def _parse_release(record: Object) -> Release:
 
 
 def _last_successful_release(history: Sequence[Release]) -> Release | None:
-    return next((each for each in reversed(history) if each.status is DeploymentStatus.SUCCESS), None)
+    return next((release for release in reversed(history) if release.status is DeploymentStatus.SUCCESS), None)
 
 
 def _kind_and_name(document: Object) -> tuple[str, str]:
@@ -245,24 +260,26 @@ def _kind_and_name(document: Object) -> tuple[str, str]:
 
 def _template_digest(objects: Sequence[Object]) -> str | None:
     """Find the Deployment among `objects`, and return the digest of its pod template."""
-    templates = (each["spec"]["template"] for each in objects if each["kind"] == "Deployment")
+    templates = (document["spec"]["template"] for document in objects if document["kind"] == "Deployment")
     return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
 
 
 def _is_pod_ready(pod: Object) -> bool:
     conditions = pod.get("status", {}).get("conditions", ())
-    return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
+    return any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
 
 
 def _pod_problems(pod: Object) -> Iterator[tuple[int, str]]:
     """The restart counts and problems that Kubernetes reports for a pod that is not ready."""
-    status, name = pod.get("status", {}), pod["metadata"]["name"]
+    status = pod.get("status", {})
+    name = pod["metadata"]["name"]
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         waiting = container.get("state", {}).get("waiting")
         if waiting and waiting.get("reason") != "PodInitializing":
             last = container.get("lastState", {}).get("terminated", {})
             detail = last.get("message") or waiting.get("message", "")
             yield container["restartCount"], f"{name}: {waiting.get('reason')}: {detail}".strip(": \n")
+
     for condition in status.get("conditions", ()):
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
             yield 0, f"{name}: {condition.get('message', 'not scheduled')}"
