@@ -50,7 +50,11 @@ _open_owner_only: Final = partial(os.open, mode=0o600)
 
 
 class RunFiles:
-    """The files that record the last run of one schedule on this host."""
+    """The files that record the last run of one schedule on this host.
+
+    The record has two lines: which run it is, and then its outcome. `kvfleet.process.job` locks the record while the
+    command runs, and appends the second line.
+    """
 
     def __init__(self, directory: Path, name: str) -> None:
         self._record = directory.absolute() / f"{quote(name, safe='')}.run"
@@ -81,7 +85,8 @@ class RunFiles:
         """Whether the schedule's command is currently running on this host."""
         try:
             with open(self._record) as record:
-                if record.read().count("\n") < 2:
+                has_outcome = record.read().count("\n") >= 2
+                if not has_outcome:
                     fcntl.flock(record, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except FileNotFoundError:
             return False
@@ -184,21 +189,23 @@ class ScheduledRuns:
         elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
             self._running[name] = self._supervisors.start(self._supervise(name, None, None))
         elif run.state is RunState.DUE and any(fnmatchcase(name, pattern) for pattern in self._allowed):
-            if (
-                schedule.row.service
-                and self._task_in_release(schedule.row.service, schedule.row.program.command) is None
-            ):
-                return
-            await check_store(self._client)  # auth may have been disabled meanwhile
-            table = last_runs_table(self._client)
-            claim = msgspec.structs.replace(
-                run, state=RunState.RUNNING, host=self._host, agent=self._agent_id(), changed_at_ms=wall_ms()
-            )
-            # claim the run, so that only one host starts it
-            result = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])
-            if result.succeeded:
-                claimed = entry._replace(row=claim, revision=result.revision)
-                self._running[name] = self._supervisors.start(self._supervise(name, claimed, schedule.row))
+            service = schedule.row.service
+            lacks_release = service and self._task_in_release(service, schedule.row.program.command) is None
+            if not lacks_release:
+                await self._claim_and_start_run(name, entry, schedule.row)
+
+    async def _claim_and_start_run(self, name: str, entry: Entry[Run], schedule: Schedule) -> None:
+        """Start a due run, unless another host claims it first."""
+        await check_store(self._client)  # auth may have been disabled meanwhile
+
+        table = last_runs_table(self._client)
+        claim = msgspec.structs.replace(
+            entry.row, state=RunState.RUNNING, host=self._host, agent=self._agent_id(), changed_at_ms=wall_ms()
+        )
+        result = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])
+        if result.succeeded:
+            claimed = entry._replace(row=claim, revision=result.revision)
+            self._running[name] = self._supervisors.start(self._supervise(name, claimed, schedule))
 
     async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
         """Wait for the command of the schedule `name` to exit. If `schedule` is given, start the command first. If

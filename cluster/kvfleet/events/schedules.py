@@ -139,7 +139,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
         raise BadRequest(
             f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELD_COUNT} fields, or @hourly, @daily, ..."
         )
-    next_due_ms(schedule, wall_ms())
+    next_due_ms(schedule, wall_ms())  # raises for an invalid expression or time zone
     return schedule
 
 
@@ -187,10 +187,11 @@ def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
     """The latest due time that is after `after_ms` and not after `now_ms`. Returns None if there is no such time, or if
     it lies more than SCHEDULE_LATE_S_MAX in the past.
     """
-    begin = max(after_ms, now_ms - _START_DELAY_MS_MAX)
+    search_from_ms = max(after_ms, now_ms - _START_DELAY_MS_MAX)
     due_ms = None
-    while (due := next_due_ms(schedule, begin)) <= now_ms:
-        due_ms = begin = due
+    while (next_ms := next_due_ms(schedule, search_from_ms)) <= now_ms:
+        due_ms = next_ms
+        search_from_ms = next_ms
     return due_ms
 
 
@@ -279,44 +280,55 @@ class Scheduler(ElectedWorker):
         Returns the time at which to look at the schedule again.
         """
         last = self._runs.get(name)
-        if last is not None and last.row.state is RunState.RUNNING:
-            if reason := self._lost_run_reason(last.row):
-                await self._write_run(name, last, finished_run(last.row, RunState.LOST, reason, now_ms), election)
+        if last is None:
+            return await self._start_if_due(name, schedule, None, election, now_ms)
+
+        run = last.row
+        if run.state is RunState.RUNNING:
+            if reason := self._lost_run_reason(run):
+                await self._write_run(name, last, finished_run(run, RunState.LOST, reason, now_ms), election)
             return now_ms + 1_000
-        if (
-            last is not None
-            and last.row.state is RunState.DUE
-            and now_ms - last.row.changed_at_ms > _START_DELAY_MS_MAX
-        ):
-            await self._write_run(
-                name, last, finished_run(last.row, RunState.LOST, "no host has started it", now_ms), election
-            )
+        if run.state is RunState.DUE and now_ms - run.changed_at_ms > _START_DELAY_MS_MAX:
+            lost = finished_run(run, RunState.LOST, "no host has started it", now_ms)
+            await self._write_run(name, last, lost, election)
             return now_ms + 1
-        if last is not None and _should_retry(schedule, last.row):
-            run = Run(last.row.due_ms, attempt=last.row.attempt + 1, changed_at_ms=now_ms)
-            await self._write_run(name, last, run, election)
+        if _should_retry(schedule, run):
+            retry = Run(run.due_ms, attempt=run.attempt + 1, changed_at_ms=now_ms)
+            await self._write_run(name, last, retry, election)
             return now_ms + 1_000
+        return await self._start_if_due(name, schedule, last, election, now_ms)
+
+    async def _start_if_due(
+        self, name: str, schedule: Schedule, last: Entry[Run] | None, election: AsyncElection, now_ms: int
+    ) -> int:
+        """Start a new run if a due time has come since the `last` run. Returns when to look at the schedule again."""
         after_ms = schedule.since_ms
         if last is not None:
             # Skip the due times that passed while a command was running.
             after_ms = max(after_ms, last.row.due_ms, last.row.changed_at_ms if last.row.agent else 0)
-        key = schedule, after_ms
-        if (cached := self._next_due.get(name)) is not None and cached[0] == key and now_ms < cached[1]:
-            return cached[1]
+
+        cache_key = (schedule, after_ms)
+        if name in self._next_due:
+            cached_key, next_ms = self._next_due[name]
+            if cached_key == cache_key and now_ms < next_ms:
+                return next_ms
         due_ms = last_due_ms(schedule, after_ms, now_ms)
         if due_ms is None:
             next_ms = next_due_ms(schedule, max(after_ms, now_ms))
-            self._next_due[name] = key, next_ms
+            self._next_due[name] = (cache_key, next_ms)
             return next_ms
-        run, before = Run(due_ms, changed_at_ms=now_ms), None
+
+        lost = None
         if last is not None and last.row.state is RunState.DUE:
-            before = finished_run(last.row, RunState.LOST, "no host has started it before the next one was due", now_ms)
+            lost = finished_run(last.row, RunState.LOST, "no host has started it before the next one was due", now_ms)
+
+        run = Run(due_ms, changed_at_ms=now_ms)
         steps: list[txn.Step] = []
-        if schedule.stream:
+        if schedule.stream:  # publishing the event is the whole run
             run = msgspec.structs.replace(run, state=RunState.DONE, host=self._host)
             due = datetime.fromtimestamp(due_ms / 1_000, UTC).isoformat()
             steps.append(txn.Append(schedule.stream, {"schedule": name, "due": due, **schedule.fields}))
-        await self._write_run(name, last, run, election, *steps, lost=before)
+        await self._write_run(name, last, run, election, *steps, lost=lost)
         return now_ms + 1
 
     def _lost_run_reason(self, run: Run) -> str:
@@ -347,9 +359,9 @@ class Scheduler(ElectedWorker):
         """
         table = last_runs_table(self._client)
         unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)
-        events = [
-            outcome_event(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None
-        ]
+        events = [] if lost is None else [outcome_event(name, lost)]
+        if run.ended and not steps:  # a run with `steps` publishes an event of its own
+            events.append(outcome_event(name, run))
 
         result = await self._writer.write(
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_TIMEOUT_S

@@ -270,9 +270,13 @@ class WebhookDispatcher(ElectedWorker):
             self.problems[name] = problem
         else:
             del self.problems[name]
-        first = next(iter(self.problems.items()), None)
-        more = f" ({len(self.problems)} webhooks have problems)" if len(self.problems) > 1 else ""
-        self.problem = "" if first is None else f"webhook {first[0]}: {first[1]}{more}"
+
+        self.problem = ""
+        if self.problems:
+            first_name, first_problem = next(iter(self.problems.items()))
+            self.problem = f"webhook {first_name}: {first_problem}"
+        if len(self.problems) > 1:
+            self.problem += f" ({len(self.problems)} webhooks have problems)"
 
 
 def _http_session(networks: AllowedNetworks) -> aiohttp.ClientSession:
@@ -350,8 +354,8 @@ class WebhookSender:
         """Send `events` in order, retrying each until it is accepted or becomes a dead letter."""
         accepted: list[str] = []
         for event in events:
-            deliveries = event.deliveries
-            while True:
+            deliveries: int | None = event.deliveries
+            while deliveries is not None:
                 # Stop if deposed: the new leader may already have sent this event, and later ones.
                 self._election.check()
                 try:
@@ -365,21 +369,27 @@ class WebhookSender:
                 except DeliveryFailed as error:
                     await self._acknowledge(accepted)
                     accepted = []
-                    self._set_problem(f"{event.id}: {error}")
-                    log.info("event not accepted", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
-                    requested_s = min(error.after_s, limits.WEBHOOK_PAUSE_S_MAX)
-                    if deliveries >= self._webhook.tries:
-                        await self._publish_dead_letter(event, str(error), deliveries)
-                        await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
-                        break
-                    await asyncio.sleep(max(backoff_s(deliveries), requested_s))
-                    self._election.check()
-                    # Counts the attempt in the store, for the next leader.
-                    claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])
-                    if not claimed:
-                        break  # it was deleted meanwhile
-                    deliveries = claimed[0].deliveries
+                    deliveries = await self._prepare_retry(event, error, deliveries)
         await self._acknowledge(accepted)
+
+    async def _prepare_retry(self, event: Event, error: DeliveryFailed, deliveries: int) -> int | None:
+        """Pause after a failed delivery, and return the number of the next one. Returns None if there is no next one,
+        because the event has become a dead letter or was deleted meanwhile.
+        """
+        self._set_problem(f"{event.id}: {error}")
+        log.info("event not accepted", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
+
+        requested_s = min(error.after_s, limits.WEBHOOK_PAUSE_S_MAX)
+        if deliveries >= self._webhook.tries:
+            await self._publish_dead_letter(event, str(error), deliveries)
+            await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
+            return None
+
+        await asyncio.sleep(max(backoff_s(deliveries), requested_s))
+        self._election.check()
+        # Counts the attempt in the store, for the next leader.
+        claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])
+        return claimed[0].deliveries if claimed else None
 
     async def _acknowledge(self, ids: list[str]) -> None:
         """Acknowledge events, provided that this agent is still the leader."""

@@ -118,7 +118,9 @@ class AssignmentSync:
 
         # The prefix also matches hosts whose names begin with this one's; their rows are ignored.
         self._row_cache: Cache[HostRun] = Table(client, RUNS + agent.name, HostRun).cache()
-        self._watching = self._applied = self._restored = False
+        self._watching = False
+        self._applied = False  # whether this process has accepted a row from the store yet
+        self._restored = False  # whether the store's row is older than the saved one (rule 2)
         self._lease = 0  # the lease under which the row was last read
         self._keys_shared_at = 0.0
         self._published: tuple[int, HostStatus] | None = None
@@ -229,23 +231,24 @@ class AssignmentSync:
             await self._logs.start_watching()
             await self._one_offs.start_watching()
             await self._row_cache.begin()
-            state.revision = min(
-                state.revision, self._row_cache.revision
-            )  # it may be another store, with lower revisions
+            # It may be another store, with lower revisions.
+            state.revision = min(state.revision, self._row_cache.revision)
             self._watching = True
 
-        entry = self._row_cache.get("")
+        entry = self._row_cache.get("")  # the cache's prefix is the whole key of this host's row
         lease = self._agent.lease
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
         if lease != self._lease or (_revision_or_zero(entry) < state.revision and not self._restored):
-            entry = await assignments_table(self._client).get(
-                self._agent.name
-            )  # read from the store: the cache may be behind
+            # Read from the store, because the cache may be behind.
+            entry = await assignments_table(self._client).get(self._agent.name)
             if _revision_or_zero(entry) < state.revision:
                 self._restored = True
                 self._published = None  # the status in the store is as old as the row
-        if entry is not None and entry.revision >= state.revision + self._applied:
+
+        # After a start, the saved revision is accepted once more. From then on, only newer ones are.
+        min_revision = state.revision + 1 if self._applied else state.revision
+        if entry is not None and entry.revision >= min_revision:
             await self._accept_assignments(entry)
         self._lease = lease
 
@@ -266,7 +269,9 @@ class AssignmentSync:
             task_id: task for task_id, task in (state.ending | state.run.tasks).items() if task_id not in tasks
         }
         state.run = HostRun(
-            tasks, *(tuple(key for key in keys if key in state.releases) for keys in (row.prepare, row.jobs))
+            tasks,
+            prepare=tuple(key for key in row.prepare if key in state.releases),
+            jobs=tuple(key for key in row.jobs if key in state.releases),
         )
 
         state.revision = entry.revision
@@ -284,10 +289,8 @@ class AssignmentSync:
         state = self._file.state
         stale = sorted(keys - state.releases.keys())
         cached = sorted(keys & state.releases.keys())
-        for batch in (
-            cached[start : start + store_limits.TXN_OPS_MAX]
-            for start in range(0, len(cached), store_limits.TXN_OPS_MAX)
-        ):
+        for start in range(0, len(cached), store_limits.TXN_OPS_MAX):
+            batch = cached[start : start + store_limits.TXN_OPS_MAX]
             unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in batch]
             if not (await self._client.txn(unchanged)).succeeded:
                 stale += batch
@@ -325,8 +328,9 @@ class AssignmentSync:
         just before another host could take them over. Returns 0 if the host has not yet read its assignments under its
         current lease.
         """
-        current = self._lease and self._lease == self._agent.lease
-        return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S if current else 0.0
+        if not self._lease or self._lease != self._agent.lease:
+            return 0.0
+        return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S
 
     def _runnable_assignments(self) -> dict[str, Assignment]:
         """The runner's assignments for all instances that can run now, by instance id. Also extends the leases of
@@ -340,7 +344,7 @@ class AssignmentSync:
         file_errors = {}
         for task_id, assigned in state.run.tasks.items():
             if self._preparer.results.get(assigned.key) != "":
-                continue
+                continue  # its release is not prepared
             single = state.releases[assigned.key].spec.single
             if single and not may_start and not self._runner.is_running(task_id):
                 continue
@@ -394,9 +398,8 @@ class AssignmentSync:
             if (await self._client.txn([holds_lease], [table.step(self._agent.name, status)])).succeeded:
                 self._published = published
         except Forbidden:
-            if (
-                not status.services
-            ):  # before 0.7 a HAProxy-only host did not need this permission: avoid flooding the audit log
+            # Before 0.7 a HAProxy-only host did not need this permission. Avoid flooding the audit log.
+            if not status.services:
                 await asyncio.sleep(_RETRY_AFTER_FORBIDDEN_S)
             raise
 

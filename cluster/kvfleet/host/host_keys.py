@@ -35,11 +35,12 @@ class HostKeys:
         self._key_rows: Cache[ServiceKey] = service_keys_table(client).cache()
         self._watching = False
 
-        # All by service. `_sealed_revisions`: those of the service's row and its key's row, when last sealed for others.
+        # All of these are by service.
         self._sealed_keys: dict[str, str] = {}
         self._keys: dict[str, PrivateKey] = {}
         self._sealed_for_others: dict[str, dict[str, str]] = {}
         self._sealed_revisions: dict[str, tuple[int, int]] = {}
+        """The revisions of the service's row and of its key's row, when the key was last sealed for other hosts."""
 
     def load(self) -> str:
         """Load the keys from disk. Returns the host's public key, or "" if `cryptography` is not installed."""

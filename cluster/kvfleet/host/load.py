@@ -31,6 +31,7 @@ log = structlog.get_logger("kvfleet")
 
 _SIGNIFICANT_CHANGE_FRACTION: Final = 0.1
 _RECENT_REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
+_REQUESTS: Final = 0  # takes the place of a pid, for the samples of a service's requests
 
 
 class Usage(NamedTuple):
@@ -47,8 +48,11 @@ def read_usage(pid: int, with_memory: bool) -> Usage:
     ticks = 0
     for process_id in shim.descendants(pid):
         with suppress(OSError, ValueError):  # it has just ended
-            ticks += sum(map(int, Path(f"/proc/{process_id}/stat").read_bytes().rpartition(b")")[2].split()[11:15]))
-    return Usage(ticks / os.sysconf("SC_CLK_TCK"), shim.memory_bytes(pid, 0) / (1 << 20) if with_memory else 0.0)
+            fields = Path(f"/proc/{process_id}/stat").read_bytes().rpartition(b")")[2].split()
+            ticks += sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
+
+    memory_mib = shim.memory_bytes(pid, 0) / (1 << 20) if with_memory else 0.0
+    return Usage(ticks / os.sysconf("SC_CLK_TCK"), memory_mib)
 
 
 class _Sample(NamedTuple):
@@ -76,7 +80,7 @@ class LoadMeter:
         self._deployed = deployed
         self._requests = requests
         self._usage = usage
-        self._windows: dict[tuple[str, int], deque[_Sample]] = {}  # by service and pid; 0 for its requests
+        self._windows: dict[tuple[str, int], deque[_Sample]] = {}  # by service and pid
         self._loads: dict[str, Load] = {}
         self._tasks = Tasks("load sampling", essential=True)
 
@@ -136,26 +140,25 @@ class LoadMeter:
     ) -> dict[tuple[str, int], _Sample]:
         samples = {}
         for status, instance in self._runner.tasks().values():
-            if (
-                not status.pid
-                or instance is None
-                or not instance.healthy
-                or (name := instance.service_name) not in scaled
-            ):
+            if not status.pid or instance is None or not instance.healthy:
                 continue
-            if not self._deployed.services[name].traffic.is_idle(release_number(instance)):
-                samples[name, status.pid] = _Sample(now_s, *self._usage(status.pid, bool(scaled[name][1])))
+            name = instance.service_name
+            if name in scaled and not self._deployed.services[name].traffic.is_idle(release_number(instance)):
+                _, memory_limit_mib = scaled[name]
+                samples[name, status.pid] = _Sample(now_s, *self._usage(status.pid, bool(memory_limit_mib)))
 
         for name, (policy, _) in scaled.items():
             if policy.response_time_threshold_ms and self._requests is not None and name in self._requests.current:
-                samples[name, 0] = _Sample(now_s, self._requests.total(name))
+                samples[name, _REQUESTS] = _Sample(now_s, self._requests.total(name))
         return samples
 
     def _average_load(self, name: str, windows: dict[int, deque[_Sample]]) -> Load:
-        requests, load = windows.pop(0, None), Load()
+        requests = windows.pop(_REQUESTS, None)
+        load = Load()
         if windows:
             memory_mib = fmean(sample.memory_mib for window in windows.values() for sample in window)
-            load = Load(len(windows), round(fmean(map(_rate_per_s, windows.values())), 4), round(memory_mib, 1))
+            cpus = fmean(map(_rate_per_s, windows.values()))
+            load = Load(len(windows), round(cpus, 4), round(memory_mib, 1))
 
         if requests is not None and self._requests is not None:
             recent = requests[-1].total - requests[0].total >= _RECENT_REQUESTS_MIN
@@ -171,7 +174,8 @@ def _rate_per_s(window: deque[_Sample]) -> float:
 
 
 def _has_changed_significantly(policy: ScalingPolicy, memory_mib: int, last: Load, load: Load) -> bool:
-    before, after = (aggregate_metrics(policy, memory_mib, [each]) for each in (last, load))
+    before = aggregate_metrics(policy, memory_mib, [last])
+    after = aggregate_metrics(policy, memory_mib, [load])
     if last.instances != load.instances or before.keys() != after.keys():
         return True
 

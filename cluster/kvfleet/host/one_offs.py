@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,6 +31,14 @@ from kvstore.errors import BadRequest
 _JOBS_DIR: Final = "jobs"
 
 
+class _OutputPart(NamedTuple):
+    """The part of a job's output that the host currently reports, and its encrypted form."""
+
+    offset: int
+    length: int
+    box: str
+
+
 class OneOffJobs:
     """Runs the one-off jobs of a host, and reports their status. A release command is identified by the key of its
     release, and any other job by the key of its request.
@@ -47,9 +55,7 @@ class OneOffJobs:
         self._requests.on_change(lambda _: wake())
         self._watching = False
         self._start_errors: dict[str, str] = {}
-        self._output_parts: dict[
-            str, tuple[int, int, str]
-        ] = {}  # offset, length and box of the output that is reported
+        self._output_parts: dict[str, _OutputPart] = {}
 
     async def start_watching(self) -> None:
         """Start watching for job requests. Raises KvError."""
@@ -104,7 +110,9 @@ class OneOffJobs:
     async def _start_job(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
         """Record a command on disk, then start it, so that no agent can start it a second time."""
         release = self._file.state.releases[release_name]
-        job = self._file.state.jobs[key] = StartedJob(release_name, release.created_at_ms)
+        job = StartedJob(release_name, release.created_at_ms)
+        self._file.state.jobs[key] = job
+
         try:
             await self._file.save()
             task = self._preparer.command_task(release_name, command)
@@ -120,7 +128,7 @@ class OneOffJobs:
     async def _remove_job(self, key: str, job: StartedJob) -> None:
         task_id = _task_id(key, job)
         if self._supervisor.status(task_id).state != "ended":
-            if key != job.release:
+            if key != job.release:  # a release command is left to finish (rule 3)
                 self._supervisor.request_stop(task_id)
             return
 
@@ -162,14 +170,18 @@ class OneOffJobs:
             data = file.read(limits.FLEET_LOG_RESPONSE_BYTES_MAX)
 
         # reuse the box: sealing again gives different bytes, which would cause a write
-        if self._output_parts.get(key, ())[:2] != (offset, len(data)):
+        part = self._output_parts.get(key)
+        if part is None or (part.offset, part.length) != (offset, len(data)):
             try:
                 box = seal(request.public_key, data, output_seal_context(key, offset)) if data else ""
             except (ValueError, CannotDecrypt) as error:
                 return JobStatus(problem=truncate_line(f"cannot send its output: {error}"), offset=offset)
-            self._output_parts[key] = offset, len(data), box
-        result = result if len(data) < limits.FLEET_LOG_RESPONSE_BYTES_MAX else JobStatus()
-        return msgspec.structs.replace(result, offset=offset, output=self._output_parts[key][2])
+            part = _OutputPart(offset, len(data), box)
+            self._output_parts[key] = part
+
+        if len(data) >= limits.FLEET_LOG_RESPONSE_BYTES_MAX:  # more may follow
+            return JobStatus(offset=offset, output=part.box)
+        return msgspec.structs.replace(result, offset=offset, output=part.box)
 
 
 async def stop_all_jobs(directory: Path) -> None:

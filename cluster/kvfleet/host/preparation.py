@@ -100,9 +100,8 @@ class ReleasePreparer:
             self._running[key] = self._tasks.start(self._prepare(key))
 
         for key, problem in [*self.results.items()]:
-            if key not in needed or (
-                problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)
-            ):
+            is_retry_due = problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)
+            if key not in needed or is_retry_due:
                 del self.results[key]
                 self._retry_at.pop(key, None)
 
@@ -129,7 +128,8 @@ class ReleasePreparer:
         release = self._file.state.releases[key]
         variables = dict(self._settings.get(key, {}))
         configuration = self._file.state.configuration(key)
-        for name, value in () if configuration is None else configuration.values.items():
+        values = {} if configuration is None else configuration.values
+        for name, value in values.items():
             if value.file:
                 path = self._files / task_id / name
                 if not path.exists():
@@ -138,7 +138,8 @@ class ReleasePreparer:
 
         release_dir = self._release_dir(key)
         directory = release.spec.directory
-        directory = directory if release_dir is None else str(release_dir / bundles.FILES_DIR / directory)
+        if release_dir is not None:
+            directory = str(release_dir / bundles.FILES_DIR / directory)
         return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
     def command_task(self, key: str, command: str | Sequence[str]) -> Task:
@@ -205,7 +206,8 @@ class ReleasePreparer:
             if self._logged_problems.get(key) != problem:
                 log.exception("internal error", release=key)
 
-        self.results[key] = self._logged_problems[key] = problem
+        self.results[key] = problem
+        self._logged_problems[key] = problem
         self._retry_at[key] = asyncio.get_running_loop().time() + _RETRY_S
         del self._running[key]
         self._on_result()
@@ -225,7 +227,8 @@ class ReleasePreparer:
             return
 
         async with self._release_dirs.lock:
-            if not (complete := markers.is_complete(release_dir)):
+            complete = markers.is_complete(release_dir)
+            if not complete:
                 archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
                 await asyncio.to_thread(
                     self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)

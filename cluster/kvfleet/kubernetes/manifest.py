@@ -187,7 +187,8 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
     """The pod spec. It conforms to the Pod Security Standard "restricted"."""
     spec = workload.spec
     sources = [{"configMapRef": {"name": settings["metadata"]["name"]}}] if settings else []
-    sources += [{"secretRef": {"name": workload.secret}}] if workload.secret else []
+    if workload.secret:
+        sources.append({"secretRef": {"name": workload.secret}})
     common: Object = {
         "image": spec.image or f"python:{workload.python}-slim",
         "securityContext": _CONTAINER_SECURITY_CONTEXT,
@@ -234,7 +235,8 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
     variables = {"PORT": str(port), "SERVICE_NAME": name, "PYTHONUNBUFFERED": "1"}
     container: Object = {"name": "service"}
     if not spec.image:
-        variables["HOME"] = container["workingDir"] = "/tmp"
+        variables["HOME"] = "/tmp"
+        container["workingDir"] = "/tmp"
     elif spec.directory:
         container["workingDir"] = spec.directory
     if installed:
@@ -250,9 +252,12 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
         container["command"] = [re.sub(r"\$(?=[$(])", "$$", word) for word in words]
 
     memory = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
-    cpu = {} if (policy := _active_scaling_policy(spec)) is None else {"cpu": f"{math.ceil(policy.cpus * 1000)}m"}
-    if memory or cpu:
-        container["resources"] = {"requests": memory | cpu, **({"limits": memory} if memory else {})}
+    policy = _active_scaling_policy(spec)
+    cpu = {} if policy is None else {"cpu": f"{math.ceil(policy.cpus * 1000)}m"}
+    if memory:
+        container["resources"] = {"requests": memory | cpu, "limits": memory}
+    elif cpu:
+        container["resources"] = {"requests": cpu}
 
     container["terminationMessagePolicy"] = "FallbackToLogsOnError"  # the last lines of a crash, in the pod's status
     if (check := spec.wanted_check) is not None:

@@ -61,9 +61,8 @@ class Releases:
         history = self._history_with_current_status()
         secret = [manifest.render_secret(self._name, secrets)] if secrets else []
         if secrets is None and history:
-            workload = msgspec.structs.replace(
-                workload, secret=(_last_successful_release(history) or history[-1]).workload.secret
-            )
+            previous = _last_successful_release(history) or history[-1]
+            workload = msgspec.structs.replace(workload, secret=previous.workload.secret)
         elif secret:
             workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
         return self._apply_new_release(history, workload, secret)
@@ -165,9 +164,8 @@ class Releases:
         needed = set(map(_kind_and_name, objects))
         for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful_release(history)]):
             own = [self._release_config_map(release), *manifest.render_objects(self._name, release.workload)]
-            needed |= {_kind_and_name(document) for document in own if document.get("immutable")} | {
-                ("Secret", release.workload.secret)
-            }
+            needed |= {_kind_and_name(document) for document in own if document.get("immutable")}
+            needed.add(("Secret", release.workload.secret))
 
         unused = [document for document in existing if _kind_and_name(document) not in needed]
         if unused:
@@ -188,8 +186,7 @@ class Releases:
                 most_ready = ready
                 deadline = time.monotonic() + strategy.min_ready_s + deadline_s
 
-            problems = sorted((problem for pod in pods for problem in _pod_problems(pod)), reverse=True)
-            restarts, problem = problems[0] if problems else (0, "")
+            restarts, problem = max((problem for pod in pods for problem in _pod_problems(pod)), default=(0, ""))
             if restarts >= limits.FLEET_CRASHES_MAX:
                 return f"a pod has crashed {restarts} times: {problem}"
             if time.monotonic() > deadline:
