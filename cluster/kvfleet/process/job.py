@@ -27,6 +27,7 @@ def run(task: dict[str, Any], lock: int) -> str:
             stdin=subprocess.DEVNULL,
             cwd=task["directory"],
             env=task["env"],
+            # The command holds the lock too.
             pass_fds=(lock,),
             start_new_session=True,
             user=user.get("uid"),
@@ -35,11 +36,13 @@ def run(task: dict[str, Any], lock: int) -> str:
         )
     except OSError as error:
         return f"cannot be started: {error}"
+
     while process.returncode is None:
         with suppress(subprocess.TimeoutExpired):
             process.wait(_LOG_SIZE_CHECK_INTERVAL_S)
         if process.returncode is None:
             truncate_log(sys.stdout.fileno(), task["log_bytes_max"])
+
     code = process.returncode
     return "" if code == 0 else f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
 

@@ -26,9 +26,11 @@ class LogReader:
         data = b""
         if self._file is None or not count:
             return []
-        seen = {os.fstat(self._file.fileno()).st_ino}
+
+        inodes_read = {os.fstat(self._file.fileno()).st_ino}
         data = _read_backwards(self._file, self._start_offset, count, data)
         self._file.seek(self._start_offset)
+
         for path in log_files(self._task_dir):
             if data.count(b"\n") > count:
                 break
@@ -36,8 +38,8 @@ class LogReader:
             if older is None:
                 continue
             with older:
-                if (inode := os.fstat(older.fileno()).st_ino) not in seen:  # otherwise it has just been rotated
-                    seen.add(inode)
+                if (inode := os.fstat(older.fileno()).st_ino) not in inodes_read:  # otherwise it has just been rotated
+                    inodes_read.add(inode)
                     data = _read_backwards(older, older.seek(0, os.SEEK_END), count, data)
         return data.splitlines()[-count:]
 
@@ -45,6 +47,7 @@ class LogReader:
         """The lines written since the last call. An incomplete last line is held back."""
         if self._file is None:
             self._file = _open_if_exists(self._task_dir / LOG_FILE)
+
         data = [self._partial_line]
         while self._file is not None:
             next_file = self._open_next_file()  # checked first: all output up to now is then in the open file
@@ -54,8 +57,9 @@ class LogReader:
                 break
             self._file.close()
             self._file = next_file
-        text, end, self._partial_line = b"".join(data).rpartition(b"\n")
-        return (text + end).splitlines()
+
+        text, newline, self._partial_line = b"".join(data).rpartition(b"\n")
+        return (text + newline).splitlines()
 
     def _open_next_file(self) -> BinaryIO | None:
         """Open the log file that follows the current one; None if the current file is the newest."""
@@ -63,8 +67,8 @@ class LogReader:
             file = _open_if_exists(path)
             if file is None:
                 continue
-            again = self._next_path()  # files may be rotated at any time
-            if again is not None and again.exists() and again.stat().st_ino == os.fstat(file.fileno()).st_ino:
+            path_now = self._next_path()  # files may be rotated at any time
+            if path_now is not None and path_now.exists() and path_now.stat().st_ino == os.fstat(file.fileno()).st_ino:
                 return file
             file.close()
         return None
@@ -72,15 +76,15 @@ class LogReader:
     def _next_path(self) -> Path | None:
         assert self._file is not None
         inode = os.fstat(self._file.fileno()).st_ino
-        after: Path | None = None
+        newer: Path | None = None
         for path in log_files(self._task_dir):
             try:
                 if path.stat().st_ino == inode:
-                    return after
+                    return newer
             except FileNotFoundError:
                 continue
-            after = path
-        return after  # the open file was deleted, so all remaining files are newer: take the oldest
+            newer = path
+        return newer  # the open file was deleted, so all remaining files are newer: take the oldest
 
     def close(self) -> None:
         """Close the open file."""
@@ -94,6 +98,7 @@ def log_files(task_dir: Path) -> list[Path]:
         names = os.listdir(task_dir)
     except FileNotFoundError:
         return []
+
     numbered = {int(name.removeprefix(f"{LOG_FILE}.")): name for name in names if name[len(LOG_FILE) + 1 :].isdecimal()}
     return [
         *([task_dir / LOG_FILE] if LOG_FILE in names else []),
@@ -110,12 +115,12 @@ def last_lines(task_dir: Path, count: int) -> list[bytes]:
         reader.close()
 
 
-def _read_backwards(file: BinaryIO, at: int, count: int, data: bytes) -> bytes:
-    while at and data.count(b"\n") <= count:
-        begin = max(0, at - _CHUNK_BYTES)
+def _read_backwards(file: BinaryIO, end: int, count: int, data: bytes) -> bytes:
+    while end and data.count(b"\n") <= count:
+        begin = max(0, end - _CHUNK_BYTES)
         file.seek(begin)
-        data = file.read(at - begin) + data
-        at = begin
+        data = file.read(end - begin) + data
+        end = begin
     return data
 
 

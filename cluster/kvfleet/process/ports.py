@@ -34,6 +34,7 @@ def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], b
         return wanted
     if previous and is_usable(previous):
         return previous
+
     for offset in range(limits.FLEET_PORTS_TRIED_MAX):
         if is_usable(port := min(wanted + offset, _PORT_MAX) if wanted else free_ports(1)[0]):
             return port
@@ -62,6 +63,7 @@ def connection_count(port: int) -> int:
 
 
 def _count_sockets(port: int, state: str) -> int:
+    # A line of /proc/net/tcp begins with its number, the local address and port, the remote ones, and the state.
     local = re.compile(rf"^\s*\d+: [0-9A-F]+:{port:04X} \S+ {state} ", re.MULTILINE)
     count = 0
     for table in ("tcp", "tcp6"):

@@ -34,6 +34,7 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
     """
     if any(Supervisor(directory / TASKS_DIR).status(task_id).state != "ended" for task_id in others):
         return
+
     supervisor = Supervisor(directory / _RELEASE_TASK_DIR)
     try:
         # If the command is still running, an earlier agent was killed while waiting for it.
@@ -46,7 +47,8 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
             await asyncio.sleep(_POLL_S)
     finally:
         await supervisor.stop(RELEASE_PROCESS_TYPE)
+
     if status.code != 0:
         tail = last_lines(supervisor.task_dir(RELEASE_PROCESS_TYPE), limits.FLEET_ERROR_LOG_LINES)
-        first = f"the Procfile's release command {status.last or 'was interrupted'}, so nothing was started"
-        raise ReleaseFailed("\n".join([first, *(line.decode(errors="replace") for line in tail)]))
+        headline = f"the Procfile's release command {status.last or 'was interrupted'}, so nothing was started"
+        raise ReleaseFailed("\n".join([headline, *(line.decode(errors="replace") for line in tail)]))

@@ -85,10 +85,12 @@ def validate_program(program: Program) -> None:
         raise BadRequest("a command is missing")
     if invalid := [name for name in program.env if not _VARIABLE.fullmatch(name)]:
         raise BadRequest(f"{invalid[0]!r} is not the name of a variable")
+
     texts = (program.directory, program.user, *program.env.values())
     texts += (program.command,) if isinstance(program.command, str) else program.command
-    if any("\0" in each for each in texts):
+    if any("\0" in text for text in texts):
         raise BadRequest("a program's settings must not contain a zero byte")
+
     _signal_number(program.stop_signal)
     for name, minimum, maximum in (
         ("memory_mib", 0, limits.FLEET_MEMORY_MIB_MAX),
@@ -111,13 +113,16 @@ def build_task(
     """
     validate_program(program)
     account = _account(program.user or user)
+
     env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     env |= {"PYTHONUNBUFFERED": "1", "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
     if path is not None:
         env |= {"PATH": f"{path}{os.pathsep}{env.get('PATH', os.defpath)}", "VIRTUAL_ENV": str(path.parent)}
+
     directory = os.path.abspath(program.directory or ".")
     if not os.path.isdir(directory):
         raise BadRequest(f"{directory} is not a directory of this host")
+
     identity = msgspec.json.encode((program, dict(variables), user, version), order="deterministic")
     return Task(
         hashlib.sha256(identity).hexdigest(),
@@ -173,6 +178,7 @@ def read_procfile(path: str) -> dict[str, str]:
         lines = read_text(path).splitlines()
     except NotText as error:
         raise BadRequest(f"{path}: {error}") from None
+
     commands: dict[str, str] = {}
     for number, line in enumerate(lines, 1):
         if not line.strip() or line.lstrip().startswith("#"):

@@ -89,6 +89,7 @@ class Runner:
         """How often processes of each service have exited on their own, as far as this agent has seen."""
         self.before_start: Callable[[ServiceInstance, list[int]], Awaitable[None]] | None = None
         """Called with a registered instance and its ports before its process starts; an error prevents the start."""
+
         self._agent = agent
         self._user = user
         self._desired: dict[str, Assignment] = {}
@@ -115,6 +116,7 @@ class Runner:
         self.set_desired({})
         while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
+
         with suppress(TimeoutError):
             async with asyncio.timeout(_PUBLISH_TIMEOUT_S):
                 while self._agent.name in self._agent.registry.hosts and not self._agent.is_published:
@@ -131,7 +133,7 @@ class Runner:
 
     def tasks(self) -> dict[str, tuple[Status, ServiceInstance | None]]:
         """Every running or ended task, with its status and its registered instance, if any."""
-        instances = {each.id: each for each in self._agent.instances}
+        instances = {instance.id: instance for instance in self._agent.instances}
         return {task_id: (status, instances.get(task_id)) for task_id, status in self.supervisor.statuses().items()}
 
     async def _run(self) -> None:
@@ -146,6 +148,7 @@ class Runner:
                 if problem != self.problem:
                     log.exception("cannot supervise", problem=problem)
                 self.problem = problem
+
             try:
                 async with asyncio.timeout(limits.FLEET_RECONCILE_S):
                     await self._wakeup.wait()
@@ -158,6 +161,7 @@ class Runner:
         for task_id, (status, instance) in tasks.items():
             if task_id not in self._desired and (status.state != "ended" or instance is not None):
                 self._start_action(task_id, partial(self._stop_task, task_id, status, instance))
+
         for task_id, assignment in self._desired.items():
             status, instance = tasks.get(task_id, (_ENDED_STATUS, None))
             settled = status.state != "ended" and self._started_assignments.get(task_id) == assignment
@@ -168,6 +172,7 @@ class Runner:
                     self._start_action(task_id, partial(self._stop_task, task_id, status, instance))
             else:
                 self._start_action(task_id, partial(self._ensure_running, task_id, assignment))
+
         for task_id in self.problems.keys() - self._desired.keys() - self._actions.keys():
             del self.problems[task_id]
             self.blocked.pop(task_id, None)
@@ -200,7 +205,7 @@ class Runner:
         """Create the task's directory, register its instance, and then start its process. A running process is kept if
         its configuration is unchanged.
         """
-        registered = next((each for each in self._agent.instances if each.id == task_id), None)
+        registered = next((instance for instance in self._agent.instances if instance.id == task_id), None)
         status = self.supervisor.status(task_id)
         try:
             port = self._choose_port(task_id, assignment, registered, status)
@@ -208,24 +213,28 @@ class Runner:
             if registered is not None:  # its check would reach the other program
                 await self._agent.deregister(task_id)
             raise
+
         extra = self._choose_extra_ports(assignment, port, registered, status)
         task = self._build_task(task_id, assignment, port, extra)
         if status.state in ("running", "waiting") and status.digest != task.digest:
             log.info("task has changed", task=task_id)
             await self._stop_task(task_id, status, registered)
             return
-        check, host = assignment.check or Check(ttl_s=_CHECK_TTL_S), assignment.host or self._agent.address
+
+        check = assignment.check or Check(ttl_s=_CHECK_TTL_S)
+        host = assignment.host or self._agent.address
         registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
         self.supervisor.task_dir(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
-        wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
+        new_instance = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
         with suppress(OSError):  # rule 5
-            await self._agent.register(wanted, trusted=True)
+            await self._agent.register(new_instance, trusted=True)
         if registered is not None and registered.maintenance == _DRAINING_REASON:  # the agent was killed in a drain
             with suppress(OSError):
                 await self._agent.maintain(task_id, "")
+
         if status.state == "ended":
             if self.before_start is not None:
-                await self.before_start(wanted, [port, *map(int, extra.values())])
+                await self.before_start(new_instance, [port, *map(int, extra.values())])
             log.info("starting task", task=task_id, port=port)
             self.supervisor.start(task_id, task)
         self._started_assignments[task_id] = assignment
@@ -235,23 +244,25 @@ class Runner:
     ) -> int:
         """Choose a free port for the instance; it keeps its previous port if possible. Raises PortInUse."""
         self.blocked.pop(task_id, None)
-        exact = assignment.port if assignment.exact_port else 0
-        current_port = exact or (0 if registered is None else registered.port)
+        exact_port = assignment.port if assignment.exact_port else 0
+        current_port = exact_port or (0 if registered is None else registered.port)
         if current_port and (status.state != "ended" or self.supervisor.orphaned_process(task_id) is not None):
             return current_port
+
         # The kernel considers the port of a restarting instance free, but no other instance may take it.
-        holders = {each.port: each for each in self._agent.instances if each.id != task_id and not each.configured}
-        if not exact:
+        holders = {other.port: other for other in self._agent.instances if other.id != task_id and not other.configured}
+        if not exact_port:
             return ports.choose(
                 assignment.port, False, current_port, lambda port: port not in holders and ports.is_free(port)
             )
-        holder = holders.get(exact)
+
+        holder = holders.get(exact_port)
         if holder is not None and holder.service_name == assignment.service_name and self.is_running(holder.id):
             self.blocked[task_id] = holder.id
         address = assignment.host or self._agent.address
         try:
             return ports.choose(
-                exact, True, 0, lambda port: task_id not in self.blocked and ports.is_free(port, address)
+                exact_port, True, 0, lambda port: task_id not in self.blocked and ports.is_free(port, address)
             )
         except ports.PortInUse as error:
             raise ports.PortInUse(f"{error} by {'another program' if holder is None else holder.id}") from None
@@ -262,18 +273,20 @@ class Runner:
         """Choose the instance's extra ports, and return them as metadata: {"port_NAME": port}. A running process keeps
         the ports that it has.
         """
-        names, known = (
-            [f"port_{name}" for name in assignment.extra_ports],
-            {} if registered is None else registered.metadata,
-        )
-        if status.state != "ended" and all(name in known for name in names):
-            return {name: known[name] for name in names}
+        names = [f"port_{name}" for name in assignment.extra_ports]
+        metadata = {} if registered is None else registered.metadata
+        if status.state != "ended" and all(name in metadata for name in names):
+            return {name: metadata[name] for name in names}
+
+        # The metadata of other instances includes their extra ports.
         taken = {str(port)} | {
-            each for other in self._agent.instances for each in (str(other.port), *other.metadata.values())
+            value for other in self._agent.instances for value in (str(other.port), *other.metadata.values())
         }
         extra: dict[str, str] = {}
         for name in names:
-            extra[name] = str(ports.choose(0, False, 0, lambda each: str(each) not in taken and ports.is_free(each)))
+            extra[name] = str(
+                ports.choose(0, False, 0, lambda candidate: str(candidate) not in taken and ports.is_free(candidate))
+            )
             taken.add(extra[name])
         return extra
 
@@ -282,12 +295,14 @@ class Runner:
         waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_WAIT_S
         if not waiting or not ports.is_listening(instance.port) or ports.is_free(instance.port, instance.host):
             return False
+        # If the status has changed meanwhile, the listener may be the instance's own new process.
         return self.supervisor.status(instance.id) == status
 
     def _build_task(self, task_id: str, assignment: Assignment, port: int, extra: Mapping[str, str]) -> Task:
         variables = {"PORT": str(port), "SERVICE_NAME": assignment.service_name, "SERVICE_ID": task_id}
         variables |= {name.upper(): number for name, number in extra.items()}
-        path, version = assignment.path, assignment.version
+        path = assignment.path
+        version = assignment.version
         task = build_task(assignment.program, variables, user=self._user, path=path, version=version)
         return msgspec.structs.replace(task, lease=assignment.lease)
 
@@ -299,6 +314,7 @@ class Runner:
             self.restarts[instance.service_name] += new_exits
             self._agent.record_exit(instance.id, f"its process {status.last}", status.exits)
         self._exits[instance.id] = status.exits
+
         steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_MIN_UPTIME_S
         now = asyncio.get_running_loop().time()
         if (
@@ -311,11 +327,12 @@ class Runner:
 
     async def _stop_task(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
         """Drain an instance, stop its process, and deregister it."""
-        kept = self._started_assignments.pop(task_id, None)
+        assignment = self._started_assignments.pop(task_id, None)
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
             with suppress(OSError):  # rule 5
                 await self._agent.maintain(task_id, _DRAINING_REASON)
-            await self._drain(instance.port, _DRAIN_TIMEOUT_S if kept is None else kept.drain_s)
+            await self._drain(instance.port, _DRAIN_TIMEOUT_S if assignment is None else assignment.drain_s)
+
         if status.state != "ended":
             log.info("stopping task", task=task_id)
         await self.supervisor.stop(task_id)

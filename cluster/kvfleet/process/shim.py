@@ -54,15 +54,19 @@ class RotatingLog:
     """
 
     def __init__(self, path: str, bytes_max: int, files: int) -> None:
-        self._path, self._bytes_max, self._files = path, bytes_max, files
+        self._path = path
+        self._bytes_max = bytes_max
+        self._files = files
         self._lost_bytes = 0
         self._at_line_end = True
         self._open()
 
     def write(self, data: bytes) -> None:
         while len(data) > (room := self._bytes_max - self._size):
+            # Cut at the end of the line that fills the file.
             cut = data.find(b"\n", max(0, room - 1)) + 1
             if not cut:
+                # That line has not ended yet. It may grow the file to twice its size.
                 if self._size + len(data) < 2 * self._bytes_max:
                     break
                 cut = len(data)
@@ -105,9 +109,10 @@ class RotatingLog:
                 newer = f"{self._path}.{number - 1}" if number > 1 else self._path
                 if os.path.exists(newer):
                     os.rename(newer, older)
-            before = self._fd
+
+            old_fd = self._fd
             self._open()  # before the close: if this fails, the open file stays in use
-            os.close(before)
+            os.close(old_fd)
         except OSError:
             self._size = 0  # retry after another `bytes_max` of output
 
@@ -125,6 +130,7 @@ class Shim:
         with suppress(OSError):  # the user's pipe quota is used up; a smaller pipe works too
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         os.set_blocking(self._output, False)
+
         self._pid = 0
         self._started_at = 0.0
         self._backoff_s = _BACKOFF_S_MIN
@@ -146,17 +152,18 @@ class Shim:
 
     def run(self) -> None:
         """Supervise the service; return when it has exited and will not be restarted."""
-        wakeup, woken = os.pipe()
-        os.set_blocking(wakeup, False)
-        os.set_blocking(woken, False)
-        signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
+        wakeup_reader, wakeup_writer = os.pipe()
+        os.set_blocking(wakeup_reader, False)
+        os.set_blocking(wakeup_writer, False)
+        signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self._on_sigterm)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
         poller = select.poll()
         poller.register(self._output, select.POLLIN)
-        poller.register(wakeup, select.POLLIN)
+        poller.register(wakeup_reader, select.POLLIN)
         while not self._shutting_down or self._pid:
             self._reconcile()
             if self._shutting_down and not self._pid:
@@ -164,7 +171,7 @@ class Shim:
             poller.poll(self._poll_timeout_ms())
             self._copy_output()
             with suppress(BlockingIOError):
-                os.read(wakeup, 4096)
+                os.read(wakeup_reader, 4096)
             self._reap()
         self._copy_output()
         self._write_status()
@@ -179,6 +186,7 @@ class Shim:
             self._shut_down("stop requested")
         if self._task["lease"] and not self._shutting_down and lease_left_s(self._directory) <= self._task["stop_s"]:
             self._shut_down("its lease has expired, so this host may no longer run it")
+
         if self._pid and self._kill_at is not None and now >= self._kill_at:
             self._kill_all()
         if (
@@ -192,12 +200,14 @@ class Shim:
                 self._log.write_shim_message(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
                 self._stop_reason = f"exceeded its memory limit of {limit >> 20} MiB"
                 self._stop()
+
         if not self._pid and not self._shutting_down and self._start_at is not None and now >= self._start_at:
             self._start()
 
     def _poll_timeout_ms(self) -> int:
         due = [at for at in (self._kill_at if self._pid else None, None if self._pid else self._start_at) if at]
         pause_s = min(due) - time.monotonic() if due else 3600.0
+
         if self._exit_code is not None:  # no signal arrives when an orphan leaves orphans of its own
             pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
         if self._pid and self._task["memory_bytes_max"]:
@@ -247,10 +257,13 @@ class Shim:
             if os.read(go, 1) != b".":
                 os._exit(_EXIT_CANNOT_START)  # the shim died before recording this process
             execute(self._task, self._input)
+
         os.close(set_ready)
         os.close(go)
         os.read(ready, 1)
-        self._pid, self._started_at, self._start_at = pid, time.monotonic(), None
+        self._pid = pid
+        self._started_at = time.monotonic()
+        self._start_at = None
         self._status |= {"process": process_identity(pid), "since_ms": time.time_ns() // 1_000_000}
         if self._write_status():
             os.write(set_go, b".")
@@ -267,6 +280,7 @@ class Shim:
                     self._exit_code = os.waitstatus_to_exitcode(ended[1])
         if self._exit_code is None:
             return
+
         # A process that has become root by itself cannot be signalled, and is not waited for.
         orphans = {pid for pid in children(os.getpid()) if signal_process(pid, 0)}
         if not orphans:
@@ -284,8 +298,14 @@ class Shim:
         reason = self._stop_reason or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
         if time.monotonic() - self._started_at >= _BACKOFF_RESET_AFTER_S:
             self._backoff_s = _BACKOFF_S_MIN
-        self._pid, self._kill_at, self._exit_code, self._stop_reason, self._signalled = 0, None, None, "", set()
+
+        self._pid = 0
+        self._kill_at = None
+        self._exit_code = None
+        self._stop_reason = ""
+        self._signalled = set()
         self._status["process"] = None
+
         if self._task.get("once") and not self._shutting_down:
             self._shutting_down = True
             self._status |= {"last": reason, "code": code if code >= 0 else _EXIT_SIGNAL_BASE - code}
@@ -415,15 +435,15 @@ def memory_bytes(pid: int, limit: int) -> int:
     shared pages repeatedly. Only if that sum exceeds `limit` is the slower, more exact PSS used instead.
     """
     pids = descendants(pid)
-    rss = sum(rss_bytes(each) for each in pids)
-    return rss if rss <= limit else sum(pss_bytes(each) for each in pids)
+    rss = sum(rss_bytes(member) for member in pids)
+    return rss if rss <= limit else sum(pss_bytes(member) for member in pids)
 
 
 def descendants(pid: int) -> list[int]:
     """The pids of a process and all its descendants."""
     tree = [pid]
-    for each in tree:
-        tree += children(each)
+    for parent in tree:
+        tree += children(parent)
     return tree
 
 
@@ -470,6 +490,7 @@ def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
             process = json.load(file)["process"]
     except (OSError, ValueError, KeyError, TypeError):
         return
+
     while process is not None and process_identity(process[0]) == process and not is_zombie(process[0]):
         for pid in descendants(process[0]):
             signal_process(pid, signal.SIGKILL)
@@ -492,11 +513,13 @@ def main(directory: str) -> None:
         task = json.load(sys.stdin)
     except ValueError:
         return  # the agent has ended before it had sent the whole task
+
     lock = os.open(os.path.join(directory, _LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return
+
     devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
         os.dup2(devnull, number)

@@ -78,8 +78,10 @@ class Supervisor:
         if child is not None and child.poll() is not None:
             del self._children[task_id]
             child = None
+
         status_file = self._read_status_file(task_id)
         if status_file is None or processes.state(status_file.shim) == "dead":
+            # A shim that this agent has just started has not written its status yet.
             state: Literal["starting", "ended"] = "ended" if child is None else "starting"
             if status_file is None:
                 return Status(state)
@@ -92,6 +94,7 @@ class Supervisor:
                 status_file.last,
                 status_file.code,
             )
+
         process = status_file.process
         history = (status_file.since_ms, status_file.exits, status_file.last)
         if process is None:
@@ -120,6 +123,7 @@ class Supervisor:
                 start_new_session=True,
             )
         self._children[task_id] = child
+
         assert child.stdin is not None
         try:
             with child.stdin:
@@ -166,6 +170,7 @@ class Supervisor:
             lock = os.open(self.task_dir(task_id) / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:
             return True
+
         try:
             # a shim that is just starting finds the lock taken, and exits
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -188,7 +193,7 @@ class Supervisor:
 
     def _task_ids(self) -> list[str]:
         try:
-            return sorted(each.name for each in self._directory.iterdir() if each.is_dir())
+            return sorted(path.name for path in self._directory.iterdir() if path.is_dir())
         except FileNotFoundError:
             return []
 

@@ -16,7 +16,7 @@ async def check_store(client: AsyncClient) -> None:
     """Raises LocalError unless the store has authentication enabled, or runs entirely on this machine."""
     members = (await client.cluster_document())["members"]
     addresses = [member[kind] for member in members for kind in ("http", "peer") if member.get(kind)]
-    if all(is_loopback(_host_of(each)) for each in (*addresses, *client.endpoints)):
+    if all(is_loopback(_host_of(address)) for address in (*addresses, *client.endpoints)):
         return
     if not (await client.auth_status())["enabled"]:
         raise LocalError("this host runs nothing for a store that anyone may write to: enable auth ('kv auth enable')")

@@ -58,7 +58,7 @@ def route_from_instances(service: Service) -> Route | None:
     """The route in the metadata of the service's newest instance that has a route. None if no instance has a route, or
     if that route is invalid.
     """
-    routed = [each.instance for each in service.instances if each.instance.metadata.get("route")]
+    routed = [registered.instance for registered in service.instances if registered.instance.metadata.get("route")]
     newest = max(filter(_is_valid_instance, routed), key=lambda instance: instance.created_at_ms, default=None)
     with suppress(BadRequest):
         return None if newest is None else route_from_metadata(newest.metadata)
@@ -73,9 +73,11 @@ def current_route(service: Service, deployed: DeployedService | None) -> Route |
     """
     if deployed is None or not deployed.releases:
         return route_from_instances(service)
+
     has_served = deployed.rollout.good and deployed.routed_spec is deployed.serving_spec
     if deployed.routed_spec is None or not (service.instances or has_served):
         return None
+
     route = route_from_spec(deployed.routed_spec)
     if route.balance == "leastconn" and deployed.traffic.candidate:
         return route._replace(balance="roundrobin")  # leastconn ignores weights among idle servers, and so the share
@@ -87,11 +89,11 @@ def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[st
     of a service that have instances.
     """
     tokens = {}
-    for name, each in sorted(services.items()):
-        latest = each.rollout.deployments[-1:]
+    for name, deployed in sorted(services.items()):
+        latest = deployed.rollout.deployments[-1:]
         failed = {last.release for last in latest if last.status is DeploymentStatus.FAILED}
-        for number, release in sorted(each.releases.items()):
-            current = number in {each.rollout.good, each.service.release} - failed
+        for number, release in sorted(deployed.releases.items()):
+            current = number in {deployed.rollout.good, deployed.service.release} - failed
             if _SHA256_HEX_PATTERN.fullmatch(release.token_sha256) and (current or number in running(name)):
                 tokens[release.token_sha256] = name
     return tokens
@@ -102,15 +104,16 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
     is healthy, all instances that have been checked are included, and HAProxy's own checks decide. `resolve` returns
     the IP address of a host.
     """
-    valid = [each.instance for each in service.instances if _belongs_in_backend(each.instance)]
-    ready = [each.instance for each in service.healthy if _belongs_in_backend(each.instance)]
-    ready = ready or [each for each in valid if not each.maintenance and each.health_status.since_ms]
+    valid = [registered.instance for registered in service.instances if _belongs_in_backend(registered.instance)]
+    ready = [registered.instance for registered in service.healthy if _belongs_in_backend(registered.instance)]
+    ready = ready or [instance for instance in valid if not instance.maintenance and instance.health_status.since_ms]
+
     by_address: dict[tuple[str, int], tuple[Server, ServiceInstance]] = {}
     draining = "maint" if route.sticky else "drain"  # a server in "drain" still gets the clients that have its cookie
-    for state, instances in ((draining, [each for each in valid if each.maintenance]), ("ready", ready)):
-        for each in instances:
-            if (address := resolve(each.host)) is not None:
-                by_address[address, each.port] = Server(address, each.port, each.weight, state), each
+    for state, instances in ((draining, [instance for instance in valid if instance.maintenance]), ("ready", ready)):
+        for instance in instances:
+            if (address := resolve(instance.host)) is not None:
+                by_address[address, instance.port] = Server(address, instance.port, instance.weight, state), instance
     return dict(by_address.values())
 
 
@@ -120,6 +123,7 @@ def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route
     new_weights = dict(
         zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True)
     )
+
     changed = {}
     for server, instance in members.items():
         weight = new_weights.get(server, server.weight)
@@ -133,9 +137,9 @@ def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
     """The single health check that HAProxy uses for all these instances. It is their HTTP check if they all have the
     same one, and otherwise a TCP connection attempt.
     """
-    probes = {probe_for(each) for each in instances}
-    timeout_s = max((each.timeout_s for each in probes), default=Check().timeout_s)
-    if len(requests := {(each.path, each.host) for each in probes}) == 1:
+    probes = {probe_for(instance) for instance in instances}
+    timeout_s = max((probe.timeout_s for probe in probes), default=Check().timeout_s)
+    if len(requests := {(probe.path, probe.host) for probe in probes}) == 1:
         path, host = requests.pop()
         if host and URL_PATH.fullmatch(path.replace("?", "/")):
             return Probe(path, host, timeout_s)
@@ -158,6 +162,7 @@ class Resolver:
         """The IP address of `host`. Never blocks: None until the name has been resolved in the background."""
         with suppress(ValueError):
             return str(ipaddress.ip_address(host))
+
         self._used.add(host)
         if host not in self._lookups:
             self._lookups[host] = self._tasks.start(self._keep_resolving(host))
@@ -178,5 +183,6 @@ class Resolver:
                     self._addresses[host] = addresses[0]
                     self.changes += 1
             await asyncio.sleep(limits.FLEET_RESOLVE_S)
+
         self._addresses.pop(host, None)
         del self._lookups[host]

@@ -41,16 +41,20 @@ class Certificates:
         is kept.
         """
         problems: list[str] = []
+        # A pattern without a match is kept as a path, so that it is reported as unreadable.
         paths = [path for pattern in self._patterns for path in sorted(glob.glob(pattern)) or [pattern]]
         certificates = [
             name for path in dict.fromkeys(paths) if (name := self._verify_and_copy(Path(path), problems, key=True))
         ]
         client_ca = self._verify_and_copy(Path(self._client_ca), problems, key=False) if self._client_ca else ""
         self.problem = problems[0] if problems else ""
+
         digest = hashlib.sha256()
         for name in filter(None, (*certificates, client_ca)):
             digest.update((self._directory / name).read_bytes())
-        listing, text = self._directory / _CERTIFICATE_LIST_FILE, "".join(f"{each}\n" for each in certificates)
+
+        listing = self._directory / _CERTIFICATE_LIST_FILE
+        text = "".join(f"{certificate}\n" for certificate in certificates)
         if certificates and (not listing.exists() or listing.read_text() != text):
             write_atomically(listing, text, mode=0o600)
         return TlsFiles(_CERTIFICATE_LIST_FILE if certificates else "", client_ca, digest.hexdigest()[:16])
@@ -83,9 +87,10 @@ def _read_chain_and_key(certificate: Path) -> str:
     chain = certificate.read_text()
     if "PRIVATE KEY-----" in chain:
         return chain
+
     key_files = [
-        certificate.with_name(each)
-        for each in (f"{certificate.stem}.key", f"{certificate.stem}-key.pem", "privkey.pem")
+        certificate.with_name(name)
+        for name in (f"{certificate.stem}.key", f"{certificate.stem}-key.pem", "privkey.pem")
     ]
     return f"{chain}\n{next((each for each in key_files if each.exists()), key_files[0]).read_text()}"
 

@@ -60,11 +60,13 @@ def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
     rules = ["type filter hook input priority -10; policy accept;"]
     if closed := ", ".join(map(str, sorted({*ports}))):
         match = f"tcp dport {{ {closed} }}"
-        networks = [ipaddress.ip_network(each.partition("%")[0]) for each in sorted({*sources})]
+        networks = [ipaddress.ip_network(source.partition("%")[0]) for source in sorted({*sources})]
         rules.append(f'{match} iif "lo" accept')
-        rules += [f"{match} {'ip' if each.version == 4 else 'ip6'} saddr {each} accept" for each in networks]
+        rules += [f"{match} {'ip' if network.version == 4 else 'ip6'} saddr {network} accept" for network in networks]
         rules.append(f"{match} reject with tcp reset")
+
     chain = "".join(f"        {rule}\n" for rule in rules)
+    # The table is declared first, because deleting one that does not exist would fail.
     return (
         f"table inet {table}\ndelete table inet {table}\ntable inet {table} {{\n    chain input {{\n{chain}    }}\n}}\n"
     )
@@ -75,6 +77,7 @@ async def nft(*arguments: str, text: str = "") -> str:
     program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
     if program is None:
         raise FirewallUnavailable("nftables is not installed (apt-get install nftables)")
+
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(program, *arguments, stdin=pipe, stdout=pipe, stderr=pipe)
     try:
@@ -82,6 +85,7 @@ async def nft(*arguments: str, text: str = "") -> str:
     except TimeoutError:
         process.kill()
         raise FirewallUnavailable("nft does not respond") from None
+
     if process.returncode:
         reason = errors.decode(errors="replace").strip().partition("\n")[0]
         raise FirewallUnavailable(f"nft fails (it needs root or CAP_NET_ADMIN): {reason}")
@@ -110,14 +114,16 @@ class Firewall:
         self._agent = agent
         self._file = directory / _STATE_FILE
         self._is_running = is_running
+
         self._configured = bool(allowed)
         self._allowed = () if _EXTERNAL_FIREWALL_MARKER in allowed else allowed
-        self._names = [each for each in self._allowed if not _is_network(each)]
+        self._names = [source for source in self._allowed if not _is_network(source)]
         for name in self._names:
             try:
                 validate_host_name(name)
             except BadRequest:
                 raise BadRequest(f"{name!r} is neither a host, an address nor a network such as 10.0.0.0/8") from None
+
         self._table = f"kv_agent_{re.sub('[^A-Za-z0-9]', '_', agent.name)[:200]}"
         self._state = _FirewallState()
         self._resolver = Resolver()
@@ -163,7 +169,7 @@ class Firewall:
             raise FirewallUnavailable(f"its port cannot be closed: {problem}")
 
     def _closed_ports(self) -> dict[str, tuple[int, ...]]:
-        registered = {each.id for each in self._agent.instances}
+        registered = {instance.id for instance in self._agent.instances}
         return {key: ports for key, ports in self._state.ports.items() if key in registered or self._is_running(key)}
 
     def _save(self, state: _FirewallState) -> None:
@@ -179,7 +185,7 @@ class Firewall:
     async def _update(self) -> None:
         async with self._lock:
             try:
-                ports = [port for each in self._closed_ports().values() for port in each]
+                ports = [port for instance_ports in self._closed_ports().values() for port in instance_ports]
                 await self._load_ruleset(ruleset(self._table, ports, self._allowed_sources()))
                 self.problem = ""
             except (FirewallUnavailable, OSError, ValueError) as error:
@@ -193,20 +199,24 @@ class Firewall:
                 if await nft("list", "table", "inet", self._table) == self._listed_ruleset:
                     return
             log.warning("the firewall's table was changed by something else, and is restored", table=self._table)
+
         self._loaded_ruleset = ""
         await nft("-f", "-", text=text)
-        self._listed_ruleset, self._loaded_ruleset = await nft("list", "table", "inet", self._table), text
+        self._listed_ruleset = await nft("list", "table", "inet", self._table)
+        self._loaded_ruleset = text
 
     def _allowed_sources(self) -> list[str]:
         """The addresses and networks that may connect. For a host whose agent is down, its last known address is
         used.
         """
-        addresses, hosts = {}, self._agent.registry.hosts
+        addresses = {}
+        hosts = self._agent.registry.hosts
         for name in self._names:
             silent = name in self._agent.registry.silent
             current = None if silent else self._resolver.resolve(hosts[name].address if name in hosts else name)
             if address := current or self._state.addresses.get(name):
                 addresses[name] = address
+
         with suppress(OSError):  # a full disk must not keep the table from being loaded
             self._save(_FirewallState(self._closed_ports(), addresses))
-        return [*addresses.values(), *(each for each in self._allowed if each not in self._names)]
+        return [*addresses.values(), *(source for source in self._allowed if source not in self._names)]

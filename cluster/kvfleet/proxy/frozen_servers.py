@@ -28,12 +28,13 @@ class FrozenServers:
         be aborted now. `silent`: the hosts whose agents are not alive.
         """
         frozen = []
-        for each in stats:
-            slot = each.backend, each.server
-            if each.timed_out and slot in self._hosts:
+        for row in stats:
+            slot = row.backend, row.server
+            if row.timed_out and slot in self._hosts:
                 self._suspects[slot] = self._hosts[slot]
-            elif each.check == "" or not each.active:
+            elif row.check == "" or not row.active:
+                # It passes its check, or has no request left to abort.
                 self._suspects.pop(slot, None)
-            if each.active and slot in self._suspects and self._suspects[slot] in silent:
+            if row.active and slot in self._suspects and self._suspects[slot] in silent:
                 frozen.append(slot)
         return frozen

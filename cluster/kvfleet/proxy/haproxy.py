@@ -109,7 +109,7 @@ def _parse_stats_row(row: dict[str, str]) -> Stats:
     def number(column: str) -> int:
         return int(row.get(column) or 0)
 
-    responses = tuple(number(f"hrsp_{each}") for each in STATUS_CLASSES)
+    responses = tuple(number(f"hrsp_{status_class}") for status_class in STATUS_CLASSES)
     errors = number("econ") + number("eresp") + number("wredis")
     timed_out = row.get("status", "").startswith("DOWN") and row["check_status"].endswith(("L4TOUT", "L7TOUT"))
     return Stats(
@@ -155,13 +155,16 @@ class RuntimeApi:
         """Run runtime API commands that change backend servers. Raises ProxyUnavailable if HAProxy rejects one."""
         for line in join_commands_into_lines(commands):
             response = await self.query(line)
-            if errors := [each for each in response.splitlines() if each and not each.startswith(_SUCCESS_RESPONSES)]:
+            if errors := [
+                message for message in response.splitlines() if message and not message.startswith(_SUCCESS_RESPONSES)
+            ]:
                 raise ProxyUnavailable(f"HAProxy: {errors[0]}")
 
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
         """Return the pid of the current worker process, the statistics of every backend and server, and the counts of
         refused requests. The pid changes with each reload.
         """
+        # "-1 6 -1" selects the backends (2) and servers (4) of all proxies.
         response = await self.query(f"show info; show table {REFUSALS_TABLE}; show stat -1 6 -1")
         head, header, rows = response.partition("\n# pxname")
         worker = head.partition("\nPid: ")[2].partition("\n")[0]
@@ -174,6 +177,7 @@ class RuntimeApi:
                 reader, writer = await asyncio.open_unix_connection(path)
             except (FileNotFoundError, ConnectionRefusedError):
                 raise ProxyUnavailable("HAProxy does not run; its log says why ('kv logs haproxy')") from None
+
         try:
             async with asyncio.timeout(limits.FLEET_PROXY_RESPONSE_S_MAX):
                 writer.write(line.encode() + b"\n")

@@ -130,19 +130,21 @@ def slot_names(number: int) -> tuple[str, str]:
 
 def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -> list[Server]:
     """Assign the `wanted` servers to slots: an existing server keeps its slot, and a new one gets a free slot."""
-    after = [wanted.get(each.address, Server()) for each in before]
-    present = {each.address for each in before}
+    after = [wanted.get(server.address, Server()) for server in before]
+    present = {server.address for server in before}
     new = [server for address, server in wanted.items() if address not in present]
+
     # A slot that is only now being freed may still have requests, so use the others first.
     free = sorted(
-        (at for at, each in enumerate(after) if each.address == _EMPTY_SLOT_ADDRESS),
-        key=lambda at: before[at].address != _EMPTY_SLOT_ADDRESS,
+        (index for index, server in enumerate(after) if server.address == _EMPTY_SLOT_ADDRESS),
+        key=lambda index: before[index].address != _EMPTY_SLOT_ADDRESS,
     )
     while len(free) < len(new):
         free += range(len(after), len(after) + max(len(after), BACKEND_SLOTS_MIN))
         after += [Server()] * max(len(after), BACKEND_SLOTS_MIN)
-    for at, server in zip(free, new, strict=False):
-        after[at] = server
+
+    for index, server in zip(free, new, strict=False):
+        after[index] = server
     return after
 
 
@@ -158,7 +160,8 @@ def slot_commands(slot: str, server: Server) -> Iterator[str]:
 
 def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
     """Render the configuration file. Among matching routes, one with a host wins, then the one with the longer path."""
-    user, level = f"\n    user {frontend.user}" if frontend.user else "", "info" if frontend.access_log else "notice"
+    user = f"\n    user {frontend.user}" if frontend.user else ""
+    level = "info" if frontend.access_log else "notice"
     ordered = sorted(backends, key=lambda backend: backend.name)
     settings = _GLOBAL_SECTIONS_TEMPLATE.format(
         user=user,
@@ -170,17 +173,21 @@ def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
         idle_s=frontend.idle_s,
         tunnel_s=limits.FLEET_TUNNEL_IDLE_S,
     )
-    text = [
+
+    sections = [
         settings,
         _render_section("frontend kv.requests", _frontend_lines(frontend, ordered)),
         _INTERNAL_BACKENDS,
     ]
     if (acme := frontend.acme) is not None:
-        text.append(_render_section("backend kv.acme", [f"server client {_host_port(acme.host, acme.port)}"]))
-    text += [
-        _render_section(f"backend {each.name}", _backend_lines(frontend, each, slots[each.name])) for each in ordered
+        sections.append(_render_section("backend kv.acme", [f"server client {_host_port(acme.host, acme.port)}"]))
+    sections += [
+        _render_section(f"backend {backend.name}", _backend_lines(frontend, backend, slots[backend.name]))
+        for backend in ordered
     ]
-    config = "".join(text)
+
+    config = "".join(sections)
+    # A running HAProxy reports its description, which shows whether it has loaded this structure.
     return config.replace("description -", f"description {structure_digest(config)}", 1)
 
 
@@ -219,8 +226,9 @@ def _route_condition(host: str, path: str) -> str:
         host = f"{{ req.hdr(host),host_only,lower {flags} {host[1:]} }}" if host[1:] else ""
     elif host:
         host = f"{{ req.hdr(host),host_only,lower -m str {host} }}"
+
     paths = [f"{{ path -m str {path} }}", f"{{ path -m beg {path}/ }}"] if path else [""]
-    return " || ".join(f"{host} {each}".strip() or "TRUE" for each in paths)
+    return " || ".join(f"{host} {path_condition}".strip() or "TRUE" for path_condition in paths)
 
 
 def _render_section(head: str, lines: Iterable[str]) -> str:
@@ -237,15 +245,17 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
         yield f"# certificates {tls.digest}"
     elif plain is None:
         yield "bind unix@no-certificate.sock mode 600"  # a frontend needs a listener
+
     yield "log global"
     yield f"log-format '{_ACCESS_LOG_FORMAT}'"
     yield "http-request set-var(txn.host) req.hdr(host),host_only"
     yield from _forwarded_header_rules(frontend.trusted)
     yield from _client_address_rules(frontend.trusted)
     yield from _caller_identity_rules(frontend.tokens)
+
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
-    routes = [(pattern, each.name) for each in backends for pattern in each.route.patterns]
+    routes = [(pattern, backend.name) for backend in backends for pattern in backend.route.patterns]
     for pattern, name in sorted(routes, key=lambda route: _route_precedence(*route[0])):
         yield f"use_backend {name} if {_route_condition(*pattern)}"
     yield "default_backend kv.nothing"
@@ -256,7 +266,7 @@ def _forwarded_header_rules(trusted: tuple[str, ...]) -> Iterator[str]:
     the client is a trusted proxy. Variants with underscores (X_Forwarded_For) are dropped too, because WSGI maps both
     spellings to the same variable.
     """
-    yield from (f"acl trusted src {each}" for each in trusted)
+    yield from (f"acl trusted src {network}" for network in trusted)
     unless_trusted = " unless trusted" if trusted else ""
     yield f"http-request del-header ^(forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$) -m reg{unless_trusted}"
     yield "option forwardfor"
@@ -270,7 +280,7 @@ def _client_address_rules(trusted: tuple[str, ...]) -> Iterator[str]:
     """
     if trusted:
         yield "http-request set-var(txn.client) src"
-        yield from (f"acl client_is_proxy var(txn.client) -m ip {each}" for each in trusted)
+        yield from (f"acl client_is_proxy var(txn.client) -m ip {network}" for network in trusted)
         for hop in range(1, limits.FLEET_PROXY_HOPS_MAX + 1):
             yield f"http-request set-var(txn.client) req.hdr_ip(X-Forwarded-For,-{hop}) if client_is_proxy"
 
@@ -290,7 +300,7 @@ def _caller_identity_rules(tokens: Mapping[str, str]) -> Iterator[str]:
 
 
 def _caller_acl_rules(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterator[str]:
-    yield from (f"acl caller var(txn.caller) -m str {each}" for each in callers)
+    yield from (f"acl caller var(txn.caller) -m str {caller}" for caller in callers)
     refused = "!caller" if callers else "TRUE"
     yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS_TABLE} if {refused}"
     if not dry_run:
@@ -307,6 +317,7 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
         secure = " secure" if route.encrypted else ""
         yield f"cookie kv-{backend.name} insert indirect nocache httponly{secure} dynamic attr SameSite=Lax"
         yield f"dynamic-cookie-key {backend.name}"
+
     yield f"timeout server {route.timeout_s}s"
     yield "retry-on conn-failure empty-response"
     if route.encrypted:
@@ -316,6 +327,7 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
     if route.body_mib:
         yield from _body_limit_rules(route.body_mib)
     yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
+
     yield from _health_check_lines(backend.probe)
     if route.errors_max:  # the circuit breaker, with a backup twin for each slot
         yield "option allbackups"
@@ -326,9 +338,9 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
 
 
 def _server_lines(prefix: str, servers: list[Server]) -> Iterator[str]:
-    for number, each in enumerate(servers, 1):
-        state = "" if each.state == "ready" else " disabled"
-        yield f"server {prefix}{number} {_host_port(each.host, each.port)} weight {each.weight}{state}"
+    for number, server in enumerate(servers, 1):
+        state = "" if server.state == "ready" else " disabled"
+        yield f"server {prefix}{number} {_host_port(server.host, server.port)} weight {server.weight}{state}"
 
 
 def _deny_rule(status: int, reason: str, condition: str) -> str:

@@ -93,22 +93,23 @@ class HealthCheckResults:
 
     def set_instances(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
         """Record which instance now gets the requests of each server slot."""
-        before, self._slots = self._slots, {}
+        before = self._slots
+        self._slots = {}
         for slot, instance in instances.items():
             stays = slot in before and before[slot].instance_id == instance.id
             self._slots[slot] = before[slot] if stays else _SlotState(instance.id, now_s)
 
     def observe(self, stats: Iterable[Stats], now_s: float) -> None:
         """Record the check results in `stats`, which were requested from HAProxy at `now_s`."""
-        for each in stats:
-            state = self._slots.get((each.backend, each.server))
-            if state is not None and each.check is not None and now_s - state.since_s > 1.2 * CHECK_INTERVAL_S:
-                self._slots[each.backend, each.server] = state._replace(check=each.check)
+        for row in stats:
+            state = self._slots.get((row.backend, row.server))
+            if state is not None and row.check is not None and now_s - state.since_s > 1.2 * CHECK_INTERVAL_S:
+                self._slots[row.backend, row.server] = state._replace(check=row.check)
 
     def status(self) -> ProxyStatus:
         """The health check results, by instance, for the host's status."""
-        up = sorted({each.instance_id for each in self._slots.values() if each.check == ""})
-        return ProxyStatus(tuple(up), {each.instance_id: each.check for each in self._slots.values() if each.check})
+        up = sorted({state.instance_id for state in self._slots.values() if state.check == ""})
+        return ProxyStatus(tuple(up), {state.instance_id: state.check for state in self._slots.values() if state.check})
 
 
 class Proxy:
@@ -130,6 +131,7 @@ class Proxy:
         self.reloads = self.failures = 0
         self.requests = RequestCounts()
         self.durations = RequestDurations(self.requests.routes)
+
         self._agent = agent
         self._registry = agent.registry
         self._runner = runner
@@ -140,10 +142,12 @@ class Proxy:
         self._certificates = certificates
         self._program = find_executable()
         self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
+
         self._text = self._file.read_text() if self._file.exists() else ""
         self._slots = parse_server_slots(self._text)
         self._loaded_digest = ""
         self._write_error = ""
+
         self._resolver = Resolver()
         self._check_results = HealthCheckResults()
         self._frozen = FrozenServers()
@@ -158,7 +162,8 @@ class Proxy:
         """
         if not self._text:
             self._write_config(self._render_config((), {}))
-        wanted = Program(
+
+        program = Program(
             command=(self._program, "-W", "-db", "-f", str(self._file)),
             user=pwd.getpwuid(os.geteuid()).pw_name,
             directory=str(self._directory),
@@ -166,16 +171,18 @@ class Proxy:
         listen = self._frontend.listen or self._frontend.listen_tls
         assert listen is not None
         host = "" if listen.host in ("0.0.0.0", "::") else listen.host
-        return Assignment("haproxy", wanted, listen.port, Check(tcp=True), host=host)
+        return Assignment("haproxy", program, listen.port, Check(tcp=True), host=host)
 
     def report(self, status: HostStatus) -> HostStatus:
         """Return the host's status with HAProxy's check results and canary reports. They are omitted if HAProxy is not
         running: it then handles no requests, and must not delay deployments.
         """
-        runs = self._runner.supervisor.status(HAPROXY_TASK_ID).state == "running"
-        own = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
+        is_running = self._runner.supervisor.status(HAPROXY_TASK_ID).state == "running"
+        proxy_status = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
         problems = {"configuring HAProxy": self._write_error} if self._write_error else {}
-        return msgspec.structs.replace(status, proxy=own if runs else None, problems=status.problems | problems)
+        return msgspec.structs.replace(
+            status, proxy=proxy_status if is_running else None, problems=status.problems | problems
+        )
 
     async def start(self) -> None:
         """Start following the registry."""
@@ -191,17 +198,20 @@ class Proxy:
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
         full_sync = True  # the previous agent may have written the file, and not updated HAProxy
-        applied, update_at = (0, 0, 0), 0.0
+        applied_inputs = (0, 0, 0)
+        update_at = 0.0
         while True:
             # keep the file on disk until the agent has current data
             if not self._agent.is_registry_current or (self._agent.has_registry and not self._deployed.loaded):
                 await asyncio.sleep(_POLL_S)
                 continue
+
             inputs = self._registry.index, self._resolver.changes, self._deployed.changes
             try:
-                if full_sync or inputs != applied or clock() >= update_at:
+                if full_sync or inputs != applied_inputs or clock() >= update_at:
                     await self._update(full_sync)
-                    applied, update_at = inputs, clock() + _MISSING_SERVER_GRACE_S
+                    applied_inputs = inputs
+                    update_at = clock() + _MISSING_SERVER_GRACE_S
                 await self._poll_stats()
                 full_sync = False
                 self.problem = self._write_error
@@ -210,7 +220,8 @@ class Proxy:
                 await asyncio.sleep(_POLL_S if self._is_starting() else self._record_failure(str(error)))
                 continue
             except Exception as error:  # HAProxy must not be left with old servers for ever
-                full_sync, problem = True, f"internal error in the agent: {type(error).__name__}"
+                full_sync = True
+                problem = f"internal error in the agent: {type(error).__name__}"
                 if problem != self.problem:
                     log.exception("internal error")
                 await asyncio.sleep(self._record_failure(problem))
@@ -236,9 +247,11 @@ class Proxy:
         now = asyncio.get_running_loop().time()
         worker, stats, refusals = await self._api.stats()
         self._check_results.observe(stats, now)
+
         for slot in self._frozen.observe(stats, self._registry.silent):
             log.warning("ending the requests of a frozen instance", service=slot[0])
             await self._api.execute([f"shutdown sessions server {'/'.join(slot)}"])
+
         tallies = self.requests.observe(worker, stats, refusals)
         handled = [(slot[0], self._releases[slot], each) for slot, each in tallies.items() if slot in self._releases]
         if self._analyzer.observe(handled, now):
@@ -249,27 +262,35 @@ class Proxy:
         slots: dict[str, list[Server]] = {}
         instances: dict[Slot, ServiceInstance] = {}
         hosts: dict[Slot, str] = {}
+
         deployed = self._deployed.services
         self._analyzer.update_traffic(
-            {name: each.traffic for name, each in deployed.items()}, asyncio.get_running_loop().time()
+            {name: deployment.traffic for name, deployment in deployed.items()}, asyncio.get_running_loop().time()
         )
+
         for name in sorted({*self._registry.names(), *deployed}):
             service = self._registry.service(name)
             if (route := current_route(service, deployed.get(name))) is None:
                 continue
+
             self.requests.routes[name] = route.label
             members = backend_members(service, route, self._resolver.resolve)
             members = with_traffic_weights(members, self._analyzer.traffic(name), route)
-            checked = members.values() or [each.instance for each in service.instances]
+            checked = members.values() or [registered.instance for registered in service.instances]
             backends.append(backend := Backend(name, route, common_health_check(checked)))
             slots[name] = self._assign_slots(name, members)
-            host_names = {(each.instance.host, each.instance.port): each.host_name for each in service.instances}
+
+            host_names = {
+                (registered.instance.host, registered.instance.port): registered.host_name
+                for registered in service.instances
+            }
             for number, server in enumerate(slots[name], 1):
                 if server.state == "ready" and (member := members.get(server)):
                     for slot in ((name, each) for each in backend.server_names(number)):
                         instances[slot], hosts[slot] = member, host_names[member.host, member.port]
+
         await self._apply_config(backends, slots, full_sync)
-        self._releases = {slot: release_number(each) for slot, each in instances.items()}
+        self._releases = {slot: release_number(instance) for slot, instance in instances.items()}
         self._check_results.set_instances(instances, asyncio.get_running_loop().time())
         self._frozen.set_hosts(hosts)
 
@@ -283,7 +304,7 @@ class Proxy:
         """
         now = asyncio.get_running_loop().time()
         before = self._slots.get(name) or [Server()] * BACKEND_SLOTS_MIN
-        wanted = {each.address: each for each in members}
+        wanted = {member.address: member for member in members}
         for server in before:
             key = name, *server.address
             if server.state != "ready" or server.address in wanted:
@@ -339,7 +360,7 @@ class Proxy:
         }
 
         _, stats, _ = await self._api.stats()
-        existing = {(each.backend, each.server) for each in stats}
+        existing = {(row.backend, row.server) for row in stats}
         await self._api.execute(
             command
             for backend, servers in self._slots.items()
@@ -382,6 +403,7 @@ class Proxy:
             stderr=asyncio.subprocess.PIPE,
         )
         _, errors = await process.communicate()
+
         if process.returncode:
             lines = errors.decode(errors="replace").splitlines()
             reason = next((line for line in lines if "ALERT" in line), " ".join(lines)).rpartition(") : ")[2]

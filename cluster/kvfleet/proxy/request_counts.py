@@ -27,7 +27,7 @@ class RequestCounts:
 
     def total(self, service: str) -> int:
         """The total number of responses that a service has sent."""
-        return sum(self.responses[service, each] for each in STATUS_CLASSES)
+        return sum(self.responses[service, status_class] for status_class in STATUS_CLASSES)
 
     def observe(
         self, worker: str, stats: Iterable[Stats], refusals: Mapping[tuple[str, str], int]
@@ -36,18 +36,23 @@ class RequestCounts:
         backend and server. `worker` is the pid of HAProxy's worker process; when it changes, HAProxy's counters have
         restarted at 0.
         """
-        last, first = self._last if worker == self._worker else {}, self._worker is None
+        previous = self._last if worker == self._worker else {}
+        is_first_call = self._worker is None
         self.refusals += Counter(refusals) - Counter(self._last_refusals if worker == self._worker else {})
-        self._worker, self._last_refusals = worker, refusals
-        self._last = {(each.backend, each.server): each for each in stats if "." not in each.backend}
-        self.current = {name: each for (name, server), each in self._last.items() if server == "BACKEND"}
+
+        self._worker = worker
+        self._last_refusals = refusals
+        # A backend with a dot in its name is internal, and no service.
+        self._last = {(row.backend, row.server): row for row in stats if "." not in row.backend}
+        self.current = {name: row for (name, server), row in self._last.items() if server == "BACKEND"}
+
         tallies = {}
-        for (name, server), now in self._last.items():
-            before = last.get((name, server)) or Stats(name, server)
-            added = [max(0, count - old) for count, old in zip(now.responses, before.responses, strict=True)]
-            errors = max(0, now.errors - before.errors)
+        for (name, server), current in self._last.items():
+            before = previous.get((name, server)) or Stats(name, server)
+            added = [max(0, count - old) for count, old in zip(current.responses, before.responses, strict=True)]
+            errors = max(0, current.errors - before.errors)
             if server == "BACKEND":
                 self.responses.update({(name, status): n for status, n in zip(STATUS_CLASSES, added, strict=True)})
-            elif not first:  # counts from before this agent started may belong to other instances
+            elif not is_first_call:  # counts from before this agent started may belong to other instances
                 tallies[name, server] = RequestTally(sum(added) + errors, added[-1] + errors)
         return tallies

@@ -65,6 +65,7 @@ class RequestDurations:
         method, status, milliseconds, service = (field.decode("latin-1") for field in match.groups())
         if service not in self._routed or status == "101":  # the duration of a WebSocket is not a latency
             return
+
         labels = (
             service,
             method if method in _KNOWN_HTTP_METHODS else _CATCH_ALL_LABEL,
@@ -72,6 +73,7 @@ class RequestDurations:
         )
         if labels not in self.histograms and len(self.histograms) >= limits.FLEET_PROXY_SERIES_MAX:
             labels = service, _CATCH_ALL_LABEL, _CATCH_ALL_LABEL
+
         if labels not in self.histograms:
             self.histograms[labels] = Seconds(_DURATION_BUCKETS_S)
         self.histograms[labels].observe(int(milliseconds) / 1000)

@@ -67,7 +67,9 @@ class LastWrite(msgspec.Struct, frozen=True):
     @classmethod
     def from_row(cls, revision: int, row: HostInstances) -> "LastWrite":
         """Summarize a host's list of instances that was written to the store at `revision`."""
-        return cls(revision, {each.id: (each.created_at_ms, each.maintenance) for each in row.instances})
+        return cls(
+            revision, {instance.id: (instance.created_at_ms, instance.maintenance) for instance in row.instances}
+        )
 
 
 class AgentState(msgspec.Struct):
@@ -119,6 +121,7 @@ class Agent:
         """The other components of this host, each with its problem, if any."""
         self.redact: Callable[[ServiceInstance, str], str] = _default_redaction
         """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
+
         self._client = client
         self._directory = directory
         self._writer = EventWriter(client, SERVICES_STREAM)
@@ -131,6 +134,7 @@ class Agent:
         self._tasks = Tasks("agent", essential=True)
         self._check_tasks = Tasks("health checks")
         self._disk_executor = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
+
         self._hosts: Cache[Host] = hosts_table(client).cache()
         self._instance_rows: Cache[HostInstances] = instances_table(client).cache()
         self._saved_index = self._saved_at_ms = 0
@@ -152,12 +156,15 @@ class Agent:
         self._state = _read_json_file(self._directory / _STATE_FILE, AgentState) or self._state
         if (saved := _read_json_file(self._directory / _REGISTRY_FILE, SavedRegistry)) is not None:
             self._saved_at_ms = saved.at_ms
-            hosts, placed = saved.hosts, saved.placed
+            hosts = saved.hosts
+            placed = saved.placed
             self.registry.update(hosts, placed, saved.revision, {*hosts, *placed})
+
         for instance in self._state.instances.values():
             self._start_check(instance)
         self._hosts.on_change(self._on_change)
         self._instance_rows.on_change(self._on_change)
+
         for work, every_s in (
             (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),
             (self._renew_lease, limits.FLEET_LEASE_S / 3),
@@ -176,6 +183,7 @@ class Agent:
         await self._hosts.end()
         await self._instance_rows.end()
         await self._checker.close()
+
         with suppress(OSError):  # as after a kill, the next agent resumes from the older files
             await self._save_state()
             await self._save_registry()
@@ -203,8 +211,8 @@ class Agent:
     def instances(self) -> list[ServiceInstance]:
         """The instances registered on this host, with their current health."""
         return [
-            msgspec.structs.replace(each, health_status=self._health[each.id].status)
-            for each in self._state.instances.values()
+            msgspec.structs.replace(instance, health_status=self._health[instance.id].status)
+            for instance in self._state.instances.values()
         ]
 
     @property
@@ -229,12 +237,14 @@ class Agent:
             raise BadRequest("a command check is allowed only in the agent's configuration file, not in a request")
         if not is_own_address(instance.host):
             raise BadRequest(f"{instance.host} is not an address of this host")
+
         before = self._state.instances.get(instance.id)
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
         if before is not None and _is_same_registration(before, instance):
             await self._retry_save()
-            return next(each for each in self.instances if each.id == instance.id)
+            return next(registered for registered in self.instances if registered.id == instance.id)
+
         same_address = before is not None and (before.host, before.port) == (instance.host, instance.port)
         instance = msgspec.structs.replace(
             instance,
@@ -243,6 +253,7 @@ class Agent:
             maintenance="" if before is None else before.maintenance,
             restarts=0 if before is None else before.restarts,
         )
+
         # Replace it in one step: an instance that is briefly missing would get no requests during that time.
         self._state.instances[instance.id] = instance
         if before is None or not same_address or before.check != instance.check:
@@ -267,7 +278,7 @@ class Agent:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=reason)
         await self._save_and_publish()
-        return next(each for each in self.instances if each.id == instance_id)
+        return next(registered for registered in self.instances if registered.id == instance_id)
 
     def beat(self, instance_id: str, problem: str | None = None) -> None:
         """Record a heartbeat of an instance that has a TTL check. If `problem` is given, record a failed check instead.
@@ -302,9 +313,10 @@ class Agent:
         if instance.check.kind == "none":
             health.record(None)
             return
+
         self._heartbeats[instance.id] = asyncio.Event()
-        waiting = self._await_heartbeats(instance) if instance.check.kind == "ttl" else self._probe(instance, health)
-        self._checks[instance.id] = self._check_tasks.start(waiting)
+        check_loop = self._await_heartbeats(instance) if instance.check.kind == "ttl" else self._probe(instance, health)
+        self._checks[instance.id] = self._check_tasks.start(check_loop)
 
     def _stop_check(self, instance_id: str) -> None:
         if (check := self._checks.pop(instance_id, None)) is not None:
@@ -344,17 +356,20 @@ class Agent:
         """Renew the host's lease, or get a new lease if it has expired. Also update the host's record in the store,
         which is attached to the lease and shows that this agent is alive.
         """
-        table, lease = hosts_table(self._client), self._state.lease
+        table = hosts_table(self._client)
+        lease = self._state.lease
         sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         lease_alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
         if lease_alive:
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
-        row = self._hosts.get(self.name)
-        if lease_alive and self._is_host_row_current(row):
+
+        cached = self._hosts.get(self.name)
+        if lease_alive and self._is_host_row_current(cached):
             return
         stored = await table.get(self.name)
         if lease_alive and self._is_host_row_current(stored):
             return
+
         if stored is not None and stored.row.agent != self._state.agent:
             conflict = f"another agent named {self.name} is alive at {stored.row.address}"
             if not self.name_conflict:
@@ -362,6 +377,7 @@ class Agent:
             self.name_conflict = f"{conflict}: give one of them another name"
             raise LocalError(self.name_conflict)
         self.name_conflict = ""
+
         if not lease_alive:
             lease = await self._client.grant(limits.FLEET_LEASE_S)
         unchanged = txn.mod_revision(table.key(self.name)) == (0 if stored is None else stored.revision)
@@ -387,7 +403,9 @@ class Agent:
         self._update_registry({}, {}, {self.name})
         if not self._watching or not self._state.lease:
             return  # `_watch_store` and `_renew_lease` set `_changed` again
-        published, entry = self._state.published, self._instance_rows.get(self.name)
+
+        published = self._state.published
+        entry = self._instance_rows.get(self.name)
         if self._instance_rows.revision < published.revision:
             return  # the cache has not seen the last write yet; `_changed` is set when it does
         row = self._instances_row()
@@ -395,6 +413,7 @@ class Agent:
             return
         if entry is not None and entry.revision == published.revision and entry.row == row:
             return
+
         table = instances_table(self._client)
         holds_lease = txn.lease(hosts_table(self._client).key(self.name)) == self._state.lease
         unchanged = txn.mod_revision(table.key(self.name)) == published.revision
@@ -404,6 +423,7 @@ class Agent:
         except (KvError, LocalError):
             self._changed.set()
             raise
+
         if result.succeeded:
             self._state.published = LastWrite.from_row(result.revision, row)
         else:
@@ -415,7 +435,7 @@ class Agent:
         return Host(self.address, self._state.agent, __version__, self._started_ms, self._roles)
 
     def _instances_row(self) -> HostInstances:
-        return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
+        return HostInstances(tuple(sorted(self.instances, key=lambda instance: instance.id)))
 
     async def _apply_external_edits(self) -> None:
         """Apply the changes that other clients have made to this host's instances in the store: deregistrations and
@@ -423,8 +443,10 @@ class Agent:
         from a backup; in that case no instance is deregistered.
         """
         entry = await instances_table(self._client).get(self.name)
-        published, row = self._state.published, HostInstances(()) if entry is None else entry.row
-        stored = {each.id: each for each in row.instances}
+        published = self._state.published
+        row = HostInstances(()) if entry is None else entry.row
+        stored = {stored_instance.id: stored_instance for stored_instance in row.instances}
+
         edited = entry is not None and entry.revision > published.revision
         for instance_id, (created_ms, maintenance) in published.instances.items() if edited else ():
             instance = self._state.instances.get(instance_id)
@@ -433,8 +455,8 @@ class Agent:
             if instance_id not in stored:
                 log.info("deregistered elsewhere", instance=instance_id)
                 self._remove_instance(instance_id)
-            elif (wanted := stored[instance_id].maintenance) != maintenance:
-                self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=wanted)
+            elif (new_maintenance := stored[instance_id].maintenance) != maintenance:
+                self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=new_maintenance)
         self._state.published = LastWrite.from_row(0 if entry is None else entry.revision, row)
 
     # -- following the other hosts
@@ -471,6 +493,7 @@ class Agent:
             self._on_change(
                 {*self.registry.hosts, *self.registry.silent, *self._hosts, *self._instance_rows, self.name}
             )
+
         for host in self.registry.expire_silent_hosts():
             log.warning("host forgotten", host=host, silent_s=limits.FLEET_HOST_EXPIRY_S)
 
@@ -486,7 +509,8 @@ class Agent:
     def _update_registry(self, hosts: dict[str, Host], placed: dict[str, HostInstances], changed: set[str]) -> None:
         """Update `registry`. For its own host the agent uses its local state, which the store may not have yet."""
         if self.name in changed:
-            hosts[self.name], placed[self.name] = self._host_row(), self._instances_row()
+            hosts[self.name] = self._host_row()
+            placed[self.name] = self._instances_row()
         self.registry.update(hosts, placed, max(self._hosts.revision, self._instance_rows.revision), changed)
 
     # -- persistence
@@ -503,7 +527,7 @@ class Agent:
 
     async def _save_state(self) -> None:
         """Write the agent's state to disk, and wait until the write has finished."""
-        self._state.instances = {each.id: each for each in self.instances}
+        self._state.instances = {instance.id: instance for instance in self.instances}
         self._unsaved = True
         await self._write_file(_STATE_FILE, self._state)
         self._unsaved = False
@@ -511,6 +535,7 @@ class Agent:
     async def _save_registry(self) -> None:
         if not self._watching or self.registry.index == self._saved_index:
             return
+
         index = self.registry.index
         snapshot = SavedRegistry(
             {name: entry.row for name, entry in self._hosts.items()},
@@ -540,12 +565,12 @@ def _default_redaction(instance: ServiceInstance, problem: str) -> str:
     return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
 
 
-def _is_same_registration(before: ServiceInstance, now: ServiceInstance) -> bool:
+def _is_same_registration(before: ServiceInstance, new: ServiceInstance) -> bool:
     """Whether the new registration `now` is a repetition of the existing registration `before`. The fields that the
     agent maintains itself, such as the health status, are ignored.
     """
     same = msgspec.structs.replace(
-        now, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
+        new, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
     )
     return msgspec.structs.replace(same, restarts=before.restarts) == before
 

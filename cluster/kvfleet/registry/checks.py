@@ -81,8 +81,8 @@ class HealthTracker:
 
     def record(self, problem: str | None) -> bool:
         """Record the result of a check (None for a success); return whether the status has changed."""
-        wanted = HealthState.HEALTHY if problem is None else HealthState.UNHEALTHY
-        if self.status.status is wanted:
+        observed = HealthState.HEALTHY if problem is None else HealthState.UNHEALTHY
+        if self.status.status is observed:
             self._consecutive = 0
             message = truncate_line(problem or "")
             # Ignore a change in the response body alone, which may differ each time: every change is a write to the
@@ -91,12 +91,14 @@ class HealthTracker:
                 return False
             self.status = msgspec.structs.replace(self.status, error_message=message)
             return True
+
         self._consecutive += 1
         if not self._starting and self._consecutive < (self._check.rise if problem is None else self._check.fall):
             return False
+
         self._consecutive = 0
         self._starting = self._starting and problem is not None
-        self.status = HealthStatus(wanted, self._now_ms(), truncate_line(problem or ""))
+        self.status = HealthStatus(observed, self._now_ms(), truncate_line(problem or ""))
         return True
 
 
@@ -136,6 +138,7 @@ class HealthChecker:
         if self._http is None:
             # No keep-alive: a reused connection would still reach an instance that accepts no new ones.
             self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+
         host = f"[{instance.host}]" if ":" in instance.host else instance.host
         probe = probe_for(instance)
         path = probe.path
@@ -146,6 +149,8 @@ class HealthChecker:
                     text = (await response.content.read(_OUTPUT_BYTES_MAX)).decode(errors="replace")
                     return f"GET {path}: {response.status} {response.reason}: {text}"
                 location = urlsplit(response.headers.get("Location", "") if response.status >= 300 else "")
+
+            # A redirect passes the check, except in the two cases below: to HTTPS, and to a trailing slash.
             page, question_mark, query = path.partition("?")
             if location.hostname not in (None, probe.host or instance.host):
                 return None
@@ -183,6 +188,7 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
         env=os.environ | {"SERVICE_HOST": instance.host, "SERVICE_PORT": str(instance.port)},
     )
     assert process.stdout is not None
+
     try:
         output = b""
         while piece := await process.stdout.read(_OUTPUT_BYTES_MAX):
@@ -199,7 +205,7 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
 
 def truncate_line(text: str) -> str:
     """Convert `text` to a single printable line of at most FLEET_TEXT_CHARS_MAX characters."""
-    line = "".join(each if each.isprintable() else " " for each in text.strip())
+    line = "".join(char if char.isprintable() else " " for char in text.strip())
     return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"
 
 

@@ -78,9 +78,11 @@ class DnsResponder:
         if self._state != state or len(self._cache) > _CACHE_ENTRIES_MAX:
             self._state = state
             self._cache.clear()
+
         cached = self._cache.setdefault(packet[_QUERY_ID_BYTES:] + (b"u" if udp else b"t"), [])
         if len(cached) >= _CACHED_ORDERINGS_PER_RESPONSE:
             return packet[:_QUERY_ID_BYTES] + random.choice(cached)
+
         try:
             query = DNSRecord.parse(packet)
             if query.header.qr or len(query.questions) != 1:
@@ -93,13 +95,15 @@ class DnsResponder:
 
     def _respond(self, query: DNSRecord, *, udp: bool) -> bytes:
         reply = DNSRecord(DNSHeader(id=query.header.id, qr=1, aa=1, rd=query.header.rd), q=query.q)
-        edns = next((each for each in query.ar if each.rtype == QTYPE.OPT), None)
+        edns = next((record for record in query.ar if record.rtype == QTYPE.OPT), None)
         size = _UDP_BYTES_DEFAULT if edns is None else min(max(edns.edns_len, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
         if edns is not None and edns.edns_ver:
             return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_EDNS_BAD_VERSION)])
+
         options: list[RR] = [] if edns is None else [EDNS0(udp_len=_UDP_BYTES_MAX)]
         if query.header.opcode:
-            reply.header.opcode, reply.header.rcode = query.header.opcode, RCODE.NOTIMP
+            reply.header.opcode = query.header.opcode
+            reply.header.rcode = RCODE.NOTIMP
             return _pack(reply, [], options)
         return _pack_truncated(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
 
@@ -111,12 +115,14 @@ class DnsResponder:
         if labels[-len(self._domain) :] != self._domain:
             reply.header.rcode = RCODE.REFUSED
             return []
+
         targets = self._find_targets(labels[: -len(self._domain)])
         if not targets and not self._has_registry():
             reply.header.rcode = RCODE.SERVFAIL
             return []
         if targets is None:
             reply.header.rcode = RCODE.NXDOMAIN
+
         # Ordered by hash, so that adding or removing an instance displaces at most one other from a truncated response.
         ordered = sorted(set(targets or ()), key=lambda each: hashlib.sha256(repr(each[:2]).encode()).digest())
         records = self._build_records(reply.q.qname, reply.q.qtype, ordered)
@@ -135,7 +141,7 @@ class DnsResponder:
             case () | ("service" | "node" | "addr",):
                 return []
             case (*host, "node"):
-                hosts = {name.lower(): each for name, each in self._registry.hosts.items()}
+                hosts = {name.lower(): row for name, row in self._registry.hosts.items()}
                 return [Target(hosts[name].address)] if (name := ".".join(host)) in hosts else None
             case (encoded, "addr"):
                 with suppress(ValueError):
@@ -148,18 +154,23 @@ class DnsResponder:
 
     def _instance_targets(self, name: str, tag: str) -> list[Target] | None:
         service = self._registry.service(name)
-        healthy = (each.instance for each in service.healthy)
-        tagged = [each for each in healthy if not tag or tag in map(str.lower, each.tags)]
-        return [Target(each.host, each.port, each.weight) for each in tagged] if service.instances else None
+        healthy = (registered.instance for registered in service.healthy)
+        tagged = [instance for instance in healthy if not tag or tag in map(str.lower, instance.tags)]
+        return (
+            [Target(instance.host, instance.port, instance.weight) for instance in tagged]
+            if service.instances
+            else None
+        )
 
     def _build_records(self, name: DNSLabel, kind: int, targets: list[Target]) -> list[_AnswerRecords]:
         if kind == QTYPE.SRV:
-            return [self._srv_records(name, each) for each in targets if each.port]
-        hosts = [*dict.fromkeys(each.host for each in targets)]
+            return [self._srv_records(name, target) for target in targets if target.port]
+
+        hosts = [*dict.fromkeys(target.host for target in targets)]
         addresses = [record for host in hosts if (record := _address_record(name, host)) is not None]
         if hosts and not addresses and kind in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME, QTYPE.ANY):
             return [_AnswerRecords(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
-        return [_AnswerRecords(each) for each in addresses if kind in (each.rtype, QTYPE.ANY)]
+        return [_AnswerRecords(address) for address in addresses if kind in (address.rtype, QTYPE.ANY)]
 
     def _srv_records(self, name: DNSLabel, target: Target) -> _AnswerRecords:
         host = target.host
@@ -183,15 +194,16 @@ def _pack_truncated(reply: DNSRecord, records: list[_AnswerRecords], options: li
     """Encode a response with as many of the leading `records` as fit into `size` bytes (RFC 6891, section 7)."""
     count = min(len(records), size // _RECORD_BYTES_MIN)
     if len(_pack(reply, records[:count], options)) > size:
-        count = bisect.bisect(range(1, count), size, key=lambda first: len(_pack(reply, records[:first], options)))
+        count = bisect.bisect(range(1, count), size, key=lambda length: len(_pack(reply, records[:length], options)))
     reply.header.tc = int(count < len(records))
     return _pack(reply, random.sample(records[:count], count), options)
 
 
 def _pack(reply: DNSRecord, records: list[_AnswerRecords], options: list[RR]) -> bytes:
     # An address is repeated for each instance on its host: HAProxy gives every additional record to one server only.
-    additional = [each.additional for each in records if each.additional is not None]
-    reply.rr, reply.ar = [each.answer for each in records], [*additional, *options]
+    additional = [record.additional for record in records if record.additional is not None]
+    reply.rr = [record.answer for record in records]
+    reply.ar = [*additional, *options]
     return bytes(reply.pack())
 
 

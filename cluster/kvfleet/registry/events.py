@@ -72,4 +72,5 @@ class EventWriter:
                 if not self._quiet and self._refusal != str(error):
                     log.warning("cannot publish events", stream=self._stream, problem=str(error))
                 self._refusal = str(error)
+
         return await self._client.txn(compare, steps, timeout_s=timeout_s)

@@ -122,6 +122,7 @@ class Registry:
         """
         if (self.service(name).index if name else self.index) != index:
             return
+
         changed = asyncio.get_running_loop().create_future()
         waiting = self._waiters.setdefault(name, set())
         waiting.add(changed)
@@ -149,6 +150,7 @@ class Registry:
                 self._hosts[host] = hosts[host]
             else:
                 self._hosts.pop(host, None)
+
             names |= self._replace_instances(host, instances.get(host))
             if host in self._by_host and host not in self._hosts:
                 self._silent_since.setdefault(host, self._now())
@@ -162,20 +164,29 @@ class Registry:
         """
         if self._widespread_outage:
             return []
-        old = [host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_HOST_EXPIRY_S]
+
+        expired = [
+            host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_HOST_EXPIRY_S
+        ]
         names: set[str] = set()
-        for host in old:
+        for host in expired:
             names |= self._replace_instances(host, None)
             del self._silent_since[host]
         self._advance_index(names, 0)
-        return old
+        return expired
 
     def _replace_instances(self, host: str, row: HostInstances | None) -> set[str]:
         """Replace a host's instances; return the names of the services that have changed."""
-        before, after, connected = self._by_host.pop(host, {}), {}, host in self._hosts
+        before = self._by_host.pop(host, {})
+        after = {}
+        connected = host in self._hosts
         if row is not None:
-            after = {(each.service_name, each.id): RegisteredInstance(each, host, connected) for each in row.instances}
+            after = {
+                (instance.service_name, instance.id): RegisteredInstance(instance, host, connected)
+                for instance in row.instances
+            }
             self._by_host[host] = after
+
         changed = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
         for key in changed:
             name = key[0]
@@ -191,19 +202,23 @@ class Registry:
         """Assign a new index to the changed services in `names`, and wake the blocking queries that are waiting for
         them.
         """
-        silent = len(self._silent_since)
-        known = silent + len(self._hosts)
-        widespread = silent >= _SILENT_HOSTS_MIN and silent * _SILENT_FRACTION_DIVISOR >= known
+        silent_count = len(self._silent_since)
+        host_count = silent_count + len(self._hosts)
+        widespread = silent_count >= _SILENT_HOSTS_MIN and silent_count * _SILENT_FRACTION_DIVISOR >= host_count
         if widespread is not self._widespread_outage:
             self._widespread_outage = widespread
             names |= {name for host in self._silent_since for name, _ in self._by_host[host]}
+
+        # A service that this agent has changed by itself gets another index, once the store's revision has advanced.
         if revision > self._revision:
             self._revision = revision
-            names, self._unconfirmed = names | self._unconfirmed, set()
+            names = names | self._unconfirmed
+            self._unconfirmed = set()
         else:
             self._unconfirmed |= names
         if not names and not hosts_changed:
             return
+
         self.index = max(_first_index(revision), self.index + 1)
         self._changed |= dict.fromkeys(names, self.index)
         for name in (*names, ""):
@@ -215,8 +230,8 @@ class Registry:
         """The instances that should get requests: normally the healthy instances on live hosts. All healthy instances
         are returned if fewer than half of them are on live hosts, or during a widespread outage.
         """
-        healthy = [each for each in instances if each.instance.healthy]
-        connected = [each for each in healthy if each.connected]
+        healthy = [registered for registered in instances if registered.instance.healthy]
+        connected = [registered for registered in healthy if registered.connected]
         if self._widespread_outage or 2 * len(connected) < len(healthy):
             return tuple(healthy)
         return tuple(connected)

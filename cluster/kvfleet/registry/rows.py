@@ -146,7 +146,7 @@ def row_to_dict(row: msgspec.Struct) -> dict[str, Any]:
     """
     fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
     values = ((name, getattr(row, field)) for name, field in fields)
-    return {name: row_to_dict(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
+    return {name: row_to_dict(value) if isinstance(value, msgspec.Struct) else value for name, value in values}
 
 
 def hosts_table(client: AsyncClient) -> Table[Host]:
@@ -165,18 +165,21 @@ async def edit_instance(
     """Change an instance directly in the store. This works even while the host's agent is down; the agent applies the
     edit when it is running again. If `change` returns None, the instance is removed. Raises NotFound.
     """
-    table, writer = instances_table(client), EventWriter(client, SERVICES_STREAM, quiet=True)
+    table = instances_table(client)
+    writer = EventWriter(client, SERVICES_STREAM, quiet=True)
     while (entry := await table.get(host)) is not None:
         before = entry.row
-        instance = next((each for each in before.instances if each.id == instance_id), None)
+        instance = next((other for other in before.instances if other.id == instance_id), None)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {host}")
+
         changed = change(instance)
-        others = [each for each in before.instances if each is not instance]
-        kept = [each for each in (*others, changed) if each is not None]
-        row = HostInstances(tuple(sorted(kept, key=lambda each: each.id)))
+        others = [other for other in before.instances if other is not instance]
+        kept = [other for other in (*others, changed) if other is not None]
+        row = HostInstances(tuple(sorted(kept, key=lambda other: other.id)))
         if row == before:
             return changed
+
         events = change_events(host, before, row)
         if (await writer.write([table.unchanged(entry)], [table.step(host, row)], events)).succeeded:
             return changed
@@ -187,7 +190,7 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
     """The events to publish for a change of a host's instances. Their number is limited, so that they fit into the
     transaction that writes the change.
     """
-    previous = {} if before is None else {each.id: each for each in before.instances}
+    previous = {} if before is None else {instance.id: instance for instance in before.instances}
     changes: list[tuple[str, ServiceInstance, str]] = []
     for instance in after.instances:
         old = previous.pop(instance.id, None)
@@ -195,10 +198,11 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
             changes.append(("registered", instance, ""))
         if (health := _health_event_kind(instance)) and (old is None or health != _health_event_kind(old)):
             changes.append((health, instance, instance.health_status.error_message))
-    changes[:0] = [("deregistered", each, "") for each in previous.values()]
+    changes[:0] = [("deregistered", removed, "") for removed in previous.values()]
+
     events = []
-    for kind, each, reason in changes[:_EVENTS_PER_TXN_MAX]:
-        fields = {"type": f"service.{kind}", "subject": each.service_name, "instance": each.id, "host": host}
+    for kind, subject, reason in changes[:_EVENTS_PER_TXN_MAX]:
+        fields = {"type": f"service.{kind}", "subject": subject.service_name, "instance": subject.id, "host": host}
         events.append(txn.Append(SERVICES_STREAM, {**fields, "reason": reason or "none"}))
     return events
 
@@ -248,8 +252,9 @@ def validate_instance(instance: ServiceInstance) -> ServiceInstance:
         raise BadRequest(f"{instance.port} is not a port")
     if not 0 <= instance.weight <= limits.FLEET_WEIGHT_MAX:
         raise BadRequest(f"{instance.weight} is not a weight from 0 to {limits.FLEET_WEIGHT_MAX}")
+
     texts = (*instance.tags, *instance.metadata, *instance.metadata.values(), instance.check.http)
-    if invalid := [each for each in texts if len(each) > limits.FLEET_TEXT_CHARS_MAX or not each.isprintable()]:
+    if invalid := [text for text in texts if len(text) > limits.FLEET_TEXT_CHARS_MAX or not text.isprintable()]:
         raise BadRequest(f"{invalid[0][:20]!r}... is not printable text of {limits.FLEET_TEXT_CHARS_MAX} characters")
     if len(instance.tags) > limits.FLEET_TAGS_MAX or len(instance.metadata) > limits.FLEET_METADATA_MAX:
         raise BadRequest(f"an instance has at most {limits.FLEET_TAGS_MAX} tags, and as many entries of metadata")
@@ -263,8 +268,9 @@ def _validate_check(check: Check) -> None:
         raise BadRequest(f"a check may have only one of {', '.join(kinds)}")
     if check.http and not check.http.startswith("/"):
         raise BadRequest(f"{check.http!r} is not a path of the service itself, which begins with /")
+
     times = (check.interval_s, check.timeout_s, *([check.ttl_s] if check.ttl_s else []))
-    if not all(limits.FLEET_CHECK_S_MIN <= each <= limits.FLEET_CHECK_S_MAX for each in times):
+    if not all(limits.FLEET_CHECK_S_MIN <= seconds <= limits.FLEET_CHECK_S_MAX for seconds in times):
         raise BadRequest(f"the times of a check must be {limits.FLEET_CHECK_S_MIN:g} to {limits.FLEET_CHECK_S_MAX:g} s")
-    if not all(1 <= each <= limits.FLEET_CHECK_THRESHOLD_MAX for each in (check.rise, check.fall)):
+    if not all(1 <= threshold <= limits.FLEET_CHECK_THRESHOLD_MAX for threshold in (check.rise, check.fall)):
         raise BadRequest(f"rise and fall must be 1 to {limits.FLEET_CHECK_THRESHOLD_MAX}")
