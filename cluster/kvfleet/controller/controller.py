@@ -217,7 +217,8 @@ class Controller(ElectedWorker):
         if entry is None:
             return  # removed while other services were being processed
 
-        service, created_revision = entry.row, entry.created_revision
+        service = entry.row
+        created_revision = entry.created_revision
         stored = self._rollouts.get(name)
         rollout = Rollout() if stored is None else stored.row
         now_ms = wall_ms()

@@ -27,7 +27,6 @@ def run(task: dict[str, Any], lock: int) -> str:
             stdin=subprocess.DEVNULL,
             cwd=task["directory"],
             env=task["env"],
-            # The command holds the lock too.
             pass_fds=(lock,),
             start_new_session=True,
             user=user.get("uid"),
@@ -44,7 +43,9 @@ def run(task: dict[str, Any], lock: int) -> str:
             truncate_log(sys.stdout.fileno(), task["log_bytes_max"])
 
     code = process.returncode
-    return "" if code == 0 else f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
+    if code == 0:
+        return ""
+    return f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
 
 
 def truncate_log(log: int, bytes_max: int) -> None:

@@ -23,12 +23,11 @@ class LogReader:
         """The last `count` lines that precede the position at which this reader started; fewer if the log is
         shorter.
         """
-        data = b""
         if self._file is None or not count:
             return []
 
         inodes_read = {os.fstat(self._file.fileno()).st_ino}
-        data = _read_backwards(self._file, self._start_offset, count, data)
+        data = _read_backwards(self._file, self._start_offset, count, b"")
         self._file.seek(self._start_offset)
 
         for path in log_files(self._task_dir):
@@ -99,11 +98,9 @@ def log_files(task_dir: Path) -> list[Path]:
     except FileNotFoundError:
         return []
 
-    numbered = {int(name.removeprefix(f"{LOG_FILE}.")): name for name in names if name[len(LOG_FILE) + 1 :].isdecimal()}
-    return [
-        *([task_dir / LOG_FILE] if LOG_FILE in names else []),
-        *(task_dir / numbered[number] for number in sorted(numbered)),
-    ]
+    rotated = {int(name.removeprefix(f"{LOG_FILE}.")): name for name in names if name[len(LOG_FILE) + 1 :].isdecimal()}
+    current = [task_dir / LOG_FILE] if LOG_FILE in names else []
+    return current + [task_dir / rotated[number] for number in sorted(rotated)]
 
 
 def last_lines(task_dir: Path, count: int) -> list[bytes]:
@@ -116,6 +113,7 @@ def last_lines(task_dir: Path, count: int) -> list[bytes]:
 
 
 def _read_backwards(file: BinaryIO, end: int, count: int, data: bytes) -> bytes:
+    """Prepend what `file` has before the offset `end` to `data`, until that has more than `count` line breaks."""
     while end and data.count(b"\n") <= count:
         begin = max(0, end - _CHUNK_BYTES)
         file.seek(begin)

@@ -36,7 +36,8 @@ def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], b
         return previous
 
     for offset in range(limits.FLEET_PORTS_TRIED_MAX):
-        if is_usable(port := min(wanted + offset, _PORT_MAX) if wanted else free_ports(1)[0]):
+        port = min(wanted + offset, _PORT_MAX) if wanted else free_ports(1)[0]
+        if is_usable(port):
             return port
     raise PortInUse(f"every port from {wanted} upwards is in use")
 

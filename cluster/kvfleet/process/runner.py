@@ -253,7 +253,10 @@ class Runner:
         holders = {other.port: other for other in self._agent.instances if other.id != task_id and not other.configured}
         if not exact_port:
             return ports.choose(
-                assignment.port, False, current_port, lambda port: port not in holders and ports.is_free(port)
+                assignment.port,
+                exact=False,
+                previous=current_port,
+                is_usable=lambda port: port not in holders and ports.is_free(port),
             )
 
         holder = holders.get(exact_port)
@@ -262,7 +265,10 @@ class Runner:
         address = assignment.host or self._agent.address
         try:
             return ports.choose(
-                exact_port, True, 0, lambda port: task_id not in self.blocked and ports.is_free(port, address)
+                exact_port,
+                exact=True,
+                previous=0,
+                is_usable=lambda port: task_id not in self.blocked and ports.is_free(port, address),
             )
         except ports.PortInUse as error:
             raise ports.PortInUse(f"{error} by {'another program' if holder is None else holder.id}") from None
@@ -282,11 +288,13 @@ class Runner:
         taken = {str(port)} | {
             value for other in self._agent.instances for value in (str(other.port), *other.metadata.values())
         }
+
+        def is_usable(candidate: int) -> bool:
+            return str(candidate) not in taken and ports.is_free(candidate)
+
         extra: dict[str, str] = {}
         for name in names:
-            extra[name] = str(
-                ports.choose(0, False, 0, lambda candidate: str(candidate) not in taken and ports.is_free(candidate))
-            )
+            extra[name] = str(ports.choose(0, exact=False, previous=0, is_usable=is_usable))
             taken.add(extra[name])
         return extra
 
@@ -310,7 +318,8 @@ class Runner:
         """Update an instance's health from the status of its process. After the process exits, the instance is
         unhealthy until a check passes again. An instance without a check is healthy while its process runs.
         """
-        if (new_exits := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
+        new_exits = status.exits - self._exits.get(instance.id, status.exits)
+        if new_exits > 0:
             self.restarts[instance.service_name] += new_exits
             self._agent.record_exit(instance.id, f"its process {status.last}", status.exits)
         self._exits[instance.id] = status.exits

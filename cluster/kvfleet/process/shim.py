@@ -78,7 +78,8 @@ class RotatingLog:
 
     def write_shim_message(self, text: str) -> None:
         """Write a message from the shim itself to the log."""
-        self.write(b"\n" * (not self._at_line_end) + f"[agent] {text}\n".encode())
+        line_break = "" if self._at_line_end else "\n"
+        self.write(f"{line_break}[agent] {text}\n".encode())
 
     def _open(self) -> None:
         self._fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -189,24 +190,22 @@ class Shim:
 
         if self._pid and self._kill_at is not None and now >= self._kill_at:
             self._kill_all()
-        if (
-            self._pid
-            and self._kill_at is None
-            and not self._shutting_down
-            and (limit := self._task["memory_bytes_max"])
-        ):
-            used = memory_bytes(self._pid, limit)
-            if used > limit:
-                self._log.write_shim_message(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
-                self._stop_reason = f"exceeded its memory limit of {limit >> 20} MiB"
-                self._stop()
+        if self._pid and self._kill_at is None and not self._shutting_down:
+            self._enforce_memory_limit()
 
         if not self._pid and not self._shutting_down and self._start_at is not None and now >= self._start_at:
             self._start()
 
+    def _enforce_memory_limit(self) -> None:
+        limit = self._task["memory_bytes_max"]
+        if limit and (used := memory_bytes(self._pid, limit)) > limit:
+            self._log.write_shim_message(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
+            self._stop_reason = f"exceeded its memory limit of {limit >> 20} MiB"
+            self._stop()
+
     def _poll_timeout_ms(self) -> int:
-        due = [at for at in (self._kill_at if self._pid else None, None if self._pid else self._start_at) if at]
-        pause_s = min(due) - time.monotonic() if due else 3600.0
+        due_at = self._kill_at if self._pid else self._start_at
+        pause_s = due_at - time.monotonic() if due_at else 3600.0
 
         if self._exit_code is not None:  # no signal arrives when an orphan leaves orphans of its own
             pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
@@ -237,6 +236,10 @@ class Shim:
         self._kill_at = time.monotonic() + _MEMORY_CHECK_INTERVAL_S
 
     def _start(self) -> None:
+        """Fork the service's process, record it, and only then let it execute its program (rule 2).
+
+        Two pipes order this: the child reports `ready` once it has its own session, and waits for `go`.
+        """
         ready, set_ready = os.pipe()
         go, set_go = os.pipe()
         pid = os.fork()
@@ -275,9 +278,12 @@ class Shim:
     def _reap(self) -> None:
         """Reap the child processes that have exited. The service counts as ended once its last process has exited."""
         with suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._pid:
-                    self._exit_code = os.waitstatus_to_exitcode(ended[1])
+            while True:
+                pid, wait_status = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    break
+                if pid == self._pid:
+                    self._exit_code = os.waitstatus_to_exitcode(wait_status)
         if self._exit_code is None:
             return
 
@@ -425,7 +431,8 @@ def process_identity(pid: int) -> list[Any] | None:
     """A process's pid, start time and boot id, as in kvcluster.processes: the pid alone may be reused."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat, open("/proc/sys/kernel/random/boot_id") as boot:
-            return [pid, int(stat.read().rpartition(")")[2].split()[19]), boot.read().strip()]
+            start_time = int(stat.read().rpartition(")")[2].split()[19])  # field 22 in proc(5)
+            return [pid, start_time, boot.read().strip()]
     except OSError:
         return None
 
@@ -491,10 +498,13 @@ def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
     except (OSError, ValueError, KeyError, TypeError):
         return
 
-    while process is not None and process_identity(process[0]) == process and not is_zombie(process[0]):
-        for pid in descendants(process[0]):
+    if process is None:
+        return
+    main_pid = process[0]
+    while process_identity(main_pid) == process and not is_zombie(main_pid):
+        for pid in descendants(main_pid):
             signal_process(pid, signal.SIGKILL)
-        signal_group(process[0], signal.SIGKILL)
+        signal_group(main_pid, signal.SIGKILL)
         wait(0.01)
 
 

@@ -48,10 +48,9 @@ def _belongs_in_backend(instance: ServiceInstance) -> bool:
     """Whether an instance belongs in its service's backend: it must be valid and, if it is deployed, have a route.
     While a deployment adds or removes the route, only some instances have one.
     """
-    deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
-        f"{instance.service_name}-"
-    )
-    return _is_valid_instance(instance) and (not deployed or "route" in instance.metadata)
+    has_release = {"release", "version"} <= instance.metadata.keys()
+    is_deployed = has_release and instance.id.startswith(f"{instance.service_name}-")
+    return _is_valid_instance(instance) and (not is_deployed or "route" in instance.metadata)
 
 
 def route_from_instances(service: Service) -> Route | None:
@@ -90,11 +89,12 @@ def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[st
     """
     tokens = {}
     for name, deployed in sorted(services.items()):
-        latest = deployed.rollout.deployments[-1:]
-        failed = {last.release for last in latest if last.status is DeploymentStatus.FAILED}
+        current = {deployed.rollout.good, deployed.service.release}
+        if deployed.rollout.deployments and deployed.rollout.latest.status is DeploymentStatus.FAILED:
+            current.discard(deployed.rollout.latest.release)
+
         for number, release in sorted(deployed.releases.items()):
-            current = number in {deployed.rollout.good, deployed.service.release} - failed
-            if _SHA256_HEX_PATTERN.fullmatch(release.token_sha256) and (current or number in running(name)):
+            if _SHA256_HEX_PATTERN.fullmatch(release.token_sha256) and (number in current or number in running(name)):
                 tokens[release.token_sha256] = name
     return tokens
 
@@ -108,9 +108,12 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
     ready = [registered.instance for registered in service.healthy if _belongs_in_backend(registered.instance)]
     ready = ready or [instance for instance in valid if not instance.maintenance and instance.health_status.since_ms]
 
+    draining = [instance for instance in valid if instance.maintenance]
+    drain_state = "maint" if route.sticky else "drain"  # a server in "drain" still gets clients that have its cookie
+
+    # The ready instances come last, so that one replaces a draining instance at the same address.
     by_address: dict[tuple[str, int], tuple[Server, ServiceInstance]] = {}
-    draining = "maint" if route.sticky else "drain"  # a server in "drain" still gets the clients that have its cookie
-    for state, instances in ((draining, [instance for instance in valid if instance.maintenance]), ("ready", ready)):
+    for state, instances in ((drain_state, draining), ("ready", ready)):
         for instance in instances:
             if (address := resolve(instance.host)) is not None:
                 by_address[address, instance.port] = Server(address, instance.port, instance.weight, state), instance
@@ -119,18 +122,21 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
 
 def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route) -> BackendMembers:
     """A copy of `members` with the server weights adjusted, so that each release gets its share of the requests."""
-    ready = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
-    new_weights = dict(
-        zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True)
-    )
+    releases = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
+    ready_weights = weights(traffic, [(release, server.weight) for server, release in releases.items()])
+    new_weights = dict(zip(releases, ready_weights, strict=True))
 
-    changed = {}
+    weighted = {}
     for server, instance in members.items():
         weight = new_weights.get(server, server.weight)
+        state = server.state
         # A sticky cookie overrides a weight of 0. No client has a cookie for a release that has had no request yet.
-        retired = server.weight and not weight and (ready[server] != traffic.candidate or traffic.share != 0)
-        changed[server._replace(weight=weight, state="maint" if route.sticky and retired else server.state)] = instance
-    return changed
+        if route.sticky and server.weight and not weight:
+            has_had_requests = releases[server] != traffic.candidate or traffic.share != 0
+            if has_had_requests:
+                state = "maint"
+        weighted[server._replace(weight=weight, state=state)] = instance
+    return weighted
 
 
 def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
@@ -139,7 +145,8 @@ def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
     """
     probes = {probe_for(instance) for instance in instances}
     timeout_s = max((probe.timeout_s for probe in probes), default=Check().timeout_s)
-    if len(requests := {(probe.path, probe.host) for probe in probes}) == 1:
+    requests = {(probe.path, probe.host) for probe in probes}
+    if len(requests) == 1:
         path, host = requests.pop()
         if host and URL_PATH.fullmatch(path.replace("?", "/")):
             return Probe(path, host, timeout_s)
@@ -178,7 +185,8 @@ class Resolver:
             with suppress(OSError, ValueError):  # ValueError: not a name
                 results = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
                 # IPv4 first: most services listen at 0.0.0.0.
-                addresses = [str(each[4][0]) for each in sorted(results, key=lambda each: each[0] != socket.AF_INET)]
+                ipv4_first = sorted(results, key=lambda result: result[0] != socket.AF_INET)
+                addresses = [str(socket_address[0]) for *_, socket_address in ipv4_first]
                 if self._addresses.get(host) not in addresses:
                     self._addresses[host] = addresses[0]
                     self.changes += 1

@@ -69,9 +69,10 @@ class Certificates:
             text = _read_chain_and_key(source) if key else source.read_text()
             if not copy.exists() or copy.read_text() != text:
                 copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_atomically(new := copy.with_suffix(".new"), text, mode=0o600)
-                _verify_pem_file(new, key=key)
-                new.replace(copy)
+                unverified = copy.with_suffix(".new")
+                write_atomically(unverified, text, mode=0o600)
+                _verify_pem_file(unverified, key=key)
+                unverified.replace(copy)
         except (ssl.SSLError, UnicodeError):
             expected = "a PEM certificate with a matching key that has no passphrase" if key else "a PEM certificate"
             problems.append(f"{str(source)!r} is not {expected}")
@@ -92,7 +93,8 @@ def _read_chain_and_key(certificate: Path) -> str:
         certificate.with_name(name)
         for name in (f"{certificate.stem}.key", f"{certificate.stem}-key.pem", "privkey.pem")
     ]
-    return f"{chain}\n{next((each for each in key_files if each.exists()), key_files[0]).read_text()}"
+    key_file = next((path for path in key_files if path.exists()), key_files[0])
+    return f"{chain}\n{key_file.read_text()}"
 
 
 def _verify_pem_file(path: Path, *, key: bool) -> None:

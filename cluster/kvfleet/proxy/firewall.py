@@ -62,7 +62,9 @@ def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
         match = f"tcp dport {{ {closed} }}"
         networks = [ipaddress.ip_network(source.partition("%")[0]) for source in sorted({*sources})]
         rules.append(f'{match} iif "lo" accept')
-        rules += [f"{match} {'ip' if network.version == 4 else 'ip6'} saddr {network} accept" for network in networks]
+        for network in networks:
+            family = "ip" if network.version == 4 else "ip6"
+            rules.append(f"{match} {family} saddr {network} accept")
         rules.append(f"{match} reject with tcp reset")
 
     chain = "".join(f"        {rule}\n" for rule in rules)
@@ -127,7 +129,8 @@ class Firewall:
         self._table = f"kv_agent_{re.sub('[^A-Za-z0-9]', '_', agent.name)[:200]}"
         self._state = _FirewallState()
         self._resolver = Resolver()
-        self._loaded_ruleset = self._listed_ruleset = ""
+        self._loaded_ruleset = ""  # the script that was last loaded
+        self._listed_ruleset = ""  # how nft listed the table right after that
         self._lock = asyncio.Lock()
         self._tasks = Tasks("firewall", essential=True)
 
@@ -212,8 +215,9 @@ class Firewall:
         addresses = {}
         hosts = self._agent.registry.hosts
         for name in self._names:
-            silent = name in self._agent.registry.silent
-            current = None if silent else self._resolver.resolve(hosts[name].address if name in hosts else name)
+            current = None
+            if name not in self._agent.registry.silent:
+                current = self._resolver.resolve(hosts[name].address if name in hosts else name)
             if address := current or self._state.addresses.get(name):
                 addresses[name] = address
 

@@ -140,8 +140,9 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
         key=lambda index: before[index].address != _EMPTY_SLOT_ADDRESS,
     )
     while len(free) < len(new):
-        free += range(len(after), len(after) + max(len(after), BACKEND_SLOTS_MIN))
-        after += [Server()] * max(len(after), BACKEND_SLOTS_MIN)
+        added_count = max(len(after), BACKEND_SLOTS_MIN)
+        free += range(len(after), len(after) + added_count)
+        after += [Server()] * added_count
 
     for index, server in zip(free, new, strict=False):
         after[index] = server
@@ -199,19 +200,20 @@ def parse_server_slots(text: str) -> dict[str, list[Server]]:
         if line.startswith("backend "):
             servers = slots.setdefault(line.removeprefix("backend "), [])
         elif match := _SERVER_LINE.fullmatch(line):
-            host = match[1].removeprefix("[").removesuffix("]")
-            servers.append(Server(host, int(match[2]), int(match[3]), "maint" if match[4] else "ready"))
+            host, port, weight, disabled = match.groups()
+            host = host.removeprefix("[").removesuffix("]")
+            servers.append(Server(host, int(port), int(weight), "maint" if disabled else "ready"))
     return slots
 
 
 def structure_digest(text: str) -> str:
     """A digest of the parts of a configuration file that can only be changed by a reload."""
-    return hashlib.sha256(re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text).encode()).hexdigest()[
-        :16
-    ]
+    structure = re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text)
+    return hashlib.sha256(structure.encode()).hexdigest()[:16]
 
 
 def _route_precedence(host: str, path: str) -> tuple[bool, bool, int]:
+    """A sort key: exact hosts, then wildcards, then routes without a host; and within each, the longest path first."""
     return not host, host.startswith("*"), -len(path)
 
 
@@ -220,15 +222,20 @@ def _host_port(host: str, port: int) -> str:
 
 
 def _route_condition(host: str, path: str) -> str:
-    path = path.rstrip("/")
-    if host.startswith("*"):
+    """HAProxy's condition for a route. The path "/api" matches "/api" and "/api/v1", but not "/apis"."""
+    if host in ("", "*"):
+        host_condition = ""
+    elif host.startswith("*"):
         flags = "-m end --" if host.startswith("*-") else "-m end"  # HAProxy takes "-api.example" for a flag
-        host = f"{{ req.hdr(host),host_only,lower {flags} {host[1:]} }}" if host[1:] else ""
-    elif host:
-        host = f"{{ req.hdr(host),host_only,lower -m str {host} }}"
+        host_condition = f"{{ req.hdr(host),host_only,lower {flags} {host[1:]} }}"
+    else:
+        host_condition = f"{{ req.hdr(host),host_only,lower -m str {host} }}"
 
-    paths = [f"{{ path -m str {path} }}", f"{{ path -m beg {path}/ }}"] if path else [""]
-    return " || ".join(f"{host} {path_condition}".strip() or "TRUE" for path_condition in paths)
+    path = path.rstrip("/")
+    if not path:
+        return host_condition or "TRUE"
+    path_conditions = [f"{{ path -m str {path} }}", f"{{ path -m beg {path}/ }}"]
+    return " || ".join(f"{host_condition} {condition}".strip() for condition in path_conditions)
 
 
 def _render_section(head: str, lines: Iterable[str]) -> str:

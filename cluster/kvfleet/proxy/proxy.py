@@ -15,7 +15,7 @@ import asyncio
 import os
 import pwd
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -128,7 +128,8 @@ class Proxy:
     ) -> None:
         """Raises ProxyUnavailable if HAProxy is not installed."""
         self.problem = ""
-        self.reloads = self.failures = 0
+        self.reloads = 0
+        self.failures = 0
         self.requests = RequestCounts()
         self.durations = RequestDurations(self.requests.routes)
 
@@ -206,7 +207,8 @@ class Proxy:
                 await asyncio.sleep(_POLL_S)
                 continue
 
-            inputs = self._registry.index, self._resolver.changes, self._deployed.changes
+            registry_index = self._registry.index
+            inputs = (registry_index, self._resolver.changes, self._deployed.changes)
             try:
                 if full_sync or inputs != applied_inputs or clock() >= update_at:
                     await self._update(full_sync)
@@ -226,7 +228,7 @@ class Proxy:
                     log.exception("internal error")
                 await asyncio.sleep(self._record_failure(problem))
                 continue
-            await self._registry.wait("", inputs[0], limits.FLEET_PROXY_POLL_S)
+            await self._registry.wait("", registry_index, limits.FLEET_PROXY_POLL_S)
 
     def _record_failure(self, problem: str) -> float:
         """Count a failed update and log its `problem`. Returns the seconds to wait before the next attempt."""
@@ -248,16 +250,21 @@ class Proxy:
         worker, stats, refusals = await self._api.stats()
         self._check_results.observe(stats, now)
 
-        for slot in self._frozen.observe(stats, self._registry.silent):
-            log.warning("ending the requests of a frozen instance", service=slot[0])
-            await self._api.execute([f"shutdown sessions server {'/'.join(slot)}"])
+        for backend, server in self._frozen.observe(stats, self._registry.silent):
+            log.warning("ending the requests of a frozen instance", service=backend)
+            await self._api.execute([f"shutdown sessions server {backend}/{server}"])
 
         tallies = self.requests.observe(worker, stats, refusals)
-        handled = [(slot[0], self._releases[slot], each) for slot, each in tallies.items() if slot in self._releases]
-        if self._analyzer.observe(handled, now):
+        handled = [
+            (backend, self._releases[backend, server], tally)
+            for (backend, server), tally in tallies.items()
+            if (backend, server) in self._releases
+        ]
+        if self._analyzer.observe(handled, now):  # it has rejected a release (rule 4)
             await self._update(full_sync=False)
 
     async def _update(self, full_sync: bool) -> None:
+        """Bring HAProxy in line with the registry. `full_sync`: send every server slot, not only the changed ones."""
         backends: list[Backend] = []
         slots: dict[str, list[Server]] = {}
         instances: dict[Slot, ServiceInstance] = {}
@@ -277,7 +284,8 @@ class Proxy:
             members = backend_members(service, route, self._resolver.resolve)
             members = with_traffic_weights(members, self._analyzer.traffic(name), route)
             checked = members.values() or [registered.instance for registered in service.instances]
-            backends.append(backend := Backend(name, route, common_health_check(checked)))
+            backend = Backend(name, route, common_health_check(checked))
+            backends.append(backend)
             slots[name] = self._assign_slots(name, members)
 
             host_names = {
@@ -286,8 +294,9 @@ class Proxy:
             }
             for number, server in enumerate(slots[name], 1):
                 if server.state == "ready" and (member := members.get(server)):
-                    for slot in ((name, each) for each in backend.server_names(number)):
-                        instances[slot], hosts[slot] = member, host_names[member.host, member.port]
+                    for server_name in backend.server_names(number):
+                        instances[name, server_name] = member
+                        hosts[name, server_name] = host_names[member.host, member.port]
 
         await self._apply_config(backends, slots, full_sync)
         self._releases = {slot: release_number(instance) for slot, instance in instances.items()}
@@ -342,14 +351,7 @@ class Proxy:
         self._slots = slots
         if full_sync or digest != self._loaded_digest:
             await self._reload(digest)
-        await self._api.execute(
-            command
-            for backend in backends
-            for at, server in enumerate(slots[backend.name])
-            if full_sync or [server] != before.get(backend.name, [])[at : at + 1]
-            for name in backend.server_names(at + 1)
-            for command in slot_commands(f"{backend.name}/{name}", server)
-        )
+        await self._api.execute(_changed_slot_commands(backends, {} if full_sync else before, slots))
 
     async def _update_loaded_slots(self, slots: Mapping[str, list[Server]]) -> None:
         """Update only the server slots that the running HAProxy has already."""
@@ -408,3 +410,15 @@ class Proxy:
             lines = errors.decode(errors="replace").splitlines()
             reason = next((line for line in lines if "ALERT" in line), " ".join(lines)).rpartition(") : ")[2]
             raise ProxyUnavailable(f"HAProxy rejects its configuration: {reason[:500]}")
+
+
+def _changed_slot_commands(
+    backends: Iterable[Backend], before: Mapping[str, list[Server]], after: Mapping[str, list[Server]]
+) -> Iterator[str]:
+    """The commands of the runtime API for each server slot that is new or different in `after`."""
+    for backend in backends:
+        old_servers = dict(enumerate(before.get(backend.name, []), 1))
+        for number, server in enumerate(after[backend.name], 1):
+            if server != old_servers.get(number):
+                for name in backend.server_names(number):
+                    yield from slot_commands(f"{backend.name}/{name}", server)

@@ -54,5 +54,6 @@ class RequestCounts:
             if server == "BACKEND":
                 self.responses.update({(name, status): n for status, n in zip(STATUS_CLASSES, added, strict=True)})
             elif not is_first_call:  # counts from before this agent started may belong to other instances
-                tallies[name, server] = RequestTally(sum(added) + errors, added[-1] + errors)
+                responses_5xx = added[-1]
+                tallies[name, server] = RequestTally(sum(added) + errors, responses_5xx + errors)
         return tallies

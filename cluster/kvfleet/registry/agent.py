@@ -137,7 +137,8 @@ class Agent:
 
         self._hosts: Cache[Host] = hosts_table(client).cache()
         self._instance_rows: Cache[HostInstances] = instances_table(client).cache()
-        self._saved_index = self._saved_at_ms = 0
+        self._saved_index = 0
+        self._saved_at_ms = 0
         self._watching = False
         self._unsaved = False
         self._started_ms = wall_ms()
@@ -307,9 +308,8 @@ class Agent:
         """Start checking an instance's health. `replaced` means that this check replaces an earlier check; a single
         success is then enough to make the instance healthy.
         """
-        health = self._health[instance.id] = HealthTracker(
-            instance.check, instance.health_status, wall_ms, replaced=replaced
-        )
+        health = HealthTracker(instance.check, instance.health_status, wall_ms, replaced=replaced)
+        self._health[instance.id] = health
         if instance.check.kind == "none":
             health.record(None)
             return
@@ -359,7 +359,7 @@ class Agent:
         table = hosts_table(self._client)
         lease = self._state.lease
         sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-        lease_alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
+        lease_alive = lease != 0 and lease in (await self._client.keep_alive([lease])).leases
         if lease_alive:
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
 
@@ -443,21 +443,25 @@ class Agent:
         from a backup; in that case no instance is deregistered.
         """
         entry = await instances_table(self._client).get(self.name)
-        published = self._state.published
-        row = HostInstances(()) if entry is None else entry.row
-        stored = {stored_instance.id: stored_instance for stored_instance in row.instances}
+        if entry is None:
+            self._state.published = LastWrite()
+            return
+        if entry.revision > self._state.published.revision:
+            self._adopt_edits(entry.row)
+        self._state.published = LastWrite.from_row(entry.revision, entry.row)
 
-        edited = entry is not None and entry.revision > published.revision
-        for instance_id, (created_ms, maintenance) in published.instances.items() if edited else ():
+    def _adopt_edits(self, row: HostInstances) -> None:
+        """Apply the differences between the stored `row` and this agent's last write."""
+        stored = {instance.id: instance for instance in row.instances}
+        for instance_id, (created_ms, maintenance) in self._state.published.instances.items():
             instance = self._state.instances.get(instance_id)
             if instance is None or instance.created_at_ms != created_ms:
-                continue
+                continue  # it was deregistered or replaced on this host since that write
             if instance_id not in stored:
                 log.info("deregistered elsewhere", instance=instance_id)
                 self._remove_instance(instance_id)
             elif (new_maintenance := stored[instance_id].maintenance) != maintenance:
                 self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=new_maintenance)
-        self._state.published = LastWrite.from_row(0 if entry is None else entry.revision, row)
 
     # -- following the other hosts
 
@@ -566,13 +570,16 @@ def _default_redaction(instance: ServiceInstance, problem: str) -> str:
 
 
 def _is_same_registration(before: ServiceInstance, new: ServiceInstance) -> bool:
-    """Whether the new registration `now` is a repetition of the existing registration `before`. The fields that the
+    """Whether the registration `new` is a repetition of the existing registration `before`. The fields that the
     agent maintains itself, such as the health status, are ignored.
     """
-    same = msgspec.structs.replace(
-        new, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
+    return before == msgspec.structs.replace(
+        new,
+        created_at_ms=before.created_at_ms,
+        health_status=before.health_status,
+        maintenance=before.maintenance,
+        restarts=before.restarts,
     )
-    return msgspec.structs.replace(same, restarts=before.restarts) == before
 
 
 def _read_json_file(path: Path, kind: type[Row]) -> Row | None:

@@ -52,7 +52,7 @@ def probe_for(instance: ServiceInstance) -> Probe:
     host = ""
     if route := instance.metadata.get("route"):
         with suppress(BadRequest):
-            host = parse_routes(route)[0][0]
+            host, _ = parse_routes(route)[0]
             host = "localhost" if host in ("", "*") else host.replace("*", "www")
     return Probe(instance.check.http, host, instance.check.timeout_s)
 
@@ -72,7 +72,10 @@ class HealthTracker:
         self._check = check
         self._now_ms = now_ms
         self._consecutive = 0
-        self._starting = status.status is not HealthState.HEALTHY if replaced else status.status is HealthState.UNKNOWN
+        if replaced:
+            self._starting = status.status is not HealthState.HEALTHY
+        else:
+            self._starting = status.status is HealthState.UNKNOWN
 
     @property
     def next_check_delay_s(self) -> float:
@@ -93,7 +96,8 @@ class HealthTracker:
             return True
 
         self._consecutive += 1
-        if not self._starting and self._consecutive < (self._check.rise if problem is None else self._check.fall):
+        threshold = self._check.rise if problem is None else self._check.fall
+        if not self._starting and self._consecutive < threshold:
             return False
 
         self._consecutive = 0
@@ -150,7 +154,7 @@ class HealthChecker:
                     return f"GET {path}: {response.status} {response.reason}: {text}"
                 location = urlsplit(response.headers.get("Location", "") if response.status >= 300 else "")
 
-            # A redirect passes the check, except in the two cases below: to HTTPS, and to a trailing slash.
+            # Most redirects pass the check. One to the same page over HTTPS fails, and one that adds "/" is followed.
             page, question_mark, query = path.partition("?")
             if location.hostname not in (None, probe.host or instance.host):
                 return None
@@ -198,9 +202,10 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
         if process.returncode is None:
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-    return (
-        None if status == 0 else f"{instance.check.command[0]} ended with {status}: {output.decode(errors='replace')}"
-    )
+
+    if status == 0:
+        return None
+    return f"{instance.check.command[0]} ended with {status}: {output.decode(errors='replace')}"
 
 
 def truncate_line(text: str) -> str:

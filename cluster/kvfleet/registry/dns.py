@@ -124,7 +124,7 @@ class DnsResponder:
             reply.header.rcode = RCODE.NXDOMAIN
 
         # Ordered by hash, so that adding or removing an instance displaces at most one other from a truncated response.
-        ordered = sorted(set(targets or ()), key=lambda each: hashlib.sha256(repr(each[:2]).encode()).digest())
+        ordered = sorted(set(targets or ()), key=_address_hash)
         records = self._build_records(reply.q.qname, reply.q.qtype, ordered)
         if not records:  # the SOA's last field is the negative caching TTL: 0
             origin = SOA(f"ns.{self._zone}", f"hostmaster.{self._zone}", (1, 1, 1, 1, 0))
@@ -142,7 +142,8 @@ class DnsResponder:
                 return []
             case (*host, "node"):
                 hosts = {name.lower(): row for name, row in self._registry.hosts.items()}
-                return [Target(hosts[name].address)] if (name := ".".join(host)) in hosts else None
+                name = ".".join(host)
+                return [Target(hosts[name].address)] if name in hosts else None
             case (encoded, "addr"):
                 with suppress(ValueError):
                     return [Target(str(ipaddress.ip_address(bytes.fromhex(encoded))))]
@@ -180,14 +181,19 @@ class DnsResponder:
         return _AnswerRecords(answer, _address_record(host, target.host))
 
 
+def _address_hash(target: Target) -> bytes:
+    return hashlib.sha256(repr((target.host, target.port)).encode()).digest()
+
+
 def _address_record(name: str | DNSLabel, host: str) -> RR | None:
     """The A or AAAA record for `host`; None if `host` is not an IP address."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
         return None
-    kind, data = (QTYPE.A, A(host)) if version == 4 else (QTYPE.AAAA, AAAA(host))
-    return RR(name, kind, ttl=_TTL, rdata=data)
+    if version == 4:
+        return RR(name, QTYPE.A, ttl=_TTL, rdata=A(host))
+    return RR(name, QTYPE.AAAA, ttl=_TTL, rdata=AAAA(host))
 
 
 def _pack_truncated(reply: DNSRecord, records: list[_AnswerRecords], options: list[RR], size: int) -> bytes:
@@ -218,7 +224,8 @@ class DnsServer:
 
     async def start(self, host: str, port: int) -> int:
         """Start listening, and return the port. Raises OSError."""
-        for _ in range(_BIND_ATTEMPTS - 1 if port == 0 else 0):  # one that is free for TCP may be taken for UDP
+        retries = _BIND_ATTEMPTS - 1 if port == 0 else 0  # a port that is free for TCP may be taken for UDP
+        for _ in range(retries):
             try:
                 return await self._listen(host, port)
             except OSError:

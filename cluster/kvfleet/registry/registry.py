@@ -189,7 +189,7 @@ class Registry:
 
         changed = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
         for key in changed:
-            name = key[0]
+            name, _ = key
             if name not in self._by_service:
                 self._by_service[name] = SortedKeyList(key=RegisteredInstance.sort_key)
             if key in before:

@@ -174,9 +174,10 @@ async def edit_instance(
             raise NotFound(f"no instance {instance_id!r} is registered on {host}")
 
         changed = change(instance)
-        others = [other for other in before.instances if other is not instance]
-        kept = [other for other in (*others, changed) if other is not None]
-        row = HostInstances(tuple(sorted(kept, key=lambda other: other.id)))
+        instances = [other for other in before.instances if other is not instance]
+        if changed is not None:
+            instances.append(changed)
+        row = HostInstances(tuple(sorted(instances, key=lambda other: other.id)))
         if row == before:
             return changed
 
@@ -198,7 +199,7 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
             changes.append(("registered", instance, ""))
         if (health := _health_event_kind(instance)) and (old is None or health != _health_event_kind(old)):
             changes.append((health, instance, instance.health_status.error_message))
-    changes[:0] = [("deregistered", removed, "") for removed in previous.values()]
+    changes = [("deregistered", removed, "") for removed in previous.values()] + changes
 
     events = []
     for kind, subject, reason in changes[:_EVENTS_PER_TXN_MAX]:
