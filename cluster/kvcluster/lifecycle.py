@@ -50,6 +50,7 @@ def bring_up(
     CertError. After an error, the processes that were started keep running.
     """
     directory.mkdir(parents=True, exist_ok=True)
+    # Another program may take a port between its choice and the node's start. A new cluster then tries other ports.
     for _ in range(_START_ATTEMPTS - 1):
         cluster, created = _open_or_create(
             directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls
@@ -57,14 +58,15 @@ def bring_up(
         try:
             start(cluster, timeout_s)
         except NodeExited as error:
-            stolen = _port_taken_by_other_program(cluster, error.name) if created else None
-            if stolen is None:
+            taken_port = _port_taken_by_other_program(cluster, error.name) if created else None
+            if taken_port is None:
                 raise
-            progress(f"port {stolen} was taken before {error.name} could listen on it; trying others")
+            progress(f"port {taken_port} was taken before {error.name} could listen on it; trying others")
             _stop_and_delete_files(cluster)
             _delete_homes(cluster.topology)
         else:
             return cluster
+
     cluster, _ = _open_or_create(directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
     start(cluster, timeout_s)
     return cluster
@@ -136,12 +138,14 @@ def _open_or_create(
             if tls and cluster.topology.tls is None:
                 raise BadClusterDirectory(f"{directory} holds a cluster without TLS; it cannot be added later")
             return cluster, False
+
         count = NODES_DEFAULT if nodes is None else nodes
         topology = Topology.create(directory, count, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
         for path in (*map(topology.home, topology.processes), *topology.certificate_files):
             if os.path.lexists(path):
                 existing_file = path.relative_to(topology.directory)
                 raise BadClusterDirectory(f"{directory} holds {existing_file} but no {FILE_NAME}; move it away first")
+
         secret_files.mark_new_folder(directory)
         for name in (FILE_NAME, *topology.names):
             secret_files.mark_secret(directory / name)
@@ -153,6 +157,7 @@ def _open_or_create(
                 _delete_certificates(topology, even_if_replaced=True)
                 raise
             topology = replace(topology, certificate_digests=tuple(map(_digest, topology.certificate_files)))
+
         topology.save()
         return Cluster(topology, progress, env, program), True
 

@@ -100,7 +100,9 @@ class Link:
 
     def heal(self) -> None:
         """End all faults, and release the stalled data."""
-        self.state, self.delay_s, self.bytes_per_s = "open", 0.0, math.inf
+        self.state = "open"
+        self.delay_s = 0.0
+        self.bytes_per_s = math.inf
         for pipe in list(self.pipes):
             pipe.release()
 
@@ -112,7 +114,8 @@ class _ProxiedConnection:
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self.client, self.upstream = _Endpoint(self), _Endpoint(self)
+        self.client = _Endpoint(self)
+        self.upstream = _Endpoint(self)
         self.client.flow = _ForwardingQueue(self, self.client, self.upstream)
         self.upstream.flow = _ForwardingQueue(self, self.upstream, self.client)
         self._tasks = Tasks("link")
@@ -241,10 +244,12 @@ class _ForwardingQueue:
         """Queue data that was read. Empty `data` marks the end of the stream."""
         if self._dropped:
             return
+
         self._chunks.append((asyncio.get_running_loop().time() + self._link.delay_s, data))
         self._queued_bytes += len(data)
         if self._link.state == "stalled" or self._link.delay_s:
             self._link.held_bytes_total += len(data)
+
         self.pump()
         if self._queued_bytes > limits.LINK_BUFFER_BYTES_MAX and not self._reading_paused:
             self._reading_paused = True
@@ -262,6 +267,7 @@ class _ForwardingQueue:
                 if self._timer is None:
                     self._timer = loop.call_later(wait_s, self._on_timer)
                 return
+
             self._chunks.popleft()
             self._reserved = False
             self._queued_bytes -= len(data)
@@ -272,13 +278,15 @@ class _ForwardingQueue:
                 return
             self._bytes_until_cut -= len(data)
             self._target.write(data)
+
         if self._reading_paused and self._queued_bytes <= limits.LINK_BUFFER_BYTES_MAX // 2:
             self._reading_paused = False
             self._source.set_reading_paused(False)
 
     def _reserve_bandwidth(self, now: float) -> None:
         due, data = self._chunks.popleft()
-        head, rest = data[: limits.LINK_THROTTLE_CHUNK_BYTES], data[limits.LINK_THROTTLE_CHUNK_BYTES :]
+        head = data[: limits.LINK_THROTTLE_CHUNK_BYTES]
+        rest = data[limits.LINK_THROTTLE_CHUNK_BYTES :]
         if rest:
             self._chunks.appendleft((due, rest))
         self._chunks.appendleft((max(due, self._link.reserve(len(head), now)), head))

@@ -125,7 +125,7 @@ class PacketLoss:
         """
         words = _nft("list", "table", "inet", self._table).split()
         _nft("delete", "table", "inet", self._table)
-        return sum(int(words[at + 1]) for at, word in enumerate(words[:-1]) if word == "packets")
+        return sum(int(words[index + 1]) for index, word in enumerate(words[:-1]) if word == "packets")
 
 
 def _nft(*words: str, rules: str = "") -> str:

@@ -28,6 +28,7 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
         if member is not None and member["peer"] not in addresses:
             return f"does not own {node.http}: that port belongs to the node at {member['peer']}"
         return None
+
     if status == 0:
         return f"does not respond ({body.decode(errors='replace')})"
     try:
@@ -49,10 +50,13 @@ def leadership_view(node: NodeSpec) -> dict[str, Any] | None:
     status, body = _get(node, "/v1/cluster")
     if status != 401:
         return _parse_view(status, body)
+
     metrics = _metrics(node)
-    term, cluster_id = _sample(metrics, "kv_raft_term"), re.search(r'cluster_id="([^"]*)"', metrics)
+    term = _sample(metrics, "kv_raft_term")
+    cluster_id = re.search(r'cluster_id="([^"]*)"', metrics)
     if term is None or cluster_id is None:
         return None
+
     leads = _sample(metrics, "kv_raft_is_leader")
     return {
         "cluster_id": cluster_id[1],

@@ -55,13 +55,14 @@ def working_directory(process: Process) -> Path | None:
         return None
     if _HAS_PROC:
         return Path(f"/proc/{process.pid}/cwd")
+
     command = ["lsof", "-a", "-p", str(process.pid), "-d", "cwd", "-Fn"]
     env = {"PATH": "/usr/sbin:/usr/bin", "LC_ALL": "en_US.UTF-8"}  # in the C locale, it escapes all but ASCII
     try:
-        listed = subprocess.run(command, env=env, capture_output=True, start_new_session=True).stdout
+        output = subprocess.run(command, env=env, capture_output=True, start_new_session=True).stdout
     except FileNotFoundError:
         return None
-    return next((Path(os.fsdecode(line[1:])) for line in listed.splitlines() if line.startswith(b"n")), None)
+    return next((Path(os.fsdecode(line[1:])) for line in output.splitlines() if line.startswith(b"n")), None)
 
 
 def send(process: Process, signum: signal.Signals) -> bool:
@@ -75,6 +76,7 @@ def send(process: Process, signum: signal.Signals) -> bool:
         except ProcessLookupError:
             return False
         return alive
+
     fd = _open_pidfd(process)
     if fd is None:
         return False
@@ -94,6 +96,7 @@ def wait_dead(process: Process, timeout_s: float) -> bool:
         while state(process) != "dead" and time.monotonic() < deadline:
             time.sleep(_POLL_S)
         return state(process) == "dead"
+
     fd = _open_pidfd(process)
     if fd is None:
         return True
@@ -142,17 +145,17 @@ def _read_stat(pid: int) -> tuple[str, int] | None:
 
 def _run_ps(pid: int) -> tuple[str, int] | None:
     """As `_read_stat`, with options that the ps of BSD and of Linux share."""
-    listed = subprocess.run(
+    output = subprocess.run(
         ["/bin/ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)],
         env={"LC_ALL": "C", "TZ": "UTC0"},
         capture_output=True,
         text=True,
         start_new_session=True,  # if Ctrl-C ended it, a live process would look dead
     ).stdout.strip()
-    if not listed:
+    if not output:
         return None
-    started = email.utils.parsedate(listed.partition(" ")[2])  # unlike strptime, it ignores this program's locale
-    return listed[0], 0 if started is None else calendar.timegm(started)  # a zombie may have no start time
+    started = email.utils.parsedate(output.partition(" ")[2])  # unlike strptime, it ignores this program's locale
+    return output[0], 0 if started is None else calendar.timegm(started)  # a zombie may have no start time
 
 
 def boot_id() -> str:

@@ -52,6 +52,7 @@ class Proxies:
         """Execute one command atomically, and return the state of all links. Raises ValueError if it is invalid."""
         if not isinstance(command, dict):
             raise ValueError("a command must be a JSON object")
+
         links = self._select_links(command.get("links"))
         match command:
             case {"do": "show"}:
@@ -73,6 +74,7 @@ class Proxies:
                     link.bytes_per_s = mbit * 1e6 / 8
             case _:
                 raise ValueError(f"unknown command: {command}")
+
         return {
             "links": [
                 {
@@ -116,9 +118,12 @@ async def run(directory: Path) -> None:
     topology = Topology.load(directory)
     home = topology.home(PROXIES_PROCESS)
     home.mkdir(parents=True, exist_ok=True)
-    stopped, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    stopped = asyncio.Event()
+    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
+
     async with AsyncExitStack() as closing:
         proxies = Proxies(topology)
         closing.push_async_callback(proxies.close)

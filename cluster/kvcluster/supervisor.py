@@ -212,6 +212,7 @@ class Cluster:
                 self._progress(f"the cluster in {self.topology.directory} is running already")
             elif running:
                 self._progress(f"{', '.join(running)} {'is' if len(running) == 1 else 'are'} running already")
+
             for name in self.topology.names:
                 self.resume(name)
                 self._start(name)
@@ -276,6 +277,7 @@ class Cluster:
             for name in names:
                 if self.state(name) == "dead":
                     raise self._exit_error(name)
+
             for name in list(waiting):
                 reason = probe.readiness_error(self.topology.node(name), self.topology.addresses(name))
                 if reason is None:
@@ -283,6 +285,7 @@ class Cluster:
                     self._progress(f"{name} is ready at {self.topology.node(name).http}")
                 else:
                     reasons[name] = reason
+
             if not waiting:
                 return
             if time.monotonic() >= deadline:
@@ -333,6 +336,7 @@ class Cluster:
                     "data_dir": str(self.topology.data_dir(node.name)),
                 }
             )
+
         cluster_id = next((view["cluster_id"] for view in views.values() if view is not None), None)
         directory = str(self.topology.directory)
         description: dict[str, Any] = {
@@ -366,8 +370,10 @@ class Cluster:
             self._start(PROXIES_PROCESS)
         if self.state(name) != "dead":
             return
+
         self._wait_for_ports(name)
         self.topology.home(name).mkdir(parents=True, exist_ok=True)
+
         # Passed in a variable, because command lines are visible to all users.
         settings = {"KV_CLUSTER_TOKEN": self.topology.token}
         if self.topology.links:
@@ -377,6 +383,7 @@ class Cluster:
         command = self._command_line(name)
         if name != PROXIES_PROCESS and not alone:
             command += self._peer_options(name)
+
         child = self._spawn(command, self.topology.home(name), settings)
         self._children[name] = child
         process = processes.identify(child.pid)
@@ -435,12 +442,14 @@ class Cluster:
                 continue
             processes.send(process, signal.SIGCONT)
             signalled.append((name, process))
+
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for name, process in signalled:
             if not processes.wait_dead(process, deadline - time.monotonic()):
                 self._progress(f"{name} did not stop after SIGTERM; killing it")
                 self.kill(name)
             self.state(name)
+
         for name in names:
             self.topology.pid_path(name).unlink(missing_ok=True)
         return [name for name, _ in signalled]
@@ -449,6 +458,7 @@ class Cluster:
         process = self.process(name)
         if process is None or not processes.send(process, signum):
             return False
+
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while (current := processes.state(process)) != wanted:
             if current == "dead":
@@ -493,9 +503,10 @@ def _node_environment(module: str | None) -> dict[str, str]:
         spec = importlib.util.find_spec(package)
         if spec is not None and spec.origin is not None:
             roots.append(str(Path(spec.origin).parent.parent))
-    paths = {setting.env for setting in SETTINGS if setting.kind in ("DIR", "FILE")}
+
+    path_variables = {setting.env for setting in SETTINGS if setting.kind in ("DIR", "FILE")}
     inherited = {
-        name: os.path.abspath(value) if name in paths and value else value
+        name: os.path.abspath(value) if name in path_variables and value else value
         for name, value in os.environ.items()
         if name not in ("KV_PEERS", "KV_CLUSTER_TOKEN_FILE")
     }

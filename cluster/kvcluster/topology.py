@@ -164,6 +164,7 @@ class Topology:
         """
         if not 1 <= count <= limits.MEMBERS_MAX:
             raise ValueError(f"a cluster has 1 to {limits.MEMBERS_MAX} nodes, not {count}")
+
         names = [f"n{i + 1}" for i in range(count)]
         pairs = list(itertools.permutations(names, 2)) if proxy else []
         ports = iter(free_ports((2 + redis + etcd) * count + len(pairs)))
@@ -197,16 +198,17 @@ class Topology:
     def save(self) -> None:
         """Write cluster.json atomically."""
         nodes = [
-            {"name": n.name, "http_port": n.http_port, "peer_port": n.peer_port}
-            | ({} if n.redis_port is None else {"redis_port": n.redis_port})
-            | ({} if n.etcd_port is None else {"etcd_port": n.etcd_port})
-            for n in self.nodes
+            {"name": node.name, "http_port": node.http_port, "peer_port": node.peer_port}
+            | ({} if node.redis_port is None else {"redis_port": node.redis_port})
+            | ({} if node.etcd_port is None else {"etcd_port": node.etcd_port})
+            for node in self.nodes
         ]
         links = [{"from": link.source, "to": link.target, "port": link.port} for link in self.links]
         document: dict[str, Any] = {"version": _FORMAT_VERSION, "token": self.token, "nodes": nodes, "links": links}
         if self.tls is not None:
             document["tls"] = True
             document["certificate_digests"] = self.certificate_digests
+
         write_atomically(self.directory / FILE_NAME, json.dumps(document, indent=2) + "\n", mode=0o600)
         reserve_ports((port for name in self.processes for port in self.ports(name)), self.directory / FILE_NAME)
 
@@ -302,6 +304,8 @@ def free_ports(count: int) -> list[int]:
             ports.append(int(holder.getsockname()[1]))
             if len(ports) == count:
                 return ports
+
+        # Too few candidates were free: the kernel chooses the rest.
         while len(ports) < count:
             holder = held.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
             holder.bind((HOST, 0))
@@ -372,10 +376,13 @@ def _parse_topology(document: Any, path: Path) -> Topology:
         if document["version"] != _FORMAT_VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")
         tls = Certificates(directory / _TLS_DIR_NAME) if document.get("tls") else None
-        nodes = tuple(_parse_node(n, tls) for n in document["nodes"])
+        nodes = tuple(_parse_node(node, tls) for node in document["nodes"])
         if not nodes:
             raise ValueError("it names no node")
-        links = tuple(LinkSpec(str(n["from"]), str(n["to"]), int(n["port"])) for n in document.get("links", []))
+
+        links = tuple(
+            LinkSpec(str(link["from"]), str(link["to"]), int(link["port"])) for link in document.get("links", [])
+        )
         names = [node.name for node in nodes]
         if links and sorted((link.source, link.target) for link in links) != sorted(itertools.permutations(names, 2)):
             raise ValueError("its links are not those of its nodes")

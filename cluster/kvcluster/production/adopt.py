@@ -66,22 +66,23 @@ class _Survey:
     """What the hosts of one cluster have."""
 
     def __init__(self, hosts: Hosts, report: Report) -> None:
-        self._hosts, self._report = hosts, report
+        self._hosts = hosts
+        self._report = report
         self._visited: set[tuple[str, str]] = set()
         self.nodes: dict[tuple[str, str], _Node] = {}
         """By name and address; also those of other clusters, and those that are not installed."""
 
     def start_at(self, addresses: Sequence[str]) -> None:
         """Read these hosts, each given as HOST or NAME=HOST, and those of all members that they know."""
-        for given in addresses:
-            name, _, address = given.rpartition("=")
+        for host_spec in addresses:
+            name, _, address = host_spec.rpartition("=")
             host = self._hosts.connect(address)
             name = name or _only_node(host)
-            found = host.inventory(name)
-            if found.settings:  # the given address may be an alias
-                address = split_address(found.settings["advertise"])[0]
-            self.nodes[name, address] = _Node(name, host, found)
-            if not self._belongs(found):
+            inventory = host.inventory(name)
+            if inventory.settings:  # the given address may be an alias
+                address = split_address(inventory.settings["advertise"])[0]
+            self.nodes[name, address] = _Node(name, host, inventory)
+            if not self._belongs(inventory):
                 raise InstallError(
                     f"{name} lacks its data, or the hosts belong to different clusters; name one healthy host"
                 )
@@ -100,12 +101,12 @@ class _Survey:
 
     def _known_members(self) -> set[tuple[str, str]]:
         if recorded := self.recorded():
-            return {(name, each.host) for name, each in entries.to_members(recorded.entries()).items()}
-        return {each for node in self.own_nodes() for each in member_hosts(node.found.settings).items()}
+            return {(name, member.host) for name, member in entries.to_members(recorded.entries()).items()}
+        return {member for node in self.own_nodes() for member in member_hosts(node.found.settings).items()}
 
-    def _belongs(self, found: Inventory) -> bool:
+    def _belongs(self, inventory: Inventory) -> bool:
         first = next(iter(self.nodes.values())).found
-        return found.history.is_related(first.history) or found.is_member(first.token)
+        return inventory.history.is_related(first.history) or inventory.is_member(first.token)
 
     def own_nodes(self) -> list[_Node]:
         """The present and former members of this cluster."""
@@ -113,14 +114,14 @@ class _Survey:
 
     def recorded(self) -> History:
         """The merged histories of the hosts."""
-        return History(each for node in self.own_nodes() for each in node.found.history.generations)
+        return History(generation for node in self.own_nodes() for generation in node.found.history.generations)
 
     def history(self) -> History:
         """Like `recorded`, but with what versions before 0.13 have installed."""
-        found = {node.name: node.found for node in self.own_nodes()}
+        inventories = {node.name: node.found for node in self.own_nodes()}
         if recorded := self.recorded():
-            return recorded | takeover.unrecorded_changes(recorded, found)
-        return takeover.history_of(found)
+            return recorded | takeover.unrecorded_changes(recorded, inventories)
+        return takeover.history_of(inventories)
 
 
 def _only_node(host: Host) -> str:
@@ -134,10 +135,14 @@ def _only_node(host: Host) -> str:
 
 class _Adoption:
     def __init__(self, directory: Directory, survey: _Survey, report: Report) -> None:
-        self._directory, self._survey, self._report = directory, survey, report
+        self._directory = directory
+        self._survey = survey
+        self._report = report
         self._signer = directory.authorities()[0]
         # The directory as it was. The history of a new one is empty.
-        self._old_history, self._old_plan, self._old_entries = directory.history, directory.plan, directory.entries()
+        self._old_history = directory.history
+        self._old_plan = directory.plan
+        self._old_entries = directory.entries()
         self._old_installed = set(directory.state.installed)
 
     def run(self) -> Adopted:
@@ -145,16 +150,20 @@ class _Adoption:
         self._update(None)
         # Only now can a directory with a new CA, or with expired certificates, query the cluster.
         if (view := self._view()) is not None:
-            self._survey.visit({(each.name, split_address(each.peer)[0]) for each in view.members})
+            self._survey.visit({(member.name, split_address(member.peer)[0]) for member in view.members})
             self._update(view)
+
         members = self._installed_members(directory.plan)
-        issuers = {each.issuer for node in members.values() for each in read_certificates(node.found.certificate)}
+        issuers = {
+            certificate.issuer for node in members.values() for certificate in read_certificates(node.found.certificate)
+        }
         has_new_ca = bool(issuers - {self._signer.subject})
         for name, member in directory.plan.members.items():
             if name not in members and (has_new_ca or member.data_id == takeover.UNKNOWN_DATA_ID):
                 self._report(
                     f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
                 )
+
         self._report_changes()
         return Adopted(directory, has_new_ca)
 
@@ -172,17 +181,20 @@ class _Adoption:
 
     def _update(self, view: ClusterView | None) -> None:
         """Rewrite the directory, and make the members trust its CA."""
-        directory, history = self._directory, self._survey.history()
+        directory = self._directory
+        history = self._survey.history()
         wanted, token = self._without_pending_restore(history)
-        kept = self._changes_to_keep(history, wanted)
-        wanted = with_changes(wanted, kept)
+        kept_changes = self._changes_to_keep(history, wanted)
+        wanted = with_changes(wanted, kept_changes)
         wanted = with_changes(wanted, dict.fromkeys(entries.dropped_authorities(history)))
+
         signer = entries.authority_name(self._signer)
         if wanted.get(entries.SIGNER) != signer or signer not in wanted:
             raise InstallError(
                 f"the CA of {directory.path} has been replaced, and the key of the new one is on no host. Use a copy "
                 "of the directory that has it. If that is lost, move this one away, and repeat this command"
             )
+
         plan = entries.to_plan(wanted, token)
         self._complete_members(plan, view)
         plan.check()
@@ -192,12 +204,14 @@ class _Adoption:
         elif directory.previous_software is None:
             directory.state.upgrade = "none"  # a hold on the hosts has become a setting of the plan
         self._replace_plan(plan, view)
+
         directory.set_authorities(entries.to_authorities(wanted))
         for name in plan.members:
             self._update_certificate(name, wanted)
         directory.issue_client_certificates()
+
         # Kept changes keep their time, or they would override later ones on a host that is down now.
-        directory.history = history | (self._old_history - history).restricted_to({*kept, entries.SOFTWARE})
+        directory.history = history | (self._old_history - history).restricted_to({*kept_changes, entries.SOFTWARE})
         directory.write()
         for node in self._installed_members(plan).values():
             if node.host.call("trust", node.name, self._signer.pem):
@@ -209,15 +223,20 @@ class _Adoption:
         """The plan of `history`, and its token. If another copy has recorded a restore but installed it on no host,
         only that copy has its backup and its token, so the plan goes back to the cluster that the hosts have.
         """
-        known = [self._old_plan.token, *(node.found.token for node in self._survey.nodes.values())]
-        tokens = {summary.digest(token): token for token in known}
+        known_tokens = [self._old_plan.token, *(node.found.token for node in self._survey.nodes.values())]
+        tokens = {summary.digest(token): token for token in known_tokens}
         wanted = history.entries()
-        restores = [number for number, each in enumerate(history.generations) if number and CLUSTER in each.changes]
+        # Generation 0 creates the cluster. Any later one that changes CLUSTER is a restore.
+        restores = [
+            number for number, generation in enumerate(history.generations) if number and CLUSTER in generation.changes
+        ]
+
         while wanted[CLUSTER] not in tokens:
-            members = {(name, each.host) for name, each in entries.to_members(wanted).items()}
+            members = {(name, member.host) for name, member in entries.to_members(wanted).items()}
             if not restores or not members <= self._survey.nodes.keys():
                 addresses = ", ".join(sorted(address for _, address in members))
                 raise InstallError(f"no present member was found; repeat this command when ssh reaches {addresses}", 3)
+
             number = restores.pop()
             before = history.up_to(number).entries()
             names = [name for name in history.generations[number].changes if entries.kind_of(name) in _RESTORED]
@@ -235,25 +254,27 @@ class _Adoption:
         kinds = ["CA", entries.SIGNER]
         if self._old_entries[CLUSTER] == wanted[CLUSTER]:
             kinds += ["port", "member", "setting", "certificate"]
-        kept = {}
+
+        kept_changes = {}
         for name, value in changes_between(base, self._old_entries).items():
             kind = entries.kind_of(name)
             drops_ca = kind == "CA" and value is None
             if kind in kinds and not drops_ca and wanted.get(name) == base.get(name):
-                kept[name] = value
-        return kept
+                kept_changes[name] = value
+        return kept_changes
 
     def _complete_members(self, plan: Plan, view: ClusterView | None) -> None:
         """Give `plan` the members of `view`, and read from their hosts those that no history describes."""
         if view is not None:
-            actual = {each.name: split_address(each.peer)[0] for each in view.members}
-            plan.members = {name: each for name, each in plan.members.items() if actual.get(name) == each.host}
+            actual = {member.name: split_address(member.peer)[0] for member in view.members}
+            plan.members = {name: member for name, member in plan.members.items() if actual.get(name) == member.host}
             for each in view.members:
                 if each.name not in plan.members:
                     member = plan.members[each.name] = Member(actual[each.name], "join")
                     if each.voter or each.reachable:  # otherwise it has been added, and not yet installed
                         member.data_id = takeover.UNKNOWN_DATA_ID
-        voting = {each.name for each in view.members if each.voter and each.reachable} if view else set()
+
+        voting = {member.name for member in view.members if member.voter and member.reachable} if view else set()
         for name, node in self._installed_members(plan).items():
             if plan.members[name].data_id == takeover.UNKNOWN_DATA_ID:
                 takeover.add_member(plan, name, node.found)
@@ -266,11 +287,12 @@ class _Adoption:
             if name not in plan.members or plan.members[name].host != member.host:
                 directory.retire(name, member)
         directory.plan = plan
+
         # Members from another copy count as installed, so that none of them is started a second time without data.
-        learners = {each.name for each in view.members if not each.voter} if view else set()
-        voters = {member.data_id for name, member in plan.members.items() if name not in learners}
-        own = {member.data_id for member in self._old_plan.members.values()}
-        directory.state.installed = self._old_installed | (voters - own)
+        learners = {member.name for member in view.members if not member.voter} if view else set()
+        voter_data_ids = {member.data_id for name, member in plan.members.items() if name not in learners}
+        old_data_ids = {member.data_id for member in self._old_plan.members.values()}
+        directory.state.installed = self._old_installed | (voter_data_ids - old_data_ids)
 
     def _installed_members(self, plan: Plan) -> dict[str, _Node]:
         nodes = (self._survey.nodes.get((name, member.host)) for name, member in plan.members.items())
@@ -284,6 +306,7 @@ class _Adoption:
             return None
         if own is not None and own.digest == digest:
             return own
+
         for node in self._survey.own_nodes():
             if stored := node.host.call("previous_software", node.name, digest):
                 return msgspec.json.decode(stored, type=Software)
@@ -304,6 +327,7 @@ class _Adoption:
         own = directory.certificates().get(name)
         if own is not None and is_wanted(own.pem) and directory.has_key_pair(f"node-{name}"):
             return
+
         node = self._installed_members(directory.plan).get(name)
         if node is not None and is_wanted(node.found.certificate):
             directory.store_certificate(name, node.found.certificate, node.host.call("private_key", name))
@@ -311,16 +335,19 @@ class _Adoption:
             directory.issue_certificate(name)
 
     def _report_changes(self) -> None:
-        directory, history = self._directory, self._survey.history()
+        directory = self._directory
+        history = self._survey.history()
         new = directory.entries()
         if new[CLUSTER] != history.entries()[CLUSTER]:
             self._report("warning: another copy has begun a restore that no host has installed; this copy cancels it")
         if not self._old_history:
             return
+
         base = entries.common_base(self._old_history, history)
         unapplied = changes_between(base, self._old_entries)
         unapplied.pop(entries.SOFTWARE, None)  # it follows the installed kv
         discarded = {name: value for name, value in unapplied.items() if new.get(name) != value}
+
         if lines := entries.describe(self._old_entries, new):
             self._report(f"changed in {directory.path}:{lines}")
         if lines := entries.describe(new, with_changes(new, discarded)):

@@ -56,8 +56,11 @@ def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) 
 
 class _Run:
     def __init__(self, directory: Directory, options: Options, report: Report) -> None:
-        self._directory, self._options, self._report = directory, options, report
-        self._members, self._state = directory.plan.members, directory.state
+        self._directory = directory
+        self._options = options
+        self._report = report
+        self._members = directory.plan.members
+        self._state = directory.state
         self._hosts: dict[str, Host] = {}
         """The sessions of the members that can be reached, by name."""
         self._found: dict[str, Inventory] = {}
@@ -77,6 +80,7 @@ class _Run:
         if not self._options.force:
             self._check_members()
             self._check_certificates()
+
         self._choose_software()
         changed = self._compare()
         if self._options.dry_run:
@@ -84,6 +88,7 @@ class _Run:
                 self._report("then finalize the upgrade: restart each node without its hold, if it has one")
             self._require_all_hosts()
             return
+
         self._confirm_replacement()
         self._directory.write()
         self._install(changed)
@@ -91,6 +96,7 @@ class _Run:
         self._wait_for("not every member is a ready voter", self._health_problems)
         if self._finalizes():
             self._finalize()
+
         self._state.former_members.clear()
         self._directory.write()
         self._record()
@@ -101,33 +107,38 @@ class _Run:
 
     def _connect(self, hosts: Hosts) -> None:
         current = {(name, member.host) for name, member in self._members.items()}
-        former = [each for each in self._state.former_members if (each.name, each.host) not in current]
-        sessions, machines = self._open_sessions(hosts, {host for _, host in current}, {each.host for each in former})
-        self._hosts = {name: sessions[each.host] for name, each in self._members.items() if each.host in sessions}
+        former_members = [member for member in self._state.former_members if (member.name, member.host) not in current]
+        sessions, machines = self._open_sessions(
+            hosts, {host for _, host in current}, {member.host for member in former_members}
+        )
+        self._hosts = {name: sessions[member.host] for name, member in self._members.items() if member.host in sessions}
         for name, other in combinations(self._hosts, 2):
             if self._hosts[name] is self._hosts[other]:
                 raise InstallError(f"{name} and {other} are on the same machine", 2)
-        for each in former:
-            if (host := sessions.get(each.host)) is None:
-                self._report_left_behind(each)
-            elif host is not self._hosts.get(each.name):
-                self._former[each] = host
+
+        for former in former_members:
+            if (host := sessions.get(former.host)) is None:
+                self._report_left_behind(former)
+            elif host is not self._hosts.get(former.name):
+                self._former[former] = host
+
         if not self._options.dry_run:
             for host in machines:
                 with self._tolerating_former_host(host):
                     host.call("lock")
+
         self._found = {name: self._read_inventory(name, host) for name, host in self._hosts.items()}
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
-        for each, host in self._each_former():
+        for former, host in self._each_former():
             with self._tolerating_former_host(host):
-                if not self._is_still_installed(each, self._read_inventory(each.name, host)):
-                    del self._former[each]
+                if not self._is_still_installed(former, self._read_inventory(former.name, host)):
+                    del self._former[former]
 
     def _read_inventory(self, name: str, host: Host) -> Inventory:
-        found = host.inventory(name)
-        if (history := found.history).is_related(self._directory.history):
+        inventory = host.inventory(name)
+        if (history := inventory.history).is_related(self._directory.history):
             self._histories[f"{name}={host.address}"] = history
-        return found
+        return inventory
 
     def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> tuple[dict[str, Host], list[Host]]:
         """The sessions of the machines that can be reached: by address, of which a machine may have several, and in
@@ -148,7 +159,7 @@ class _Run:
 
     def _each_former(self) -> Iterator[tuple[FormerMember, Host]]:
         """The former members that are still installed. Those that are dropped during the iteration are skipped."""
-        return ((each, self._former[each]) for each in list(self._former) if each in self._former)
+        return ((former, self._former[former]) for former in list(self._former) if former in self._former)
 
     @contextmanager
     def _tolerating_former_host(self, host: Host) -> Iterator[None]:
@@ -159,18 +170,18 @@ class _Run:
             if host in self._hosts.values():
                 raise
             self._report(str(error))
-            for each, its_host in self._each_former():
+            for former, its_host in self._each_former():
                 if its_host is host:
-                    del self._former[each]
-                    self._report_left_behind(each)
+                    del self._former[former]
+                    self._report_left_behind(former)
 
     def _report_left_behind(self, former: FormerMember) -> None:
         self._report(f"{former.host}: the former member {former.name} may still be installed; wipe that host")
 
-    def _is_still_installed(self, former: FormerMember, found: Inventory) -> bool:
+    def _is_still_installed(self, former: FormerMember, inventory: Inventory) -> bool:
         # After a restore or a replacement that was never applied, the host has earlier data than `former` names.
         earlier = self._state.installed - {member.data_id for member in self._members.values()}
-        return bool(found.settings) and (not found.data_id or found.data_id in {former.data_id, *earlier})
+        return bool(inventory.settings) and (not inventory.data_id or inventory.data_id in {former.data_id, *earlier})
 
     def _require_all_hosts(self) -> None:
         if missing := [name for name in self._members if name not in self._hosts]:
@@ -190,24 +201,31 @@ class _Run:
         return any(member.origin == "restore" and self._is_new(name) for name, member in self._members.items())
 
     def _has_trusted_certificate(self, name: str) -> bool:
-        trusted = {each.subject for each in self._directory.authorities()}
-        return all(each.issuer in trusted for each in read_certificates(self._found[name].certificate))
+        trusted = {authority.subject for authority in self._directory.authorities()}
+        return all(certificate.issuer in trusted for certificate in read_certificates(self._found[name].certificate))
 
     # -- guards that need more than one host
 
     def _recorded(self) -> History:
-        return History(each for history in self._histories.values() for each in history.generations)
+        return History(generation for history in self._histories.values() for generation in history.generations)
 
     def _check_history(self) -> None:
         """Refuse an outdated copy, also with --force: updating it is always possible, and loses nothing."""
-        own, recorded = self._directory.history, self._recorded()
+        own = self._directory.history
+        recorded = self._recorded()
         if ahead := [node for node, history in self._histories.items() if not own.contains(history)]:
             changes = entries.describe(entries.common_base(own, recorded), recorded.entries())
             generations = f"it is based on generation {len(own & recorded)}, and the hosts have {len(recorded)}"
             raise self._outdated(generations + changes, ahead)
-        members = {name: found for name, found in self._found.items() if found.is_member(self._directory.plan.token)}
+
+        members = {
+            name: inventory
+            for name, inventory in self._found.items()
+            if inventory.is_member(self._directory.plan.token)
+        }
         if members and not recorded and (changes := takeover.later_changes(own, members)):
             raise self._outdated(f"the hosts were changed later{changes}")
+
         planned = own.extended_to(self._directory.entries())
         if recorded and (unrecorded := takeover.unrecorded_changes(planned, members)):
             changes = entries.describe(planned.entries(), (planned | unrecorded).entries())
@@ -226,17 +244,20 @@ class _Run:
                 guards.check_not_expired(owner, certificates[owner].expires.timestamp())
 
     def _check_data(self) -> None:
-        for name, found in self._found.items():
+        for name, inventory in self._found.items():
             if self._is_new(name) or self._had_data(name):
                 continue
-            if found.data_id:
+            if inventory.data_id:
                 raise InstallError(
                     f"{name} has other data than the plan says. If another copy of the directory has begun a restore "
                     "or a replacement, finish it there, or repeat it here. Otherwise: kv cluster adopt HOST"
                 )
             raise InstallError(guards.lost_data_message(name))
-        moves = self._restores() and all(found.data_id is None for found in self._found.values())
-        if moves and not self._options.replace_data and (serving := self._serving_former_members()):
+
+        restores_on_new_hosts = self._restores() and all(
+            inventory.data_id is None for inventory in self._found.values()
+        )
+        if restores_on_new_hosts and not self._options.replace_data and (serving := self._serving_former_members()):
             raise InstallError(
                 f"this restore is on new hosts, and would shut down the healthy cluster of {', '.join(serving)}. If "
                 "that is intended, add --replace-data. To rehearse a restore, see docs/operations/backups.md"
@@ -244,16 +265,17 @@ class _Run:
 
     def _serving_former_members(self) -> list[str]:
         serving = []
-        for each, host in self._each_former():
+        for former, host in self._each_former():
             with self._tolerating_former_host(host):
-                if host.call("not_ready", each.name) is None:
-                    serving.append(each.name)
+                if host.call("not_ready", former.name) is None:
+                    serving.append(former.name)
         return serving
 
     def _confirm_replacement(self) -> None:
         confirm = self._options.confirm
         if confirm is None or self._options.replace_data or not self._restores():
             return
+
         serving = [name for name in filter(self._is_new, self._hosts) if not self._hosts[name].call("not_ready", name)]
         serving += self._serving_former_members()
         cluster = f"the cluster of {self._directory.path} ({', '.join(serving)})"
@@ -271,25 +293,33 @@ class _Run:
     def _check_certificates(self) -> None:
         """While certificates are replaced, each node must accept the old and the new ones of all others."""
         signer = self._directory.authorities()[0].subject
-        in_use = {each.subject for each in entries.to_authorities(self._recorded().entries())}
+        recorded_cas = {authority.subject for authority in entries.to_authorities(self._recorded().entries())}
         for name in filter(self._had_data, self._hosts):
-            found = self._found[name]
-            if in_use and any(each.issuer not in in_use for each in read_certificates(found.certificate)):
+            inventory = self._found[name]
+            if recorded_cas and any(
+                certificate.issuer not in recorded_cas for certificate in read_certificates(inventory.certificate)
+            ):
                 continue  # it was down while its CA was dropped, so the others refuse it already
-            trusts_new = not found.ca or signer in {each.subject for each in read_certificates(found.ca)}
+
+            trusts_new = not inventory.ca or signer in {
+                authority.subject for authority in read_certificates(inventory.ca)
+            }
             if not trusts_new or not self._has_trusted_certificate(name):
                 raise InstallError(
                     f"{name} and the nodes with new certificates would refuse each other. Apply each step of replacing "
                     "the CA (docs/operations/tls.md) before the next. 'kv cluster adopt HOST' makes them trust both CAs"
                 )
-            if any(each.issuer != signer for each in read_certificates(found.certificate)):
+            if any(certificate.issuer != signer for certificate in read_certificates(inventory.certificate)):
                 self._require_all_hosts()
 
     def _may_replace_data(self, name: str) -> bool:
         """Whether the directory calls for new data on this host, and the present data is from the same cluster."""
-        origin, found = self._members[name].origin, self._found[name]
+        origin = self._members[name].origin
+        inventory = self._found[name]
         # An uninstalled member has no certificate, and nor has a node that was set up without a bundle.
-        is_own = self._has_trusted_certificate(name) if found.certificate else found.data_id in self._state.installed
+        is_own = (
+            self._has_trusted_certificate(name) if inventory.certificate else inventory.data_id in self._state.installed
+        )
         if origin == "first" or not self._is_new(name) or not is_own:
             return False
         return origin == "restore" or self._hosts[name].call("not_ready", name) is not None
@@ -297,18 +327,23 @@ class _Run:
     # -- the comparison
 
     def _choose_software(self) -> None:
-        directory, request = self._directory, self._options.request
+        directory = self._directory
+        request = self._options.request
         upgraded = [name for name in self._hosts if self._had_data(name)]
         if request == "hold" and self._restores():  # a restored cluster would otherwise begin at the newest level
-            upgraded = [name for name, found in self._found.items() if found.settings]
-        known = {each.digest: each for each in (directory.previous_software, directory.own_software) if each}
-        running = {self._found[name].wheel_digest: name for name in upgraded}
+            upgraded = [name for name, inventory in self._found.items() if inventory.settings]
+
+        software_by_digest = {
+            software.digest: software for software in (directory.previous_software, directory.own_software) if software
+        }
+        member_by_digest = {self._found[name].wheel_digest: name for name in upgraded}
         others = [
-            known.get(digest) or self._software_of(name)
-            for digest, name in running.items()
+            software_by_digest.get(digest) or self._software_of(name)
+            for digest, name in member_by_digest.items()
             if digest not in ("", directory.own_software.digest)
         ]
-        holds = {name: upgrade.hold_of(found.settings) for name, found in self._found.items()}
+
+        holds = {name: upgrade.hold_of(inventory.settings) for name, inventory in self._found.items()}
         observed = upgrade.Observed(
             recorded=entries.to_upgrade(self._recorded().entries()),
             other_software=others,
@@ -332,7 +367,7 @@ class _Run:
         changed = []
         for name, host in self._hosts.items():
             replace_data = self._options.replace_data or self._may_replace_data(name)
-            leaving = [each.name for each in self._former if self._former[each] is host]
+            leaving = [former.name for former in self._former if self._former[former] is host]
             with tempfile.TemporaryFile(dir=self._directory.path) as file:
                 self._directory.write_bundle(file, name)
                 arguments = (file.tell(), replace_data, self._options.force, leaving)
@@ -340,8 +375,9 @@ class _Run:
             self._report_differences(name, changes.lines)
             if changes.lines:
                 changed.append(name)
-        for each in self._former:
-            self._report_differences(each.name, [f"uninstall this former member from {each.host}"])
+
+        for former in self._former:
+            self._report_differences(former.name, [f"uninstall this former member from {former.host}"])
         return changed
 
     def _report_differences(self, name: str, lines: list[str]) -> None:
@@ -352,9 +388,9 @@ class _Run:
     def _record(self) -> None:
         for name, host in self._hosts.items():
             host.record(name, self._directory.history, self._directory.previous_software)
-        for each, host in self._each_former():
+        for former, host in self._each_former():
             with self._tolerating_former_host(host):
-                host.record(each.name, self._directory.history)
+                host.record(former.name, self._directory.history)
 
     def _install(self, names: list[str]) -> None:
         for name in names:
@@ -362,16 +398,19 @@ class _Run:
         self._record()
         for name in names:
             self._hosts[name].call("install_certificates")
-        for each, host in self._each_former():
-            self._report(f"{host.address}: uninstall {each.name}; its data stays in /var/lib/kvstore/{each.name}")
+
+        for former, host in self._each_former():
+            self._report(f"{host.address}: uninstall {former.name}; its data stays in /var/lib/kvstore/{former.name}")
             with self._tolerating_former_host(host):
-                host.call("uninstall", each.name, host in self._hosts.values())
+                host.call("uninstall", former.name, host in self._hosts.values())
         self._former.clear()
+
         # All at once, so that a replaced cluster acknowledges no write after the new one has begun.
         for name in names:
             if self._is_new(name) and self._found[name].data_id is not None:
                 self._report(f"{self._hosts[name].address}: stop the node whose data is replaced")
                 self._hosts[name].call("stop", name)
+
         waiting = list(names)
         while waiting:
             waiting.remove(name := self._next_of(waiting))
@@ -388,16 +427,18 @@ class _Run:
     def _activate(self, name: str) -> None:
         host = self._hosts[name]
         is_guarded = Changes(*host.call("changes")).stops_node and not self._options.force
-        answered = is_guarded and self._directory.view(name) is not None
+        answered_before = is_guarded and self._directory.view(name) is not None
         if is_guarded:
             guards.check_majority(name, len(self._members), self._voters)
         self._check_expiry()
+
         host.call("activate")
         # A node can be ready on its host, and yet closed to clients by its address or its TLS settings.
-        if answered and self._directory.view(name, wait_s=limits.MAJORITY_WAIT_S) is None:
+        if answered_before and self._directory.view(name, wait_s=limits.MAJORITY_WAIT_S) is None:
             raise InstallError(
                 f"{name} no longer answers this machine; if that is intended, add --force.\n{host.call('roll_back')}"
             )
+
         self._state.installed.add(self._members[name].data_id)
         self._directory.save_state()
 
@@ -406,9 +447,10 @@ class _Run:
         not_ready: dict[str, str | None] = dict.fromkeys(self._members, UNREACHABLE)
         unhealthy = {}
         if (view := self._directory.view()) is not None:
-            voters = [each for each in view.members if each.voter]
-            not_ready = {each.name: each.not_ready if each.reachable else UNREACHABLE for each in voters}
+            voters = [member for member in view.members if member.voter]
+            not_ready = {member.name: member.not_ready if member.reachable else UNREACHABLE for member in voters}
             unhealthy = unhealthy_members(view)
+
         not_ready |= {name: host.call("not_ready", name) for name, host in self._hosts.items() if name in not_ready}
         return {name: Health(why is None, why or unhealthy.get(name)) for name, why in not_ready.items()}
 
@@ -417,14 +459,14 @@ class _Run:
     def _health_problems(self) -> list[str]:
         problems = [f"{name}: {why}" for name, host in self._hosts.items() if (why := host.call("not_ready", name))]
         if not problems and (view := self._directory.view()) is not None:
-            problems = [f"{each.name} is still a learner" for each in view.members if not each.voter]
+            problems = [f"{member.name} is still a learner" for member in view.members if not member.voter]
         return problems
 
     def _wait_for(self, failure: str, problems: Callable[[], list[str]]) -> None:
         deadline_s = time.monotonic() + limits.NODE_UNREADY_S_MAX
-        while found := problems():
+        while remaining := problems():
             if time.monotonic() >= deadline_s:
-                raise InstallError(f"{failure}: {'; '.join(found)}")
+                raise InstallError(f"{failure}: {'; '.join(remaining)}")
             time.sleep(limits.POLL_S)
 
     def _finalizes(self) -> bool:
@@ -440,6 +482,7 @@ class _Run:
         self._state.upgrade = "none"
         if holds == [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]:
             return
+
         self._report("all nodes are ready; finalize the upgrade")
         directory.write()
         self._install(self._compare())
@@ -467,7 +510,8 @@ class _Run:
         self._report(f"all hosts match {directory.path}; ready: {', '.join(self._members)}")
 
     def _report_hold(self) -> None:
-        level, previous = self._directory.feature_level(), self._directory.previous_software
+        level = self._directory.feature_level()
+        previous = self._directory.previous_software
         if level is not None and previous is not None and level > previous.feature_level:
             self._report(f"warning: the feature level is {level} already. Remove the hold: kv cluster apply --finalize")
         else:

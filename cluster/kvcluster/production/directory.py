@@ -91,7 +91,8 @@ class Directory:
     """
 
     def __init__(self, path: Path, plan: Plan) -> None:
-        self.path, self.plan = path, plan
+        self.path = path
+        self.plan = plan
         self.plan_file = path / PLAN_FILE
         self.profile = path / "admin.toml"
         self.prometheus = path / "prometheus" / "prometheus.yml"
@@ -100,6 +101,7 @@ class Directory:
         self._backup = path / "restore.kvsnap"
         self._state_file = path / "state.json"
         self._previous_software_file = path / "previous-software.json"
+
         self.state = _read_file(self._state_file, state.State, state.FORMAT) or state.State()
         self.previous_software = _read_file(self._previous_software_file, Software, None)
         self._history_file = path / manifest.HISTORY_FILE
@@ -112,6 +114,7 @@ class Directory:
             raise PlanError(f"{path} already belongs to a cluster; give another --dir")
         if path.exists() and any(path.iterdir()):
             raise PlanError(f"{path} is not empty; remove it, or give another --dir")
+
         directory = cls(path, plan)
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         secret_files.mark_new_folder(path)
@@ -141,6 +144,7 @@ class Directory:
         directory._load_history()
         if not directory.history.is_related(recorded):
             raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
+
         if plan is None:
             directory.plan = entries.to_plan(entries.common_base(directory.history, recorded), token)
         if not directory.ca_file.exists():
@@ -163,7 +167,7 @@ class Directory:
             return History.decode(self._history_file.read_text(encoding="utf-8-sig"))
         except FileNotFoundError:
             # From before 0.13. Equal copies get the same generation, so that either can continue it.
-            written_s = [each.written_s for name in self.plan.members if (each := self._bundled_manifest(name))]
+            written_s = [bundled.written_s for name in self.plan.members if (bundled := self._bundled_manifest(name))]
             return History.starting_with(self.entries(), max(written_s, default=0.0))
         except ValueError as error:
             raise PlanError(
@@ -212,10 +216,13 @@ class Directory:
 
     def node_settings(self, name: str) -> dict[str, Any]:
         """A member's settings: those of the plan, adjusted for an upgrade or its rollback."""
-        settings, previous = self.plan.node_settings(name), self.previous_software
+        settings = self.plan.node_settings(name)
+        previous = self.previous_software
         if previous is None or self.state.upgrade == "none":
             return settings
+
         if self.state.upgrade == "rolled_back":
+            # The previous version would refuse settings that it does not know.
             return {key: value for key, value in settings.items() if key in previous.settings}
         if previous.feature_level < (parse_settings(settings).feature_level_max or LEVEL):
             settings[HOLD_SETTING] = str(previous.feature_level)
@@ -259,7 +266,7 @@ class Directory:
 
     def certificates(self) -> dict[str, authority.Certificate]:
         """The members' certificates by name, without missing and damaged ones."""
-        return {name: each for name, each in self._issued("node").items() if name in self.plan.members}
+        return {name: certificate for name, certificate in self._issued("node").items() if name in self.plan.members}
 
     def client_certificates(self) -> dict[str, authority.Certificate]:
         """The certificates of OWN_USERS, and those that `kv cert client` has issued to applications, by user."""
@@ -304,7 +311,9 @@ class Directory:
 
     def set_authorities(self, authorities: Sequence[authority.Certificate]) -> None:
         """Trust exactly these CAs. The directory must have the key of the first one."""
-        _write_file(self.ca_file, "".join(dict.fromkeys(each.pem for each in authorities)).encode(), 0o644)
+        _write_file(
+            self.ca_file, "".join(dict.fromkeys(certificate.pem for certificate in authorities)).encode(), 0o644
+        )
 
     # -- the running cluster
 
@@ -335,7 +344,8 @@ class Directory:
 
         tasks = Tasks("cluster queries")
         queries = [tasks.start(query(endpoint), awaited=True) for endpoint in self.plan.endpoints()]
-        view, errors = None, []
+        view = None
+        errors = []
         for next_view in asyncio.as_completed(queries):
             try:
                 view = await next_view
@@ -344,17 +354,18 @@ class Directory:
                 continue
             if view.node == view.leader:
                 break
+
         tasks.cancel()
         await asyncio.gather(*queries, return_exceptions=True)
         if view is None:
             # A node's refusal says more than a failure to connect.
-            raise next((each for each in errors if isinstance(each, KvError)), errors[0])
+            raise next((failure for failure in errors if isinstance(failure, KvError)), errors[0])
         return view
 
     def feature_level(self) -> int | None:
         """The cluster's feature level; None without a quorum."""
         answers = self._query((), lambda client: client.settings())
-        return max((int(each["feature_level"]) for each in answers), default=None)
+        return max((int(answer["feature_level"]) for answer in answers), default=None)
 
     def _query(self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
         async def query_one(name: str) -> T | None:
@@ -366,7 +377,7 @@ class Directory:
 
         async def query_all() -> list[T]:
             answers = await asyncio.gather(*map(query_one, names or self.plan.members))
-            return [each for each in answers if each is not None]
+            return [answer for answer in answers if answer is not None]
 
         return asyncio.run(query_all())
 
@@ -376,10 +387,10 @@ class Directory:
         """Raises PlanError if a node would refuse its settings, or would trust a CA that was dropped."""
         self.plan.check()
         dropped = entries.dropped_authorities(self.history)
-        for each in self.authorities():
-            if entries.authority_name(each) in dropped:
+        for certificate in self.authorities():
+            if entries.authority_name(certificate) in dropped:
                 raise PlanError(
-                    f"{self.ca_file} has {each.subject}, which was dropped. To trust the same CAs as the hosts: "
+                    f"{self.ca_file} has {certificate.subject}, which was dropped. To trust the same CAs as the hosts: "
                     "kv cluster adopt HOST"
                 )
 
@@ -393,14 +404,17 @@ class Directory:
         if self.state.restore is not None and not self._is_pending(self.state.restore):
             self._backup.unlink(missing_ok=True)
             self.state.restore = None
+
         if self.previous_software is not None:
             _write_file(self._previous_software_file, msgspec.json.encode(self.previous_software))
         self.save_state()
         _write_file(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
+
         # After the plan: an old plan with an adopted history would look like the intention to undo that history.
         software = f"{self.software}, build {self.software.digest[:8]}"
         self.history = self.history.extended_to(self.entries() | {entries.SOFTWARE: software})
         _write_file(self._history_file, self.history.encode().encode())
+
         for name in self.plan.members:
             with replacing(self.bundle(name), mode=0o600) as file:
                 self.write_bundle(file, name)
@@ -422,7 +436,8 @@ class Directory:
 
     def write_bundle(self, file: IO[bytes], name: str) -> None:
         """Write a member's bundle to `file`. It does not contain the CA's key."""
-        member, settings = self.plan.members[name], self.node_settings(name)
+        member = self.plan.members[name]
+        settings = self.node_settings(name)
         certificate, key = authority.paths(self._ca, f"node-{name}")
         files: dict[str, bytes | Path] = {
             manifest.CA_FILE: self.ca_file,
@@ -431,6 +446,7 @@ class Directory:
             manifest.HISTORY_FILE: self.history.encode().encode(),
             manifest.TOKEN_FILE: f"{self.plan.token}\n".encode(),
         }
+
         restore = self.state.restore if self._needs_backup(member) else None
         if restore is not None:
             if not self._backup.exists():
@@ -438,6 +454,7 @@ class Directory:
             client = authority.paths(self._ca, f"client-{METRICS_USER}")
             files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in client)
             files[manifest.BACKUP_FILE] = self._backup
+
         description = manifest.Manifest(
             name=name,
             origin=member.origin,
@@ -455,8 +472,10 @@ class Directory:
         """Whether the present cluster has a quorum, and a restore onto `hosts` could fence it from new hosts alone."""
         restored = deepcopy(self.plan)
         restored.start_from_backup(hosts)
-        new = {each.host for each in restored.members.values()} - {each.host for each in self.plan.members.values()}
-        return len(new) > len(restored.members) // 2 and self.feature_level() is not None
+        new_hosts = {member.host for member in restored.members.values()} - {
+            member.host for member in self.plan.members.values()
+        }
+        return len(new_hosts) > len(restored.members) // 2 and self.feature_level() is not None
 
     def prepare_restore(self, backup: Path, last_index: int, hosts: Sequence[str]) -> Path:
         """Write bundles that start a new cluster from `backup`, which ends at the log entry `last_index`. The new
@@ -465,13 +484,16 @@ class Directory:
         """
         if self.state.restore is None and self._backup.exists():
             raise PlanError(f"{self._backup} would be replaced, and deleted after the restore; rename it first")
+
         former = self.plan.members
         self.plan.start_from_backup(hosts)
         self.plan.check()
+
         copy = self.path / f"cluster-until-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
         _write_file(copy, self.plan_file.read_bytes())
         with backup.open("rb") as source, replacing(self._backup, mode=0o600) as target:
             shutil.copyfileobj(source, target)
+
         for name, member in former.items():
             if name not in self.plan.members or self.plan.members[name].host != member.host:
                 self.retire(name, member)
@@ -516,6 +538,7 @@ class Directory:
         ):
             _write_file(folder / name, source.read_bytes(), 0o644)
         _write_file(folder / "kvstore-client-key.pem", key.read_bytes())
+
         targets = [{"targets": [str(self.plan.address(name, "http")) for name in self.plan.members]}]
         _write_file(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
         if not self.prometheus.exists():  # the operator adds an Alertmanager to it

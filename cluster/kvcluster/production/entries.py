@@ -59,8 +59,8 @@ def to_members(entries: Entries) -> dict[str, Member]:
 
 def data_ids(history: History) -> set[str]:
     """The data ids of all present and former members."""
-    changes = (with_changes({}, each.changes) for each in history.generations)
-    return {member.data_id for each in changes for member in to_members(each).values()}
+    entries_by_generation = (with_changes({}, generation.changes) for generation in history.generations)
+    return {member.data_id for entries in entries_by_generation for member in to_members(entries).values()}
 
 
 def to_plan(entries: Entries, token: str) -> Plan:
@@ -79,8 +79,8 @@ def to_plan(entries: Entries, token: str) -> Plan:
 def from_certificates(certificates: Mapping[str, Certificate]) -> Entries:
     """The entries for the certificates of members. Their values sort by expiry."""
     return {
-        f"certificate {name}": f"expires {each.expires:%Y-%m-%d %H:%M:%S} ({_fingerprint(each)})"
-        for name, each in certificates.items()
+        f"certificate {name}": f"expires {certificate.expires:%Y-%m-%d %H:%M:%S} ({_fingerprint(certificate)})"
+        for name, certificate in certificates.items()
     }
 
 
@@ -91,13 +91,15 @@ def authority_name(authority: Certificate) -> str:
 
 def from_authorities(authorities: Sequence[Certificate]) -> Entries:
     """The entries for the trusted CAs, of which the first one issues certificates."""
-    return {authority_name(each): each.pem for each in authorities} | {SIGNER: authority_name(authorities[0])}
+    return {authority_name(authority): authority.pem for authority in authorities} | {
+        SIGNER: authority_name(authorities[0])
+    }
 
 
 def to_authorities(entries: Entries) -> list[Certificate]:
     """The inverse of `from_authorities`."""
     authorities = read_certificates("".join(of_kind(entries, "CA").values()))
-    return sorted(authorities, key=lambda each: authority_name(each) != entries[SIGNER])
+    return sorted(authorities, key=lambda authority: authority_name(authority) != entries[SIGNER])
 
 
 def dropped_authorities(history: History) -> set[str]:

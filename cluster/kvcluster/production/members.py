@@ -34,6 +34,7 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
             f"{name} is the only member in {directory.path}. If the cluster has others, update the directory first: "
             + directory.adopt_command(f"{name}={former.host}")
         )
+
     lost = await _remove_from_cluster(directory, client, name, force=force)
     del directory.plan.members[name]
     directory.retire(name, former)
@@ -46,12 +47,14 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
     NAME=HOST; if it is None, the new member runs on the same host.
     """
     plan = directory.plan
-    former, address = plan.member(old), plan.address(old, "http")
+    former = plan.member(old)
+    address = plan.address(old, "http")
     del plan.members[old]
     name = plan.add(member_spec or f"{old}={former.host}", "join")
     if plan.members[name].host == former.host:  # on another host, its addresses and paths may not exist
         plan.members[name].settings = former.settings
     plan.check()
+
     if any(member.name == old and member.reachable for member in (await directory.current_view()).members):
         raise MembershipRefused(
             f"{old} is running. To move it without losing redundancy: kv cluster add HOST, kv cluster apply, then "
@@ -60,6 +63,7 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
     if name == old and await _accepts_connections(address):
         # It would be taken for the new member, whose installation would then move that directory aside.
         raise MembershipRefused(f"a node still runs at {address}; stop it there: systemctl disable --now kvstore@{old}")
+
     await _remove_from_cluster(directory, client, old, force=True)
     await _add_to_cluster(directory, client, name)
     directory.retire(old, former)
@@ -84,6 +88,7 @@ async def _add_to_cluster(directory: Directory, client: AsyncClient, name: str) 
         await client.add_user(name)
     elif user["password"] or user["roles"]:
         raise PlanError(f"the node's certificate would log in as the user {name}; give another name as NAME=HOST")
+
     if (name, peer) not in [(member.name, member.peer) for member in (await directory.current_view()).members]:
         await client.add_member(name, peer)
 

@@ -119,6 +119,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
             raise PlanError(f"{member_spec!r} is not HOST or NAME=HOST; ports are set by --port") from None
         if address.is_wildcard:
             raise PlanError(f"{host} is not an address that other machines can connect to")
+
         try:
             name = parse_name(name or (self._next_numbered_name() if _ip_version(host) else host.partition(".")[0]))
         except ValueError as error:
@@ -153,6 +154,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
             if value and known[name].kind in _PATH_SETTING_KINDS and (name, value) != ("audit_log", AUDIT_LOG_OFF):
                 _check_path(name, value)
+
             settings = self.member(member).settings if member else self.settings
             if value:
                 settings[name] = value
@@ -164,20 +166,25 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         The members run on `hosts`, or on the current hosts if `hosts` is empty. They fence the former members.
         """
         self._extend_setting("fence_tokens", [token_digest(self.token)], limits.FENCE_TOKENS_MAX)
-        former, self.members, self.token = self.members, {}, _random_id()
+        former = self.members
+        self.members = {}
+        self.token = _random_id()
         for member_spec in hosts or [f"{name}={member.host}" for name, member in former.items()]:
             name = self.add(member_spec, "restore")
             if name in former and former[name].host == self.members[name].host:
                 self.members[name].settings = former[name].settings
-        kept = {member.host for member in self.members.values()}
+
+        new_hosts = {member.host for member in self.members.values()}
         dropped = {
-            name: Address(each.host, self.ports["peer"]) for name, each in former.items() if each.host not in kept
+            name: Address(member.host, self.ports["peer"])
+            for name, member in former.items()
+            if member.host not in new_hosts
         }
         self._extend_setting("fence_peers", [f"{name}={peer}" for name, peer in dropped.items()], limits.PEERS_MAX)
 
     def _extend_setting(self, name: str, values: Sequence[str], count_max: int) -> None:
         """Append to a comma-separated setting, and keep its newest values."""
-        earlier = [each for each in self.settings.get(name, "").split(",") if each and each not in values]
+        earlier = [value for value in self.settings.get(name, "").split(",") if value and value not in values]
         self.change_settings([f"{name}={','.join([*earlier, *values][-count_max:])}"])
 
     def node_settings(self, name: str) -> dict[str, Any]:
@@ -187,9 +194,10 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         for protocol, port in self.ports.items():
             settings[LISTEN_SETTINGS[protocol]] = str(Address(_listen_host(member.host), port))
         settings["advertise"] = str(self.address(name, "http"))
-        settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in sorted(self.members)]
+        settings["peers"] = [f"{peer}={self.address(peer, 'peer')}" for peer in sorted(self.members)]
         if member.origin == "join":
             settings["join"] = ",".join(sorted(self.endpoints(without=name)))
+
         settings |= production_settings(audit_log=f"/var/log/kvstore/{name}/audit.log")
         settings |= self.settings | member.settings
         if settings["audit_log"] == AUDIT_LOG_OFF:

@@ -27,12 +27,14 @@ from kvcluster.production.wheel import Software
 
 _PASSWORD_PROMPT: Final = "kvstore-sudo-password:"
 _GREETING: Final = "kvstore-session:"
+# Greets, reads the size and the bytes of the zipped installer from stdin, and imports it from memory.
 _BOOTSTRAP: Final = (
     f'import os, sys; print("{_GREETING}", flush=True); stdin = sys.stdin.buffer; '
     'code = os.memfd_create("installer"); '
     'os.write(code, stdin.read(int(stdin.readline()))); sys.path.insert(0, f"/proc/self/fd/{code}"); '
     "from kvcluster.production.installer import session; session.serve()"
 )
+# Runs the script in `$0` with the first Python that has tomllib, which came with 3.11.
 _START_PYTHON: Final = (
     "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
     '$python -I -c "import tomllib" 2>/dev/null && exec $python -I -c "$0"; done; '
@@ -62,14 +64,18 @@ class Host:
     """
 
     def __init__(self, address: str, report: Report, timeout_s: float | None) -> None:
-        self.address, self._report = address, report
-        self._timeout_s, self._timed_out = timeout_s, False
+        self.address = address
+        self._report = report
+        self._timeout_s = timeout_s
+        self._timed_out = False
+
         self._ssh_errors = tempfile.TemporaryFile()  # noqa: SIM115
         command = ["ssh", *_SSH_OPTIONS, "--", address, _REMOTE_COMMAND]
         self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._ssh_errors)
         assert self._ssh.stdin is not None
         assert self._ssh.stdout is not None
-        self._requests, self._responses = self._ssh.stdin, self._ssh.stdout
+        self._requests = self._ssh.stdin
+        self._responses = self._ssh.stdout
         self._sending = threading.Lock()
         self._closed = threading.Event()
 
@@ -82,6 +88,7 @@ class Host:
                 raise InstallError(f"{self.address}: sudo has refused the password", 6)
             self._send(password(self.address, attempts > 0))
             attempts += 1
+
         code = io.BytesIO()
         with zipfile.ZipFile(code, "w") as archive:
             bundle.add_installer(archive)
@@ -136,7 +143,8 @@ class Host:
             self._requests.flush()
 
     def _read_until(self, *endings: str) -> bytes:
-        received, encoded = b"", tuple(ending.encode() for ending in endings)
+        received = b""
+        encoded = tuple(ending.encode() for ending in endings)
         with self._timeout():
             while not received.endswith(encoded):
                 if not (byte := self._responses.read(1)):
@@ -166,6 +174,7 @@ class Host:
         exit_code = self._ssh.wait()
         if self._timed_out:
             return Unreachable(f"{self.address}: no response within {self._timeout_s:g} s", 3)
+
         self._ssh_errors.seek(0)
         text = (self._ssh_errors.read() + output).decode(errors="replace").strip()
         message = f"{self.address}: {text or 'the connection was closed'}"
@@ -184,7 +193,8 @@ class Hosts(ExitStack):
 
     def __init__(self, password: PasswordPrompt, report: Report) -> None:
         super().__init__()
-        self._password, self._report = password, report
+        self._password = password
+        self._report = report
 
     def connect(self, address: str, timeout_s: float | None = None) -> Host:
         """Open a session. Raises Unreachable, InstallError."""

@@ -19,24 +19,28 @@ UNKNOWN_DATA_ID: Final = "unknown"
 
 def history_of(found: Mapping[str, Inventory]) -> History:
     """A history whose only generation describes these installed members, and names the others."""
-    certificates = {name: chain[0] for name, each in found.items() if (chain := read_certificates(each.certificate))}
+    certificates = {name: chain[0] for name, node in found.items() if (chain := read_certificates(node.certificate))}
     plan = entries.from_plan(_plan_of(found)) | entries.from_certificates(certificates)
-    if authorities := _authorities(found, {each.issuer for each in certificates.values()}):
+    if authorities := _authorities(found, {certificate.issuer for certificate in certificates.values()}):
         plan |= entries.from_authorities(authorities)
-    return History.starting_with(plan, max(each.written_s for each in found.values()))
+    return History.starting_with(plan, max(node.written_s for node in found.values()))
 
 
 def later_changes(history: History, found: Mapping[str, Inventory]) -> str:
     """Describes what another copy has changed on these hosts, judging by the dates of their bundles and certificates.
     Empty if the directory with this `history` was current when its history began.
     """
-    began, installed = history.up_to(1), history_of(found)
-    old, new = began.entries(), installed.entries()
+    initial = history.up_to(1)
+    installed = history_of(found)
+    old = initial.entries()
+    new = installed.entries()
+
     certificates = entries.of_kind(old, "certificate")
     # 0.11 did not record the date of a bundle.
     is_renewed = any(each > certificates.get(name, each) for name, each in entries.of_kind(new, "certificate").items())
-    if not is_renewed and installed.generations[0].time_s <= began.generations[0].time_s:
+    if not is_renewed and installed.generations[0].time_s <= initial.generations[0].time_s:
         return ""
+
     compared = {name for name in old | new if entries.kind_of(name) in ("setting", "CA")}
     compared |= {f"certificate {name}" for name in found}
     return entries.describe(*({name: each[name] for name in compared & each.keys()} for each in (old, new)))
@@ -54,10 +58,12 @@ def unrecorded_changes(history: History, found: Mapping[str, Inventory]) -> Hist
         for name, member in plan.members.items()
         if name in found and found[name].settings and found[name].data_id == member.data_id
     }
+
     generations = []
     for name, node in installed.items():
         if node.written_s <= history.generations[0].time_s:
             continue
+
         changed_later = history.changed_since(node.written_s)
         changes: dict[str, str | None] = dict(_unknown_certificate(history, name, node))
         # After a newer installer, any other difference is a recorded change that has yet to reach this host.
@@ -78,7 +84,8 @@ def _unknown_certificate(history: History, name: str, node: Inventory) -> Entrie
     unknown = entries.from_certificates({name: chain[0]})
     if all(value in history.values_of(entry) for entry, value in unknown.items()):
         return {}
-    issuers = [each for each in read_certificates(node.ca) if each.subject == chain[0].issuer]
+
+    issuers = [authority for authority in read_certificates(node.ca) if authority.subject == chain[0].issuer]
     if issuers and entries.authority_name(issuers[0]) not in entries.dropped_authorities(history):
         unknown |= entries.from_authorities(issuers)
     return unknown
@@ -88,23 +95,29 @@ def _distrusted_authorities(planned: Entries, node: Inventory) -> list[str]:
     trusted = read_certificates(node.ca)
     if not trusted:
         return []  # the file is damaged
-    return [entries.authority_name(each) for each in entries.to_authorities(planned) if each not in trusted]
+    return [
+        entries.authority_name(authority) for authority in entries.to_authorities(planned) if authority not in trusted
+    ]
 
 
 def _changed_settings(
     plan: Plan, name: str, installed: Mapping[str, Inventory], changed_later: set[str]
 ) -> dict[str, str | None]:
     """The changes of entries with which `plan` would have the installed settings of the member `name`."""
-    defaults = Plan(plan.ports, {each: Member(member.host, member.origin) for each, member in plan.members.items()})
-    actual = {each: _chosen_settings(node.settings, defaults.node_settings(each)) for each, node in installed.items()}
+    defaults = Plan(plan.ports, {other: Member(member.host, member.origin) for other, member in plan.members.items()})
+    actual = {
+        other: _chosen_settings(node.settings, defaults.node_settings(other)) for other, node in installed.items()
+    }
     planned = _chosen_settings(plan.node_settings(name), defaults.node_settings(name))
+
     changes: dict[str, str | None] = {}
     for setting, value in changes_between(planned, actual[name]).items():
-        shared, own = f"setting {setting}", f"setting {name}:{setting}"
+        shared = f"setting {setting}"
+        own = f"setting {name}:{setting}"
         if shared in changed_later or own in changed_later:
             continue
         # A single member cannot opt out of a shared setting, so a removal applies to all.
-        if value is None or all(actual.get(each, {}).get(setting) == value for each in plan.members):
+        if value is None or all(actual.get(other, {}).get(setting) == value for other in plan.members):
             changes |= {shared: value, own: None}
         else:
             changes[own] = value
@@ -121,17 +134,20 @@ def add_member(plan: Plan, name: str, found: Inventory) -> None:
 
 
 def _plan_of(found: Mapping[str, Inventory]) -> Plan:
-    newest = max(found.values(), key=lambda each: each.written_s)
+    newest = max(found.values(), key=lambda node: node.written_s)
     ports = {
         protocol: split_address(newest.settings[setting])[1]
         for protocol, setting in LISTEN_SETTINGS.items()
-        if len({str(each.settings.get(setting, "")).rpartition(":")[2] for each in found.values()}) == 1
+        if len({str(node.settings.get(setting, "")).rpartition(":")[2] for node in found.values()}) == 1
         and setting in newest.settings
     }
+
     members = {name: Member(host, "join", UNKNOWN_DATA_ID) for name, host in member_hosts(newest.settings).items()}
     plan = Plan(ports, members, token=newest.token)
-    for name, each in found.items():
-        add_member(plan, name, each)
+    for name, node in found.items():
+        add_member(plan, name, node)
+
+    # A setting that all nodes have in common moves from the members to the plan.
     plan.settings = dict(sorted(set.intersection(*(set(members[name].settings.items()) for name in found))))
     for member in members.values():
         member.settings = {key: value for key, value in member.settings.items() if key not in plan.settings}
@@ -149,6 +165,6 @@ def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dic
 
 def _authorities(found: Mapping[str, Inventory], issuers: set[str]) -> list[Certificate]:
     """The CAs that all nodes trust, or that are in use. Any other may have been dropped while a host was down."""
-    newest_first = sorted(found.values(), key=lambda each: -each.written_s)
-    trusted = [read_certificates(each.ca) for each in newest_first]
-    return [ca for ca in trusted[0] if ca.subject in issuers or all(ca in each for each in trusted)]
+    newest_first = sorted(found.values(), key=lambda node: -node.written_s)
+    cas_by_node = [read_certificates(node.ca) for node in newest_first]
+    return [ca for ca in cas_by_node[0] if ca.subject in issuers or all(ca in node_cas for node_cas in cas_by_node)]

@@ -93,6 +93,7 @@ def _check_rollback(directory: Directory, level: int | None) -> None:
         raise InstallError(
             f"{directory.path} has no earlier software: 'kv cluster apply' has not upgraded its hosts", 2
         )
+
     if level is None:  # a rollback must be possible when the new version has brought the cluster down
         level = (directory.own_software if directory.state.upgrade == "none" else previous).feature_level
     if level > previous.feature_level:

@@ -92,6 +92,7 @@ def pack() -> Wheel:
             f"this code is kvstore {__version__}, but it was installed as {distribution.version}, whose name and "
             "dependencies the bundles would get. In the clone, run: pip install ."
         )
+
     stem = f"kvstore-{distribution.version}"
     files = {name: path.read_bytes() for name, path in _package_files()}
     for name in _METADATA_FILES:
@@ -106,9 +107,11 @@ def _build(stem: str, installed: Mapping[str, bytes]) -> Wheel:
     names += [f"{stem}.dist-info/{name}" for name in _METADATA_FILES]
     files = {name: installed[name] for name in names if name in installed}
     files[f"{stem}.dist-info/WHEEL"] = _WHEEL_METADATA
+
     record = f"{stem}.dist-info/RECORD"
     lines = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
     files[record] = "".join([*lines, f"{record},,\n"]).encode()
+
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, content in files.items():
@@ -125,6 +128,7 @@ def _package_files() -> Iterator[tuple[str, Path]]:
         assert spec is not None
         assert spec.origin is not None
         folders[package] = Path(spec.origin).parent
+
     for prefix, folder in folders.items():
         for path in folder.rglob("*"):
             relative = path.relative_to(folder)

@@ -22,6 +22,7 @@ def main(bundle: str, arguments: Sequence[str]) -> int:
     parser.add_argument("--force", action="store_true", help="accept an outage, an older bundle, or another CA")
     parser.add_argument("--uninstall", nargs="?", const="", metavar="NAME", help="remove the node, but not its data")
     parser.add_argument("--root", type=Path, metavar="DIR", help="write below DIR; leave users and systemd alone")
+
     try:
         install(Path(bundle), Options(**vars(parser.parse_args(arguments))), lambda line: print(line, flush=True))
     except InstallError as error:
@@ -39,6 +40,7 @@ def install(bundle: Path, options: Options, report: Report) -> None:
     """
     if options.root is None and os.geteuid() != 0:
         raise InstallError("only root can install a node, or see what is installed: use sudo", 2)
+
     try:
         with bundle.open("rb") as file, nullcontext() if options.root or options.dry_run else host_lock(report):
             opened = Bundle(file)
@@ -59,16 +61,19 @@ def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> No
         guards.check_not_older(node, bundle)
     guards.check_not_expired(node.name, manifest.expires_s)
     guards.check(node, bundle, options)
+
     has_data = node.data_id() == manifest.data_id
     if has_data and node.receipt().written_s == manifest.written_s:
         report(f"this bundle, of {format_time(manifest.written_s)}, is installed already")
     if has_data and options.replace_data:
         report("nothing is replaced or restored: the node has this bundle's data already. Is this the current bundle?")
+
     installation = Installation(node, bundle, options, report)
     installation.prepare()
     if bundle.history and not options.dry_run:
         node.record(bundle.history)
     installation.install_certificates()
+
     ends_cluster = not has_data and manifest.origin != "join"
     if node.service is not None and not (options.force or ends_cluster) and installation.changes().stops_node:
         # The node still listens where its installed settings say, but the bundle has the newer list of members.
@@ -88,6 +93,7 @@ def _uninstall(node: Node, options: Options, report: Report) -> None:
             raise InstallError(
                 f"{node.name} is a serving member. First run 'kv cluster remove {node.name}', or add --force"
             )
+
     report(f"{'would ' if options.dry_run else ''}uninstall {node.name}; its backups, its logs and {node.data} stay")
     if not options.dry_run:
         node.uninstall()

@@ -54,18 +54,21 @@ def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[st
     """
     if planned_size <= 2:
         return
-    deadline_s, has_served = time.monotonic() + limits.MAJORITY_WAIT_S, False
+
+    deadline_s = time.monotonic() + limits.MAJORITY_WAIT_S
+    has_served = False
     while True:
-        found = voters()
-        others = {each: health.problem for each, health in found.items() if each != name}
-        if sum(problem is None for problem in others.values()) > len(found) // 2:
+        health_by_voter = voters()
+        problems_of_others = {voter: health.problem for voter, health in health_by_voter.items() if voter != name}
+        if sum(problem is None for problem in problems_of_others.values()) > len(health_by_voter) // 2:
             return
-        has_served |= any(health.is_ready for health in found.values())
+        has_served |= any(health.is_ready for health in health_by_voter.values())
         if time.monotonic() >= deadline_s:
             break
         time.sleep(limits.POLL_S)
+
     if has_served:
-        down = "; ".join(f"{each} is unhealthy ({why})" for each, why in others.items() if why)
+        down = "; ".join(f"{voter} is unhealthy ({why})" for voter, why in problems_of_others.items() if why)
         down = down or "a new member does not vote yet"
         raise InstallError(
             f"stopping {name} would take the majority away: {down}. Bring that back or replace it first "
@@ -122,6 +125,8 @@ def check(node: Node, bundle: Bundle, options: Options) -> None:
         if not options.force:
             _check_ca(node, bundle)
         return
+
+    # The bundle will create a new data directory.
     if node.on_host and not options.force:
         _check_address(bundle)
     _check_first_use(node, bundle)
@@ -136,9 +141,10 @@ def check_free_space(node: Node, bundle: Bundle) -> None:
     if bundle.has_backup:
         # The unpacked backup, and the snapshot that is made from it.
         needed += 2 * bundle.archive.getinfo(BACKUP_FILE).file_size
+
     # An empty data directory is used as it is, and may be on a disk of its own.
     target = node.data if node.data_id() is None else node.data.parent
-    folder = next(each for each in (target, *target.parents) if each.exists())
+    folder = next(path for path in (target, *target.parents) if path.exists())
     if (free := shutil.disk_usage(folder).free) < needed:
         raise InstallError(
             f"the new data of {node.name} needs {math.ceil(needed / 2**20):,} MiB in {folder}, and {free >> 20:,} MiB "
@@ -174,7 +180,8 @@ def _check_ca(node: Node, bundle: Bundle) -> None:
 
 def _check_address(bundle: Bundle) -> None:
     """Refuse the host of another member. A host that has no member's address may be behind NAT."""
-    name, hosts = bundle.manifest.name, member_hosts(bundle.manifest.settings)
+    name = bundle.manifest.name
+    hosts = member_hosts(bundle.manifest.settings)
     if not _is_local(hosts[name]) and (other := next((each for each in hosts if _is_local(hosts[each])), None)):
         raise InstallError(f"this bundle is for {hosts[name]}, but this host is {hosts[other]}: install {other}.pyz")
 
@@ -212,6 +219,7 @@ def _check_first_use(node: Node, bundle: Bundle) -> None:
             f"this host does not have the data of {node.name}, and the bundle has no backup. If the other members "
             f"run with that data: kv cluster replace {node.name}. Otherwise: kv cluster restore BACKUP"
         )
+
     if manifest.restore is None:
         return
     if manifest.restore.has_expired():
@@ -237,6 +245,7 @@ def _survivor_of(bundle: Bundle, restore: Restore) -> str | None:
         pages = {name: probe.metrics(name) for name in member_hosts(manifest.settings) if name != manifest.name}
         pages = {name: page for name, page in pages.items() if restore.token_digest in page}
         ahead = [name for name, page in pages.items() if _metric(page, "kv_raft_commit_index") > restore.last_index]
+
         deadline_s = time.monotonic() + limits.MAJORITY_WAIT_S
         while ahead and not any(map(probe.has_quorum, ahead)):
             if time.monotonic() >= deadline_s:
@@ -246,8 +255,8 @@ def _survivor_of(bundle: Bundle, restore: Restore) -> str | None:
 
 
 def _metric(page: str, name: str) -> float:
-    found = re.search(rf"^{name} (\S+)$", page, re.MULTILINE)
-    return float(found[1]) if found else 0.0
+    sample = re.search(rf"^{name} (\S+)$", page, re.MULTILINE)
+    return float(sample[1]) if sample else 0.0
 
 
 def _check_replacement(node: Node, bundle: Bundle, options: Options) -> None:
@@ -262,6 +271,7 @@ def _check_replacement(node: Node, bundle: Bundle, options: Options) -> None:
             f"{node.data} has the data of an earlier {node.name}, or of another cluster. Nothing was changed. This "
             f"bundle {purpose}, add --replace-data: it stops that node and renames its directory"
         )
+
     if os.path.ismount(node.data):
         raise InstallError(
             f"{node.data} is a mount point, so it cannot be renamed. Mount the disk at {node.data.parent}"

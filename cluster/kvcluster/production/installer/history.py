@@ -38,8 +38,10 @@ class History:
     """Generations, oldest first. Its length is the number of the current generation."""
 
     def __init__(self, generations: Iterable[Generation] = ()) -> None:
-        ordered = sorted(generations, key=lambda each: (not each.is_initial, each.time_s, each.id))
-        self._by_id = {each.id: each for each in ordered}
+        ordered = sorted(
+            generations, key=lambda generation: (not generation.is_initial, generation.time_s, generation.id)
+        )
+        self._by_id = {generation.id: generation for generation in ordered}
         self.generations = list(self._by_id.values())
 
     @classmethod
@@ -68,18 +70,18 @@ class History:
         return History([*self.generations, *other.generations])
 
     def __and__(self, other: "History") -> "History":
-        return History(each for each in self.generations if each.id in other._by_id)
+        return History(generation for generation in self.generations if generation.id in other._by_id)
 
     def __sub__(self, other: "History") -> "History":
-        return History(each for each in self.generations if each.id not in other._by_id)
+        return History(generation for generation in self.generations if generation.id not in other._by_id)
 
     def restricted_to(self, names: Container[str]) -> "History":
         """Only the changes of these entries, without an initial generation."""
         generations = []
-        for each in self.generations:
-            changes = {name: value for name, value in each.changes.items() if name in names}
-            if changes and not each.is_initial:
-                generations.append(Generation(each.time_s, changes))
+        for generation in self.generations:
+            changes = {name: value for name, value in generation.changes.items() if name in names}
+            if changes and not generation.is_initial:
+                generations.append(Generation(generation.time_s, changes))
         return History(generations)
 
     def contains(self, other: "History") -> bool:
@@ -101,22 +103,22 @@ class History:
     def entries(self) -> Entries:
         """The current plan."""
         entries: Entries = {}
-        for each in self.generations:
+        for generation in self.generations:
             # Copies of a directory from before 0.13 may each bring an initial generation. Only the newest one counts.
-            entries = with_changes({} if each.is_initial else entries, each.changes)
+            entries = with_changes({} if generation.is_initial else entries, generation.changes)
         return entries
 
     def values_of(self, name: str) -> list[str]:
         """Every value that an entry has had, oldest first."""
-        return [value for each in self.generations if (value := each.changes.get(name)) is not None]
+        return [value for generation in self.generations if (value := generation.changes.get(name)) is not None]
 
     def changed_since(self, time_s: float) -> set[str]:
         """The names of the entries that were changed at that time or later."""
-        return {name for each in self.generations if each.time_s >= time_s for name in each.changes}
+        return {name for generation in self.generations if generation.time_s >= time_s for name in generation.changes}
 
     def removed(self) -> set[str]:
         """The names of the entries that any generation has removed."""
-        return {name for each in self.generations for name, value in each.changes.items() if value is None}
+        return {name for generation in self.generations for name, value in generation.changes.items() if value is None}
 
     def extended_to(self, entries: Entries) -> "History":
         """This history, with one more generation if `entries` are not its current plan."""

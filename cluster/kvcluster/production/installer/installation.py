@@ -77,8 +77,12 @@ class Installation:
     """Installs `bundle` as `node`. The caller has run the guards. Every step may raise InstallError and OSError."""
 
     def __init__(self, node: Node, bundle: Bundle, options: Options, report: Report) -> None:
-        self._node, self._bundle, self._options, self._report = node, bundle, options, report
+        self._node = node
+        self._bundle = bundle
+        self._options = options
+        self._report = report
         self._manifest = bundle.manifest
+        # The stamp of the release to install; empty if the node runs an existing installation of kvstore.
         self._release = "" if options.kv else stamp_of(bundle)
         self._command = [*(options.kv or [str(node.releases.kv)]), "serve", "--config", str(node.config)]
         self._previous: dict[str, Any] | None = None
@@ -94,26 +98,32 @@ class Installation:
 
     def changes(self) -> Changes:
         """Compare the node with the bundle."""
-        node, running = self._node, self._node.is_running()
+        node = self._node
+        running = self._node.is_running()
         if not self._has_data():
             aside = [] if node.data_id() is None else [f"move the present {node.data} aside"]
             return Changes([*aside, f"install the node, and {_NEW_DATA[self._manifest.origin]}"], running)
+
         lines = []
         if self._release not in ("", node.releases.current()):
             builds = " -> ".join(map(describe_stamp, (node.releases.current(), self._release)))
             lines.append(f"software: {builds} (version {version_of(self._manifest.wheel)})")
         elif self._release and not node.releases.has(self._release):
             lines.append("software: install it again, because its Python is gone")
+
         installed = node.settings()
         for name in sorted(installed.keys() | self._settings.keys()):
-            old, new = installed.get(name), self._settings.get(name)
+            old = installed.get(name)
+            new = self._settings.get(name)
             if old != new:
                 lines.append(f"{name}: {setting_text(old)} -> {setting_text(new)}")
+
         if self._has_new_certificates():
             lines.append("new certificates")
         lines += [f"update {path}" for path in self._changed_files() if path != node.config]
         if node.service is not None and not node.service.is_enabled():
             lines.append("enable the service")
+
         restarts = running and self._is_outdated()
         if restarts or not running:
             lines.append("restart the node" if running else "start the node")
@@ -151,6 +161,7 @@ class Installation:
         lacks_release = self._release and not node.releases.has(self._release)
         if lacks_release and self._announce(f"install {self._manifest.wheel} in {node.releases.path}"):
             node.releases.install(self._bundle, self._report)
+
         if node.on_host and node.owner() == CURRENT_USER and self._announce(f"create the user {SERVICE_USER}"):
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(node.data.parent), "--shell", "/usr/sbin/nologin"]
@@ -162,6 +173,7 @@ class Installation:
             if node.on_host and not self._options.dry_run:
                 advice = f"The user {SERVICE_USER} cannot write there. Allow it, or name a new folder"
                 run(["test", "-w", str(folder)], advice, node.owner())
+
         if not self._has_data():
             check_free_space(node, self._bundle)  # again, because the software may be on the same disk
         # This host may lack the backup's encryption key. That must show before its node is stopped.
@@ -174,10 +186,12 @@ class Installation:
         node = self._node
         if not self._has_data():
             return
+
         responds = node.service is not None and node.settings() and node.probe(node.settings()).certificate()
         self._write_certificates()
         if node.service is None or not responds or self._options.dry_run:
             return
+
         node.service.reload()
         deadline_s = time.monotonic() + limits.NODE_UNREADY_S_MAX
         while node.probe(node.settings()).certificate() != certificates_in(self._bundle.text(CERTIFICATE_FILE))[0]:
@@ -187,12 +201,14 @@ class Installation:
 
     def activate(self) -> None:
         """Switch to the bundle's software, settings and data, and wait until the node is ready."""
-        node, service = self._node, self._node.service
+        node = self._node
+        service = self._node.service
         if service is None:
             self._switch()
             self._report("start the node, or restart it, with this command; systemd is not used:")
             self._report(shlex.join([*(["runuser", "-u", SERVICE_USER, "--"] if node.on_host else []), *self._command]))
             return
+
         restarts = not self._has_data() or not node.is_running() or self._is_outdated()
         if self._options.dry_run:
             self._switch()
@@ -210,6 +226,7 @@ class Installation:
         was_ready = self._has_data() and node.not_ready() is None
         previous = self._previous = self._record_previous()
         node.started_file.unlink(missing_ok=True)
+
         try:
             self._switch()
             self._announce_start(service)
@@ -220,6 +237,7 @@ class Installation:
             if previous is None:
                 raise
             raise InstallError(f"{error}\n{self.roll_back()}") from None
+
         node.rollback_file.unlink(missing_ok=True)
         write_text(node.started_file, self._digest(self._settings))
         if previous is not None and self._release not in ("", previous["release"]):
@@ -257,6 +275,7 @@ class Installation:
         if not self._has_data() or not node.config.exists():
             node.rollback_file.unlink(missing_ok=True)
             return None
+
         if not node.rollback_file.exists():
             if not self._changed_files() and self._release in ("", node.releases.current()):
                 return None
@@ -266,9 +285,12 @@ class Installation:
 
     def roll_back(self) -> str:
         """Restore the software and the settings from before `activate`, and describe the outcome."""
-        node, service, previous = self._node, self._node.service, self._previous
+        node = self._node
+        service = self._node.service
+        previous = self._previous
         if service is None or previous is None:
             return "There is no change to roll back"
+
         self._report(f"{node.name} did not come back; roll back")
         try:
             if previous["release"]:
@@ -279,6 +301,7 @@ class Installation:
             reason = node.wait_until_ready(peers_may_be_down=True)
         except (InstallError, OSError) as error:
             return f"The rollback to the previous software and settings has failed too: {error}"
+
         node.rollback_file.unlink(missing_ok=True)
         state = "ready" if reason is None else f"not ready: {reason}"
         return f"Rolled back: {node.name} runs with its previous software and settings, and is {state}"
@@ -294,7 +317,8 @@ class Installation:
             data.rename(aside)
 
     def _create_data(self) -> None:
-        node, manifest = self._node, self._manifest
+        node = self._node
+        manifest = self._manifest
         if self._announce(f"{_NEW_DATA[manifest.origin]} in {node.data}"):
             create_folder(node.data, 0o700, node.owner())
             if manifest.origin == "restore":
@@ -339,7 +363,8 @@ class Installation:
             self._write(self._node.etc / file, self._bundle.text(file))
 
     def _settings_with_paths(self) -> dict[str, Any]:
-        node, settings = self._node, dict(self._manifest.settings)
+        node = self._node
+        settings = dict(self._manifest.settings)
         settings.setdefault("backup_dir", DEFAULT_BACKUP_DIR)
         paths = {name: node.root / settings[name].lstrip("/") for name in WRITTEN_PATH_SETTINGS if name in settings}
         paths |= {"data_dir": node.data} | {name: node.etc / file for name, file in SECRET_FILES.items()}
@@ -353,6 +378,7 @@ class Installation:
         command = " ".join(map(_quote_for_unit, self._command))
         writable = " ".join(_quote_for_unit(f"-{folder}") for folder in self._writable_folders())
         lines = ["[Service]", "EnvironmentFile=", "ExecStart=", f"ExecStart={command}", f"ReadWritePaths={writable}"]
+
         node = self._node
         scripts = [
             [_CHECK_DATA, str(node.data_id_file), str(node.data / "identity.json"), lost_data_message(node.name)]

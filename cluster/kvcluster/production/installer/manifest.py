@@ -88,6 +88,7 @@ class Bundle:
             self.archive = zipfile.ZipFile(file)
             if (damaged := self.archive.testzip()) is not None:
                 raise ValueError(f"{damaged} is damaged")
+
             document = json.loads(self.text(MANIFEST_FILE))
             if document["format"] > FORMAT:
                 raise InstallError(f"this bundle is from a newer version of kvstore; run it: python3 {file.name}", 7)
@@ -95,6 +96,7 @@ class Bundle:
             self.manifest = Manifest(**document, restore=restore and Restore(*restore))
             if any(name != Path(name).name or name.startswith(".") for name in (document["name"], document["wheel"])):
                 raise ValueError("a name is a path")
+
             self.wheel_digest = hashlib.sha256(self.archive.read(self.manifest.wheel)).hexdigest()
             self.history = History.decode(self.text(HISTORY_FILE)) if self.manifest.format >= 3 else History()
         except (zipfile.BadZipFile, KeyError, TypeError, ValueError) as error:

@@ -86,10 +86,12 @@ class Node:
     """
 
     def __init__(self, name: str, root: Path | None = None) -> None:
-        self.name, self.on_host = name, root is None
+        self.name = name
+        self.on_host = root is None
         self.root = (root or Path("/")).absolute()
         self.service = Service(f"kvstore@{name}") if self.on_host and Path("/run/systemd/system").is_dir() else None
         self.releases = Releases(self.root / "opt/kvstore")
+
         self.etc = self.root / "etc/kvstore" / name
         self.config = self.etc / "kvstore.toml"
         self.receipt_file = self.etc / "installed.json"
@@ -97,6 +99,7 @@ class Node:
         self.generation_file = self.etc / "generation"
         self.started_file = self.etc / "started-with"
         self.rollback_file = self.etc / "rollback.json"
+
         self.data = self.root / "var/lib/kvstore" / name
         self.data_id_file = self.data / "bundle-data-id"
         self.unit = self.root / "etc/systemd/system" / UNIT_FILE
@@ -156,8 +159,8 @@ class Node:
 
     def external_kv(self) -> list[str]:
         """The `kv` command of a node that `kv cluster install` has installed; empty if it runs a bundle's software."""
-        found = re.search(r'^ExecStart=(.+) "serve" ', read_text(self.drop_in), re.MULTILINE)
-        command = shlex.split(found[1].replace("%%", "%")) if found else []
+        exec_start = re.search(r'^ExecStart=(.+) "serve" ', read_text(self.drop_in), re.MULTILINE)
+        command = shlex.split(exec_start[1].replace("%%", "%")) if exec_start else []
         return [] if command == [str(self.releases.kv)] else command
 
     def is_from_old_installer(self) -> bool:
@@ -194,6 +197,7 @@ class Node:
         """Whether the node has a process."""
         if self.service is not None:
             return self.service.is_running()
+
         try:
             with (self.data / "lock").open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # on NFS, an exclusive lock needs write access
@@ -222,6 +226,7 @@ class Node:
                 raise InstallError(f"{self.service.name} has exited. {self.service.log_tail()}")
             if any(part in reason for part in _STILL_STARTING):
                 progress_s = now_s
+
             lacks_peers = any(part in reason for part in _WAITS_FOR_PEERS)
             if peers_may_be_down and lacks_peers and now_s - progress_s >= limits.PEERS_WAIT_S:
                 break
@@ -244,6 +249,7 @@ class Node:
         self.drop_in.unlink(missing_ok=True)
         if self.drop_in.parent.is_dir() and not any(self.drop_in.parent.iterdir()):
             self.drop_in.parent.rmdir()
+
         other_services = [
             *units.glob("kv-agent.service"),
             *units.glob("*/bundle.conf"),
@@ -252,6 +258,7 @@ class Node:
         if not (keep_software or other_services):
             self.unit.unlink(missing_ok=True)
             self.releases.remove()
+
         # Only the installer's files: the operator may keep the key of the data here. The settings go last, because
         # they mark the node as installed.
         secrets = [self.etc / file for file in SECRET_FILES.values()]

@@ -32,7 +32,7 @@ def member_hosts(settings: dict[str, Any]) -> dict[str, str]:
 
 def certificates_in(pem: str) -> list[bytes]:
     """The certificates of a PEM file, as DER."""
-    return [ssl.PEM_cert_to_DER_cert(each) for each in re.findall(f"{ssl.PEM_HEADER}[^-]+{ssl.PEM_FOOTER}", pem)]
+    return [ssl.PEM_cert_to_DER_cert(block) for block in re.findall(f"{ssl.PEM_HEADER}[^-]+{ssl.PEM_FOOTER}", pem)]
 
 
 class Health(NamedTuple):
@@ -54,7 +54,9 @@ class Probe:
     """
 
     def __init__(self, settings: dict[str, Any], ca: str, *client: Path) -> None:
-        self._name, self._ca, self._client = str(settings["name"]), ca, client
+        self._name = str(settings["name"])
+        self._ca = ca
+        self._client = client
         host, self._port = split_address(settings["listen"])
         self._hosts = member_hosts(settings) | {self._name: _WILDCARD_TO_LOOPBACK.get(host, host)}
 

@@ -85,10 +85,12 @@ class Releases:
         current = self.current()
         if current == stamp:
             return
+
         if current and not self.kv.is_symlink():  # the environment of 0.11; its script works from any folder
             create_folder(self._folder(current) / "bin")
             write_text(self._folder(current) / "bin/kv", read_text(self.kv), 0o755)
             write_text(self._folder(current) / _STAMP_FILE, current)
+
         create_folder(self.kv.parent)
         link = self.kv.with_name(".kv.new")
         link.unlink(missing_ok=True)
@@ -112,7 +114,7 @@ class Releases:
 
     def export(self) -> dict[str, str]:
         """The installed files of the current release, in base64 by name. It is not run: its interpreter may be gone."""
-        folders = [str(each) for each in self._environment(self.current()).glob("lib/python*/site-packages")]
+        folders = [str(folder) for folder in self._environment(self.current()).glob("lib/python*/site-packages")]
         return {
             str(file): base64.b64encode(file.read_binary()).decode()
             for distribution in importlib.metadata.distributions(name="kvstore", path=folders)
@@ -137,6 +139,7 @@ def _install_wheel(environment: Path, wheel: Path, extras: list[str], report: Re
     # Not --quiet, with which pip does not name the constraint that it cannot meet.
     pip = [str(environment / "bin/python"), "-m", "pip", "install", "--disable-pip-version-check"]
     advice = "The dependencies come from the package index that pip is configured to use (/etc/pip.conf)"
+
     while True:
         constraints.write_text("\n".join(sorted(pins)))
         try:
@@ -148,6 +151,7 @@ def _install_wheel(environment: Path, wheel: Path, extras: list[str], report: Re
             unavailable = pins & set(re.findall(rf"\(constraint\) ({_PIN})", str(error)))
             # pip names none if, for example, a tested version does not build for this Python.
             pins = pins - unavailable if unavailable else set()
+
     if pins != all_pins:
         missing = ", ".join(sorted(all_pins - pins)) if pins else "the tested versions of the dependencies"
         report(f"warning: pip could not install {missing}, and has chosen other versions")

@@ -111,7 +111,8 @@ class Session:
 
     def record(self, name: str, encoded_history: str) -> None:
         """Compare and swap the node's history."""
-        node, history = Node(name), History.decode(encoded_history)
+        node = Node(name)
+        history = History.decode(encoded_history)
         with nullcontext() if self._is_locked else host_lock(_report):
             guards.check_history(node, history)
             node.record(history)
@@ -144,6 +145,7 @@ class Session:
         except OSError as error:
             # The rest of the bundle must not be read as requests.
             sys.exit(f"the bundle cannot be stored in /var/tmp: {error}")
+
         bundle = Bundle(file)
         node = Node(bundle.manifest.name)
         if node.service is None:
@@ -151,6 +153,7 @@ class Session:
         options = Options(replace_data=replace_data, kv=node.external_kv(), force=force)
         if options.kv:
             _report(f"keeps the kvstore of {options.kv[0]}, with which it was installed")
+
         guards.check_no_other_node(node, bundle, leaving)
         guards.check(node, bundle, options)
         self._installation = Installation(node, bundle, options, _report)

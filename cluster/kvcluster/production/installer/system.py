@@ -150,6 +150,7 @@ def run(command: Sequence[str], advice: str = "", owner: Owner = CURRENT_USER, t
         groups = os.getgrouplist(pwd.getpwuid(owner[0]).pw_name, owner[1])
         options |= {"user": owner[0], "group": owner[1], "extra_groups": groups}
     env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+
     try:
         result = subprocess.run(command, capture_output=True, text=True, errors="replace", env=env, **options)
     except subprocess.TimeoutExpired as error:
