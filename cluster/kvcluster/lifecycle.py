@@ -122,21 +122,7 @@ def _open_or_create(
     with lock_directory(directory):
         if (directory / FILE_NAME).exists():
             cluster = Cluster.open(directory, progress, env, program)
-            existing = len(cluster.topology.nodes)
-            if nodes not in (None, existing):
-                raise BadClusterDirectory(f"{directory} holds a cluster of size {existing}, not {nodes}")
-            if proxy and existing > 1 and not cluster.topology.links:
-                raise BadClusterDirectory(
-                    f"{directory} holds a cluster without link proxies; they cannot be added later"
-                )
-            first = cluster.topology.nodes[0]
-            for wanted, port, protocol in ((redis, first.redis, "Redis"), (etcd, first.etcd, "etcd")):
-                if wanted and port is None:
-                    raise BadClusterDirectory(
-                        f"{directory} holds a cluster without {protocol} listeners; they cannot be added later"
-                    )
-            if tls and cluster.topology.tls is None:
-                raise BadClusterDirectory(f"{directory} holds a cluster without TLS; it cannot be added later")
+            _check_has_features(directory, cluster.topology, nodes, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
             return cluster, False
 
         count = NODES_DEFAULT if nodes is None else nodes
@@ -160,6 +146,26 @@ def _open_or_create(
 
         topology.save()
         return Cluster(topology, progress, env, program), True
+
+
+def _check_has_features(
+    directory: Path, topology: Topology, nodes: int | None, *, proxy: bool, redis: bool, etcd: bool, tls: bool
+) -> None:
+    """Raise BadClusterDirectory unless the existing cluster has the requested size, proxies, listeners and TLS."""
+    size = len(topology.nodes)
+    if nodes not in (None, size):
+        raise BadClusterDirectory(f"{directory} holds a cluster of size {size}, not {nodes}")
+    if proxy and size > 1 and not topology.links:
+        raise BadClusterDirectory(f"{directory} holds a cluster without link proxies; they cannot be added later")
+
+    first = topology.nodes[0]
+    for wanted, address, protocol in ((redis, first.redis, "Redis"), (etcd, first.etcd, "etcd")):
+        if wanted and address is None:
+            raise BadClusterDirectory(
+                f"{directory} holds a cluster without {protocol} listeners; they cannot be added later"
+            )
+    if tls and topology.tls is None:
+        raise BadClusterDirectory(f"{directory} holds a cluster without TLS; it cannot be added later")
 
 
 def _make_certificates(tls: Certificates, names: list[str]) -> None:

@@ -201,7 +201,10 @@ class _Endpoint(asyncio.Protocol):
     def set_reading_paused(self, paused: bool) -> None:
         """Pause or resume reading."""
         if self._transport is not None and not self._transport.is_closing():
-            (self._transport.pause_reading if paused else self._transport.resume_reading)()
+            if paused:
+                self._transport.pause_reading()
+            else:
+                self._transport.resume_reading()
 
     def write(self, data: bytes) -> None:
         """Write `data`; empty data closes the connection."""
@@ -228,7 +231,7 @@ class _ForwardingQueue:
 
     def __init__(self, pipe: _ProxiedConnection, source: _Endpoint, target: _Endpoint) -> None:
         self._pipe = pipe
-        self._link = link = pipe.link
+        self._link = pipe.link
         self._source = source
         self._target = target
         self._chunks: deque[tuple[float, bytes]] = deque()
@@ -236,7 +239,7 @@ class _ForwardingQueue:
         self._reading_paused = False
         self._dropped = False
         self._timer: asyncio.TimerHandle | None = None
-        self._bytes_until_cut = link.cut_after()
+        self._bytes_until_cut = pipe.link.cut_after()
         self._reserved = False
         """Whether the first chunk has had its turn on a throttled link."""
 

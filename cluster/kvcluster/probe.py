@@ -116,6 +116,7 @@ def _tls(node: NodeSpec) -> Tls | None:
 
 
 def _get(node: NodeSpec, path: str) -> tuple[int, bytes]:
+    """The status and the body of the response. Without a response: 0, and the text of the error."""
     connection = http.client.HTTPConnection(HOST, node.http_port, timeout=PROBE_TIMEOUT_S)
     try:
         if (tls := _tls(node)) is not None:

@@ -35,18 +35,23 @@ class Process(NamedTuple):
     boot: str
 
 
+class _Stat(NamedTuple):
+    state_letter: str  # Z, X or x: has exited. T or t: stopped
+    started: int
+
+
 def identify(pid: int) -> Process | None:
     """The identity of the process that currently has `pid`; None if there is no such process."""
     stat = _read_stat(pid)
-    return None if stat is None else Process(pid, stat[1], boot_id())
+    return None if stat is None else Process(pid, stat.started, boot_id())
 
 
 def state(process: Process) -> State:
     """The state of `process`. A zombie counts as dead."""
     stat = _read_stat(process.pid)
-    if stat is None or stat[1] != process.started or process.boot != boot_id() or stat[0] in "ZXx":
+    if stat is None or stat.started != process.started or process.boot != boot_id() or stat.state_letter in "ZXx":
         return "dead"
-    return "paused" if stat[0] in "Tt" else "running"
+    return "paused" if stat.state_letter in "Tt" else "running"
 
 
 def working_directory(process: Process) -> Path | None:
@@ -130,7 +135,7 @@ def _open_pidfd(process: Process) -> int | None:
     return fd
 
 
-def _read_stat(pid: int) -> tuple[str, int] | None:
+def _read_stat(pid: int) -> _Stat | None:
     """The state letter and start time of `pid`, from /proc/PID/stat. The command name, which precedes them in that
     file, may contain parentheses.
     """
@@ -140,10 +145,10 @@ def _read_stat(pid: int) -> tuple[str, int] | None:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    return fields[0], int(fields[19])
+    return _Stat(fields[0], int(fields[19]))
 
 
-def _run_ps(pid: int) -> tuple[str, int] | None:
+def _run_ps(pid: int) -> _Stat | None:
     """As `_read_stat`, with options that the ps of BSD and of Linux share."""
     output = subprocess.run(
         ["/bin/ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)],
@@ -155,7 +160,7 @@ def _run_ps(pid: int) -> tuple[str, int] | None:
     if not output:
         return None
     started = email.utils.parsedate(output.partition(" ")[2])  # unlike strptime, it ignores this program's locale
-    return output[0], 0 if started is None else calendar.timegm(started)  # a zombie may have no start time
+    return _Stat(output[0], 0 if started is None else calendar.timegm(started))  # a zombie may have no start time
 
 
 def boot_id() -> str:

@@ -115,11 +115,14 @@ def _cluster_factory(
         program: str = PROGRAM,
     ) -> Cluster:
         directory = parent / f"cluster-{len(started) + 1}"
-        started[directory] = None
-        started[directory] = cluster = bring_up(
+        started[directory] = None  # so that it is torn down even if it fails to start
+        cluster = bring_up(
             directory, nodes, timeout_s, env=env, proxy=proxy, redis=redis, etcd=etcd, tls=tls, program=program
         )
-        if cluster is next(filter(None, started.values())):
+        started[directory] = cluster
+
+        first_cluster = next(filter(None, started.values()))
+        if cluster is first_cluster:
             on_first(cluster)
         return cluster
 

@@ -130,7 +130,7 @@ class Cluster:
         None if there is no pid file, or if it was copied from the directory of another cluster that is running.
         """
         if name != PROXIES_PROCESS:
-            self.topology.node(name)
+            self.topology.node(name)  # raises UnknownNode
         try:
             process = Process(*json.loads(self.topology.pid_path(name).read_text()))
         except FileNotFoundError:
@@ -141,7 +141,7 @@ class Cluster:
         """The state of the process `name`: "running", "paused" or "dead"."""
         process = self.process(name)
         if name in self._children:
-            self._children[name].poll()
+            self._children[name].poll()  # reaps it, if it has exited
         return "dead" if process is None else processes.state(process)
 
     def condition(self, name: str) -> Condition:
@@ -233,7 +233,7 @@ class Cluster:
             return False
         if not processes.wait_dead(process, STOP_TIMEOUT_S):
             raise NotReady(f"{name} (pid {process.pid}) does not die: it hangs in the kernel")
-        self.state(name)
+        self.state(name)  # reaps it
         return True
 
     def pause(self, name: str) -> bool:
@@ -305,6 +305,7 @@ class Cluster:
         return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]
 
     def _spawn(self, command: Sequence[str], home: Path, settings: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+        module = command[2] if command[0] == sys.executable else None  # python -m MODULE
         with (home / LOG_FILE).open("ab") as log:
             return subprocess.Popen(
                 command,
@@ -312,11 +313,7 @@ class Cluster:
                 stdout=log,
                 stderr=log,
                 cwd=home,
-                env={
-                    **_node_environment(command[2] if command[0] == sys.executable else None),
-                    **settings,
-                    **self._env,
-                },
+                env={**_node_environment(module), **settings, **self._env},
                 start_new_session=True,
             )
 
@@ -440,7 +437,7 @@ class Cluster:
             process = self.process(name)
             if process is None or not processes.send(process, signal.SIGTERM):
                 continue
-            processes.send(process, signal.SIGCONT)
+            processes.send(process, signal.SIGCONT)  # a paused process cannot handle SIGTERM
             signalled.append((name, process))
 
         deadline = time.monotonic() + STOP_TIMEOUT_S
@@ -448,7 +445,7 @@ class Cluster:
             if not processes.wait_dead(process, deadline - time.monotonic()):
                 self._progress(f"{name} did not stop after SIGTERM; killing it")
                 self.kill(name)
-            self.state(name)
+            self.state(name)  # reaps it
 
         for name in names:
             self.topology.pid_path(name).unlink(missing_ok=True)
@@ -499,7 +496,8 @@ def _node_environment(module: str | None) -> dict[str, str]:
     is None, which means that the node runs another release with its own packages.
     """
     roots = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    for package in () if module is None else (*_PACKAGES, module.partition(".")[0]):
+    packages = () if module is None else (*_PACKAGES, module.partition(".")[0])
+    for package in packages:
         spec = importlib.util.find_spec(package)
         if spec is not None and spec.origin is not None:
             roots.append(str(Path(spec.origin).parent.parent))

@@ -172,11 +172,11 @@ class Topology:
         nodes = tuple(
             NodeSpec(
                 name,
-                next(ports),
-                next(ports),
-                next(ports) if redis else None,
-                certificates,
-                next(ports) if etcd else None,
+                http_port=next(ports),
+                peer_port=next(ports),
+                redis_port=next(ports) if redis else None,
+                etcd_port=next(ports) if etcd else None,
+                tls=certificates,
             )
             for name in names
         )

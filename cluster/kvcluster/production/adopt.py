@@ -105,6 +105,7 @@ class _Survey:
         return {member for node in self.own_nodes() for member in member_hosts(node.found.settings).items()}
 
     def _belongs(self, inventory: Inventory) -> bool:
+        """Whether this node is of the same cluster as the first node that was read."""
         first = next(iter(self.nodes.values())).found
         return inventory.history.is_related(first.history) or inventory.is_member(first.token)
 
@@ -134,6 +135,8 @@ def _only_node(host: Host) -> str:
 
 
 class _Adoption:
+    """One update of the directory from what `survey` finds on the hosts."""
+
     def __init__(self, directory: Directory, survey: _Survey, report: Report) -> None:
         self._directory = directory
         self._survey = survey
@@ -266,13 +269,13 @@ class _Adoption:
     def _complete_members(self, plan: Plan, view: ClusterView | None) -> None:
         """Give `plan` the members of `view`, and read from their hosts those that no history describes."""
         if view is not None:
-            actual = {member.name: split_address(member.peer)[0] for member in view.members}
-            plan.members = {name: member for name, member in plan.members.items() if actual.get(name) == member.host}
-            for each in view.members:
-                if each.name not in plan.members:
-                    member = plan.members[each.name] = Member(actual[each.name], "join")
-                    if each.voter or each.reachable:  # otherwise it has been added, and not yet installed
-                        member.data_id = takeover.UNKNOWN_DATA_ID
+            hosts = {member.name: split_address(member.peer)[0] for member in view.members}
+            plan.members = {name: member for name, member in plan.members.items() if hosts.get(name) == member.host}
+            for member in view.members:
+                if member.name not in plan.members:
+                    plan.members[member.name] = Member(hosts[member.name], "join")
+                    if member.voter or member.reachable:  # otherwise it has been added, and not yet installed
+                        plan.members[member.name].data_id = takeover.UNKNOWN_DATA_ID
 
         voting = {member.name for member in view.members if member.voter and member.reachable} if view else set()
         for name, node in self._installed_members(plan).items():

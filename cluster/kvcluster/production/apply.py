@@ -55,6 +55,8 @@ def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) 
 
 
 class _Run:
+    """One run of `kv cluster apply`."""
+
     def __init__(self, directory: Directory, options: Options, report: Report) -> None:
         self._directory = directory
         self._options = options
@@ -106,6 +108,7 @@ class _Run:
     # -- what the hosts have
 
     def _connect(self, hosts: Hosts) -> None:
+        """Open sessions on the hosts of present and former members, lock them, and read what they have."""
         current = {(name, member.host) for name, member in self._members.items()}
         former_members = [member for member in self._state.former_members if (member.name, member.host) not in current]
         sessions, machines = self._open_sessions(
@@ -192,12 +195,15 @@ class _Run:
             )
 
     def _had_data(self, name: str) -> bool:
+        """Whether the member's host had the planned data directory when this run began."""
         return self._found[name].data_id == self._members[name].data_id
 
     def _is_new(self, name: str) -> bool:
+        """Whether the member's planned data directory has never been seen on a host."""
         return self._members[name].data_id not in self._state.installed
 
     def _restores(self) -> bool:
+        """Whether any member has yet to be restored from a backup."""
         return any(member.origin == "restore" and self._is_new(name) for name, member in self._members.items())
 
     def _has_trusted_certificate(self, name: str) -> bool:
@@ -413,7 +419,8 @@ class _Run:
 
         waiting = list(names)
         while waiting:
-            waiting.remove(name := self._next_of(waiting))
+            name = self._next_of(waiting)
+            waiting.remove(name)
             self._report(f"[{len(names) - len(waiting)}/{len(names)}] {name}")
             self._activate(name)
 

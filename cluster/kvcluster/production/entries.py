@@ -108,7 +108,10 @@ def dropped_authorities(history: History) -> set[str]:
 
 
 def from_upgrade(upgrade: Upgrade) -> Entries:
-    """The hold is a separate entry, so that it survives a merge with a plain upgrade from another copy."""
+    """The entries for the state of an upgrade.
+
+    The hold is a separate entry, so that it survives a merge with a plain upgrade from another copy.
+    """
     if upgrade == "held":
         return {"upgrade": "running", "hold": "on"}
     return {} if upgrade == "none" else {"upgrade": upgrade}

@@ -120,8 +120,10 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         if address.is_wildcard:
             raise PlanError(f"{host} is not an address that other machines can connect to")
 
+        if not name:
+            name = self._next_numbered_name() if _ip_version(host) else host.partition(".")[0]
         try:
-            name = parse_name(name or (self._next_numbered_name() if _ip_version(host) else host.partition(".")[0]))
+            name = parse_name(name)
         except ValueError as error:
             raise PlanError(str(error)) from None
         if name in (ROOT, METRICS_USER):
@@ -129,7 +131,8 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return name, host
 
     def _next_numbered_name(self) -> str:
-        return next(name for number in range(1, limits.MEMBERS_MAX + 2) if (name := f"n{number}") not in self.members)
+        candidates = (f"n{number}" for number in range(1, limits.MEMBERS_MAX + 2))
+        return next(name for name in candidates if name not in self.members)
 
     def member(self, name: str) -> Member:
         """The member called `name`. Raises PlanError if there is none."""

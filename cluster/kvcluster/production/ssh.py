@@ -171,6 +171,7 @@ class Host:
             self._send("")
 
     def _ended(self, output: bytes) -> InstallError:
+        """The error for a session that has ended early. `output` is what the host printed instead of a response."""
         exit_code = self._ssh.wait()
         if self._timed_out:
             return Unreachable(f"{self.address}: no response within {self._timeout_s:g} s", 3)

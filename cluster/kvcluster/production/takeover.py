@@ -35,15 +35,19 @@ def later_changes(history: History, found: Mapping[str, Inventory]) -> str:
     old = initial.entries()
     new = installed.entries()
 
-    certificates = entries.of_kind(old, "certificate")
-    # 0.11 did not record the date of a bundle.
-    is_renewed = any(each > certificates.get(name, each) for name, each in entries.of_kind(new, "certificate").items())
+    # 0.11 did not record the date of a bundle. The entries of certificates sort by expiry.
+    old_certificates = entries.of_kind(old, "certificate")
+    new_certificates = entries.of_kind(new, "certificate")
+    is_renewed = any(entry > old_certificates.get(name, entry) for name, entry in new_certificates.items())
     if not is_renewed and installed.generations[0].time_s <= initial.generations[0].time_s:
         return ""
 
     compared = {name for name in old | new if entries.kind_of(name) in ("setting", "CA")}
     compared |= {f"certificate {name}" for name in found}
-    return entries.describe(*({name: each[name] for name in compared & each.keys()} for each in (old, new)))
+    return entries.describe(
+        {name: value for name, value in old.items() if name in compared},
+        {name: value for name, value in new.items() if name in compared},
+    )
 
 
 def unrecorded_changes(history: History, found: Mapping[str, Inventory]) -> History:
@@ -129,18 +133,18 @@ def add_member(plan: Plan, name: str, found: Inventory) -> None:
     assert found.data_id
     # Not "first": on a host that has lost its data, such a bundle would start an empty cluster.
     origin: Origin = "join" if "join" in found.settings else "restore"
-    member = plan.members[name] = Member(split_address(found.settings["advertise"])[0], origin, found.data_id)
+    member = Member(split_address(found.settings["advertise"])[0], origin, found.data_id)
+    plan.members[name] = member
     member.settings = _chosen_settings(found.settings, plan.node_settings(name))
 
 
 def _plan_of(found: Mapping[str, Inventory]) -> Plan:
     newest = max(found.values(), key=lambda node: node.written_s)
-    ports = {
-        protocol: split_address(newest.settings[setting])[1]
-        for protocol, setting in LISTEN_SETTINGS.items()
-        if len({str(node.settings.get(setting, "")).rpartition(":")[2] for node in found.values()}) == 1
-        and setting in newest.settings
-    }
+    ports = {}
+    for protocol, setting in LISTEN_SETTINGS.items():
+        ports_in_use = {str(node.settings.get(setting, "")).rpartition(":")[2] for node in found.values()}
+        if len(ports_in_use) == 1 and setting in newest.settings:
+            ports[protocol] = split_address(newest.settings[setting])[1]
 
     members = {name: Member(host, "join", UNKNOWN_DATA_ID) for name, host in member_hosts(newest.settings).items()}
     plan = Plan(ports, members, token=newest.token)
@@ -155,6 +159,7 @@ def _plan_of(found: Mapping[str, Inventory]) -> Plan:
 
 
 def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dict[str, str]:
+    """The settings that the operator has chosen: those of `installed` that differ from `defaults`."""
     defaults = {"backup_dir": DEFAULT_BACKUP_DIR, "audit_log": AUDIT_LOG_OFF} | defaults
     return {
         name: setting_text(value)

@@ -31,36 +31,59 @@ def hold_of(settings: Mapping[str, Any]) -> int:
 
 
 def decide(directory: Directory, request: Request | None, observed: Observed) -> None:
-    """Update the directory's state, in memory. Raises InstallError, PlanError."""
-    state, own, others = directory.state, directory.own_software, observed.other_software
+    """Move the directory's upgrade to its next state, in memory. Raises InstallError, PlanError.
+
+    state        no request   --upgrade   --hold   --finalize   --rollback
+    none         none         none        none*    none         rolled_back
+    running      running      running     held     running      rolled_back
+    held         held         held        held     running      rolled_back
+    rolled_back  rolled_back  running     held     refused      rolled_back
+
+    `none` counts as `running` if a host has other software. *`held`, if a finalization was interrupted.
+    """
+    state = directory.state
+    own_software = directory.own_software
+
+    # Only the request can end a hold that the hosts have recorded, and not an unapplied change of the directory.
     if observed.recorded == "held" and state.upgrade != "rolled_back":
-        # Only the request can end a hold, and not an unapplied change of the directory.
         state.upgrade = "held"
         directory.require_previous_software()
-    if request == "rollback":
-        _check_rollback(directory, observed.level)
-        state.upgrade = "rolled_back"
-        return
-    if state.upgrade == "rolled_back":
-        if request == "finalize":
-            raise InstallError("the upgrade was rolled back; to try it again: kv cluster apply --upgrade", 2)
-        if request is None:
+
+    match state.upgrade, request:
+        case _, "rollback":
+            _check_rollback(directory, observed.level)
+            state.upgrade = "rolled_back"
             return
+        case "rolled_back", None:
+            return  # a plain `apply` must not install the rejected version again
+        case "rolled_back", "finalize":
+            raise InstallError("the upgrade was rolled back; to try it again: kv cluster apply --upgrade", 2)
+        case "rolled_back", _:
+            state.upgrade = "running"
+
+    _refuse_downgrade(own_software, observed.other_software)
+
+    # Other software on any host begins an upgrade. A rollback returns to the oldest.
+    if state.upgrade == "none" and observed.other_software:
+        directory.previous_software = min(observed.other_software, key=lambda software: software.order)
         state.upgrade = "running"
-    if newer := [each for each in others if each.order > own.order]:
-        raise InstallError(
-            f"hosts run {newer[0]}, and this kv is older: {own}. Use their version. To undo an upgrade, run that with: "
-            "kv cluster apply --rollback"
-        )
-    if others and state.upgrade == "none":
-        directory.previous_software = min(others, key=lambda each: each.order)
-        state.upgrade = "running"
+
+    is_upgrading = state.upgrade != "none"
     if request == "hold":
-        if state.upgrade != "none" or _is_finalizing(directory, observed):
+        if is_upgrading or _is_finalizing(directory, observed):
             state.upgrade = "held"
         _check_holds_stay(directory, observed)
-    elif request == "finalize" and state.upgrade != "none":
-        state.upgrade = "running"
+    elif request == "finalize" and is_upgrading:
+        state.upgrade = "running"  # the level rises once all hosts are healthy
+
+
+def _refuse_downgrade(own: Software, installed: Sequence[Software]) -> None:
+    for software in installed:
+        if software.order > own.order:
+            raise InstallError(
+                f"hosts run {software}, and this kv is older: {own}. Use their version. To undo an upgrade, run that "
+                "with: kv cluster apply --rollback"
+            )
 
 
 def _is_finalizing(directory: Directory, observed: Observed) -> bool:
@@ -95,7 +118,8 @@ def _check_rollback(directory: Directory, level: int | None) -> None:
         )
 
     if level is None:  # a rollback must be possible when the new version has brought the cluster down
-        level = (directory.own_software if directory.state.upgrade == "none" else previous).feature_level
+        is_finalized = directory.state.upgrade == "none"
+        level = directory.own_software.feature_level if is_finalized else previous.feature_level
     if level > previous.feature_level:
         raise InstallError(
             f"the upgrade is finalized, and {previous} does not know feature level {level}. The only way back is to "

@@ -42,7 +42,8 @@ def install(bundle: Path, options: Options, report: Report) -> None:
         raise InstallError("only root can install a node, or see what is installed: use sudo", 2)
 
     try:
-        with bundle.open("rb") as file, nullcontext() if options.root or options.dry_run else host_lock(report):
+        needs_lock = not (options.root or options.dry_run)
+        with bundle.open("rb") as file, host_lock(report) if needs_lock else nullcontext():
             opened = Bundle(file)
             node = Node(options.uninstall or opened.manifest.name, options.root)
             if options.uninstall is None:

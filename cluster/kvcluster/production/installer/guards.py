@@ -182,7 +182,9 @@ def _check_address(bundle: Bundle) -> None:
     """Refuse the host of another member. A host that has no member's address may be behind NAT."""
     name = bundle.manifest.name
     hosts = member_hosts(bundle.manifest.settings)
-    if not _is_local(hosts[name]) and (other := next((each for each in hosts if _is_local(hosts[each])), None)):
+    if _is_local(hosts[name]):
+        return
+    if other := next((member for member in hosts if _is_local(hosts[member])), None):
         raise InstallError(f"this bundle is for {hosts[name]}, but this host is {hosts[other]}: install {other}.pyz")
 
 

@@ -105,7 +105,7 @@ class Installation:
             return Changes([*aside, f"install the node, and {_NEW_DATA[self._manifest.origin]}"], running)
 
         lines = []
-        if self._release not in ("", node.releases.current()):
+        if self._changes_release():
             builds = " -> ".join(map(describe_stamp, (node.releases.current(), self._release)))
             lines.append(f"software: {builds} (version {version_of(self._manifest.wheel)})")
         elif self._release and not node.releases.has(self._release):
@@ -132,6 +132,9 @@ class Installation:
     def _has_data(self) -> bool:
         return self._node.data_id() == self._manifest.data_id
 
+    def _changes_release(self) -> bool:
+        return self._release not in ("", self._node.releases.current())
+
     def _has_new_certificates(self) -> bool:
         return any(read_text(self._node.etc / file) != self._bundle.text(file) for file in _TLS_FILES)
 
@@ -141,10 +144,12 @@ class Installation:
     def _is_outdated(self) -> bool:
         """Whether the node may have been started with other software or settings than the bundle's."""
         node = self._node
+        wanted_digest = self._digest(self._settings)
         return (
-            {read_text(node.started_file), self._digest(node.settings())} != {self._digest(self._settings)}
+            read_text(node.started_file) != wanted_digest
+            or self._digest(node.settings()) != wanted_digest
             or any(path != node.config for path in self._changed_files())
-            or self._release not in ("", node.releases.current())
+            or self._changes_release()
         )
 
     def _digest(self, settings: dict[str, Any]) -> str:
@@ -206,7 +211,8 @@ class Installation:
         if service is None:
             self._switch()
             self._report("start the node, or restart it, with this command; systemd is not used:")
-            self._report(shlex.join([*(["runuser", "-u", SERVICE_USER, "--"] if node.on_host else []), *self._command]))
+            as_service_user = ["runuser", "-u", SERVICE_USER, "--"] if node.on_host else []
+            self._report(shlex.join([*as_service_user, *self._command]))
             return
 
         restarts = not self._has_data() or not node.is_running() or self._is_outdated()
@@ -224,7 +230,8 @@ class Installation:
     def _restart(self, service: Service) -> None:
         node = self._node
         was_ready = self._has_data() and node.not_ready() is None
-        previous = self._previous = self._record_previous()
+        previous = self._record_previous()
+        self._previous = previous
         node.started_file.unlink(missing_ok=True)
 
         try:
@@ -277,7 +284,7 @@ class Installation:
             return None
 
         if not node.rollback_file.exists():
-            if not self._changed_files() and self._release in ("", node.releases.current()):
+            if not self._changed_files() and not self._changes_release():
                 return None
             files = {str(path): read_text(path) for path in (*self._files, node.receipt_file, node.started_file)}
             write_text(node.rollback_file, json.dumps({"release": node.releases.current(), "files": files}), 0o600)

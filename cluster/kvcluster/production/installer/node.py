@@ -130,7 +130,9 @@ class Node:
 
     def data_id(self) -> str | None:
         """The id of its data: None without data, and empty for data that no bundle has created."""
-        return read_text(self.data_id_file) or ("" if (self.data / "identity.json").exists() else None)
+        if data_id := read_text(self.data_id_file):
+            return data_id
+        return "" if (self.data / "identity.json").exists() else None
 
     def receipt(self) -> Receipt:
         """What was installed last."""
@@ -219,7 +221,8 @@ class Node:
         expected, return the reason instead. Raises InstallError.
         """
         assert self.service is not None
-        began_s = progress_s = time.monotonic()
+        began_s = time.monotonic()
+        progress_s = began_s
         while (reason := self.not_ready()) is not None:
             now_s = time.monotonic()
             if reason == NOT_RUNNING:

@@ -134,7 +134,8 @@ def _install_wheel(environment: Path, wheel: Path, extras: list[str], report: Re
     """Install `wheel` with the tested versions of its dependencies, except those that the host cannot get."""
     with zipfile.ZipFile(wheel) as archive:
         tested = archive.read(_CONSTRAINTS_FILE).decode() if _CONSTRAINTS_FILE in archive.namelist() else ""
-    pins = all_pins = set(re.findall(_PIN, tested))
+    all_pins = set(re.findall(_PIN, tested))
+    pins = all_pins
     constraints = wheel.with_name("constraints.txt")
     # Not --quiet, with which pip does not name the constraint that it cannot meet.
     pip = [str(environment / "bin/python"), "-m", "pip", "install", "--disable-pip-version-check"]

@@ -147,8 +147,9 @@ def run(command: Sequence[str], advice: str = "", owner: Owner = CURRENT_USER, t
     """
     options: dict[str, Any] = {"stdin": subprocess.DEVNULL, "cwd": "/", "umask": 0o022, "timeout": timeout_s}
     if owner != CURRENT_USER:
-        groups = os.getgrouplist(pwd.getpwuid(owner[0]).pw_name, owner[1])
-        options |= {"user": owner[0], "group": owner[1], "extra_groups": groups}
+        uid, gid = owner
+        groups = os.getgrouplist(pwd.getpwuid(uid).pw_name, gid)
+        options |= {"user": uid, "group": gid, "extra_groups": groups}
     env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
 
     try:
