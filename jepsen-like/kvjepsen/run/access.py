@@ -41,10 +41,10 @@ class Access:
     user: str | None = None
     password: str | None = field(default=None, repr=False)
 
-    def client(self, endpoints: Sequence[str], **more: Any) -> AsyncClient:
+    def client(self, endpoints: Sequence[str], **options: Any) -> AsyncClient:
         """Return an AsyncClient with these credentials. By default it does not discover other nodes."""
-        more.setdefault("discover", False)  # a history names the node that received the request
-        return AsyncClient(endpoints, tls=self.tls, token=self.token, user=self.user, password=self.password, **more)
+        options.setdefault("discover", False)  # a history names the node that received the request
+        return AsyncClient(endpoints, tls=self.tls, token=self.token, user=self.user, password=self.password, **options)
 
     def redis(self, address: str, *first: Command) -> RedisClient:
         """Return a RedisClient. Each of its connections authenticates, then sends the commands in `first`."""

@@ -47,11 +47,12 @@ async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[Unre
             return UnreachableEndpoint(url, error.detail if isinstance(error, KvError) else str(error))
         return None
 
-    probes = await asyncio.gather(*map(probe, nodes.values()), return_exceptions=True)
-    for each in probes:
-        if isinstance(each, BaseException):
-            raise each
-    unreachable = [each for each in probes if isinstance(each, UnreachableEndpoint)]
+    results = await asyncio.gather(*map(probe, nodes.values()), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+
+    unreachable = [result for result in results if isinstance(result, UnreachableEndpoint)]
     if len(unreachable) == len(nodes):
         raise NoEndpointResponds(_no_response_message(unreachable))
     return unreachable
@@ -74,15 +75,15 @@ async def require_unused_keys(plan: Plan, nodes: Mapping[str, str], access: Acce
 def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[UnreachableEndpoint]) -> list[str]:
     """Return the lines to print before the load starts."""
     prefixes = ", ".join(f"{name}/" for name in plan.workloads)
-    available = f"a cluster that runs already, at {plural(len(nodes), 'endpoint')}"
-    lines = [f"{available}: keys that begin with {prefixes} are written to it, and {FINAL_WRITE_KEY}; they stay there"]
-    return lines + [f"{each.url} does not answer: {each.why}" for each in unreachable]
+    target = f"a cluster that runs already, at {plural(len(nodes), 'endpoint')}"
+    lines = [f"{target}: keys that begin with {prefixes} are written to it, and {FINAL_WRITE_KEY}; they stay there"]
+    return lines + [f"{endpoint.url} does not answer: {endpoint.why}" for endpoint in unreachable]
 
 
 def _no_response_message(unreachable: Sequence[UnreachableEndpoint]) -> str:
     many = len(unreachable) > 1
     who = f"none of the {len(unreachable)} endpoints answers" if many else "the endpoint does not answer"
-    why = "; ".join(dict.fromkeys(each.why for each in unreachable))
+    why = "; ".join(dict.fromkeys(endpoint.why for endpoint in unreachable))
     return (
         f"{who} ({why}). Nothing was written, and no run was made. "
         "Without --endpoints a run starts a cluster of its own."

@@ -42,16 +42,19 @@ def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capa
 
     `has_fault_agent` says whether the nodes accept the commands of kvjepsen.programs.fault_agent.
     """
+    # Each of these is a reason why something is unavailable, or "" if it is available.
     external = "the cluster was not started by this run" if cluster is None else ""
     no_links = external or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
     no_agent = external or ("" if has_fault_agent else "the nodes run without the fault agent")
-    mounts = why_no_mounts()
+    no_mounts = why_no_mounts()
+
     reasons = {
         Requirement.PROCESSES: external,
         Requirement.LINKS: no_links,
         Requirement.FAULT_AGENT: no_agent,
-        Requirement.MOUNTS: external or (_with_fallback_note(mounts) if has_fault_agent else mounts),
-        Requirement.UNSYNCED: external or (mounts and no_agent),
+        Requirement.MOUNTS: external or (_with_fallback_note(no_mounts) if has_fault_agent else no_mounts),
+        # Either a disk image or the fault agent can lose unsynced data.
+        Requirement.UNSYNCED: external or (no_mounts and no_agent),
         Requirement.PACKETS: external or why_no_nftables(),
         Requirement.LINUX: "" if sys.platform == "linux" else "it needs Linux",
         Requirement.PLATFORM: "" if find_spec("kvfleet") else "kvfleet is not installed",

@@ -43,18 +43,20 @@ def run_checks(history: History, workloads: Sequence[type[Workload]]) -> list[tu
     results: list[tuple[str | None, Check]] = []
     for workload in workloads:
         results += [(workload.name, check) for check in workload.checks(_workload_history(history, workload.name))]
-    names = tuple(f"{workload.name}/" for workload in workloads if workload.single_key_operations)
-    plain = history.select(lambda op: (op.key or "").startswith(names))
+
+    prefixes = tuple(f"{workload.name}/" for workload in workloads if workload.single_key_operations)
+    single_key_history = history.select(lambda op: (op.key or "").startswith(prefixes))
     cluster_wide = (
-        ("durability", "every acknowledged write appears in the final reads", durability.check(plain)),
+        ("durability", "every acknowledged write appears in the final reads", durability.check(single_key_history)),
         ("replicas", "all replicas converge to the same state", replicas.check(history)),
         (
             "sessions",
             "a client reads its own writes, and its reads are monotonic",
-            sessions.check(plain),
+            sessions.check(single_key_history),
         ),
     )
     results += [(None, make_check(name, promise, result, history)) for name, promise, result in cluster_wide]
+
     promise = "at most one leader per term, and equal digests at equal log indexes"
     results.append((None, Check("agreement", promise, agreement.check(history.observations), {})))
     if stability.has_overload(history):
@@ -117,6 +119,7 @@ def count_operations(history: History) -> dict[str, Any]:
     for op in history.operations:
         if name := counted_workload(op.key, op.client):
             by_workload[name][op.outcome] += 1
+
     used = {name: dict(counts) for name, counts in by_workload.items() if counts.total()}
     total = Counter[str]()
     for counts in used.values():

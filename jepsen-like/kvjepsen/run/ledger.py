@@ -101,15 +101,17 @@ class Ledger:
         """Record that the write was acknowledged with `revision`."""
         entry = self._entries[attempt.key]
         entry.unresolved.remove(attempt)
-        before, duplicate = entry.acknowledged, self._revisions.get(revision)
+        previous = entry.acknowledged
+        key_with_same_revision = self._revisions.get(revision)
         entry.acknowledged = Acknowledged(attempt.sha256, revision, level)
         self._revisions[revision] = attempt.key
         self.acknowledged += 1
-        if duplicate is not None:
-            detail = f"revision {revision} had been given to {duplicate!r} before"
+
+        if key_with_same_revision is not None:
+            detail = f"revision {revision} had been given to {key_with_same_revision!r} before"
             self.findings.append(Finding("repeated revision", attempt.key, "answer", detail))
-        elif before is not None and revision < before.revision:
-            detail = f"a write got revision {revision} after one that had got {before.revision}"
+        elif previous is not None and revision < previous.revision:
+            detail = f"a write got revision {revision} after one that had got {previous.revision}"
             self.findings.append(Finding("revision went back", attempt.key, "answer", detail))
 
     def refuse(self, attempt: Attempt) -> None:
@@ -122,21 +124,24 @@ class Ledger:
         entry = self._entries.get(key)
         if entry is None:
             return None if record is None else Finding("invented", key, where, "this key was never written")
-        seen = digest(record.value) if record is not None else ABSENT
-        known = entry.acknowledged
+
+        sha256 = digest(record.value) if record is not None else ABSENT
+        acknowledged = entry.acknowledged
         unresolved_values = [attempt.sha256 for attempt in entry.unresolved]
         if record is None:
-            if known is None or known.sha256 == ABSENT or ABSENT in unresolved_values:
+            if acknowledged is None or acknowledged.sha256 == ABSENT or ABSENT in unresolved_values:
                 return None
-            return Finding("lost", key, where, f"absent; {_describe(known)}")
-        if known is not None and record.mod_revision < known.revision:
-            return Finding("stale", key, where, f"mod_revision {record.mod_revision}; {_describe(known)}")
-        if known is not None and record.mod_revision == known.revision and seen == known.sha256:
+            return Finding("lost", key, where, f"absent; {_describe(acknowledged)}")
+
+        if acknowledged is not None and record.mod_revision < acknowledged.revision:
+            return Finding("stale", key, where, f"mod_revision {record.mod_revision}; {_describe(acknowledged)}")
+        # The record must be from the acknowledged write, or from a later one whose outcome is unknown.
+        if acknowledged is not None and record.mod_revision == acknowledged.revision and sha256 == acknowledged.sha256:
             return None
-        if (known is None or record.mod_revision > known.revision) and seen in unresolved_values:
+        if (acknowledged is None or record.mod_revision > acknowledged.revision) and sha256 in unresolved_values:
             return None
-        expected = "nothing acknowledged" if known is None else _describe(known)
-        return Finding("altered", key, where, f"sha256 {seen.hex()}, mod_revision {record.mod_revision}; {expected}")
+        expected = "nothing acknowledged" if acknowledged is None else _describe(acknowledged)
+        return Finding("altered", key, where, f"sha256 {sha256.hex()}, mod_revision {record.mod_revision}; {expected}")
 
 
 def digest(value: bytes | None) -> bytes:
@@ -172,13 +177,16 @@ async def audit_by_range(
     """
     covering = list(prefixes)
     parts = await asyncio.gather(*(_read_ranges(ledger, *node, covering, levels) for node in nodes.items()))
-    return Audit(sum(part.reads for part in parts), ledger.findings + [f for part in parts for f in part.findings])
+    return Audit(
+        sum(part.reads for part in parts), ledger.findings + [finding for part in parts for finding in part.findings]
+    )
 
 
 async def _read_ranges(
     ledger: Ledger, name: str, endpoint: str, prefixes: list[bytes], levels: Sequence[LevelName]
 ) -> Audit:
-    reads, findings = 0, []
+    reads = 0
+    findings = []
     async with AsyncClient([endpoint], timeout_s=_PAGE_S_MAX) as client:
         for level in levels:
             where = f"{name} at {level.upper()}"
@@ -191,6 +199,7 @@ async def _read_ranges(
             except (KvError, LocalError) as error:
                 findings.append(Finding("unreadable", b"", where, str(error)))
                 continue
+
             for key in missing:
                 reads += 1
                 findings += _findings_for(ledger, key, None, where)
@@ -219,10 +228,12 @@ def _with_ledger(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callab
     async def recorded(*arguments: P.args, **keywords: P.kwargs) -> WriteResult:
         call = signature.bind(*arguments, **keywords)
         call.apply_defaults()
-        client, value = cast(RecordingClient, call.arguments["self"]), call.arguments.get("value")
+        client = cast(RecordingClient, call.arguments["self"])
+        value = call.arguments.get("value")
         attempt = client.ledger.attempt(
             as_bytes("key", call.arguments["key"]), None if value is None else as_bytes("value", value)
         )
+
         begun_s = time.monotonic()
         try:
             result = await write(*arguments, **keywords)
@@ -266,6 +277,7 @@ class RecordingClient(AsyncClient):
             )
             for op in ops
         ]
+
         begun_s = time.monotonic()
         results = await super().batch(ops, timeout_s=timeout_s)
         for attempt, result in zip(attempts, results, strict=True):

@@ -64,6 +64,7 @@ class Observer:
                 if self.views.get(name) != view:
                     self.views[name] = view
                     self._recorder.observe(name, view)
+
                 try:
                     await asyncio.wait_for(stop.wait(), _POLL_INTERVAL_S)
                 except TimeoutError:
@@ -104,33 +105,36 @@ async def wait_converged(cluster: Cluster, timeout_s: float = 30.0) -> Convergen
     """
     nodes = cluster.topology.nodes
     deadline = time.monotonic() + timeout_s
-    seen: dict[int, dict[str, str]] = {}
-    floor: int | None = None
+    digests_by_index: dict[int, dict[str, str]] = {}
+    index_min: int | None = None
     while True:
         documents = await asyncio.gather(*(asyncio.to_thread(probe.cluster_view, node) for node in nodes))
         views = [view for view in documents if view is not None]
-        if floor is None and views:
-            floor = max(int(view["commit_index"]) for view in views)
+        if index_min is None and views:
+            index_min = max(int(view["commit_index"]) for view in views)
         for view in views:
-            _record_digests(view, seen)
-        for index, values in seen.items():
-            if floor is not None and index >= floor and len(values) == len(nodes):
-                return Convergence(index, next(iter(values.values())))
+            _record_digests(view, digests_by_index)
+
+        for index, digest_by_node in digests_by_index.items():
+            if index_min is not None and index >= index_min and len(digest_by_node) == len(nodes):
+                return Convergence(index, next(iter(digest_by_node.values())))
         if time.monotonic() >= deadline:
-            raise NotConverged(f"no common digest at or above index {floor} after {timeout_s:g} s; reported: {seen}")
+            raise NotConverged(
+                f"no common digest at or above index {index_min} after {timeout_s:g} s; reported: {digests_by_index}"
+            )
         await asyncio.sleep(_POLL_S)
 
 
-def _record_digests(view: dict[str, Any], seen: dict[int, dict[str, str]]) -> None:
+def _record_digests(view: dict[str, Any], digests_by_index: dict[int, dict[str, str]]) -> None:
     for member in view["members"]:
         if member["digest"] is None:
             continue
         index = int(member["digest"]["index"])
-        values = seen.setdefault(index, {})
-        if values.setdefault(member["name"], member["digest"]["value"]) != member["digest"]["value"]:
+        digest_by_node = digests_by_index.setdefault(index, {})
+        if digest_by_node.setdefault(member["name"], member["digest"]["value"]) != member["digest"]["value"]:
             raise NotConverged(f"{member['name']} reported two digests for index {index}")
-        if len(set(values.values())) > 1:
-            raise NotConverged(f"digests differ at index {index}: {values}")
+        if len(set(digest_by_node.values())) > 1:
+            raise NotConverged(f"digests differ at index {index}: {digest_by_node}")
 
 
 # Waiting for a leader, by polling over HTTP.

@@ -97,6 +97,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         for name in self.faults:
             if why := pairing_error(name):
                 raise BadPlan(f"{name}: {why}")
+
         if not self.workloads or not self.protocols:
             raise BadPlan(f"name at least one {'protocol' if self.workloads else 'workload'}")
         unsupported = [name for name in self.workloads if name not in supporting(self.workloads, self.protocols)]
@@ -107,6 +108,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             )
         if not self.sealed and (need_auth := [name for name in self.workloads if WORKLOADS[name].needs_auth]):
             raise BadPlan(f"{', '.join(need_auth)}: needs auth; add --sealed")
+
         if not 0 <= self.workers <= store_limits.WORKERS_MAX:
             raise BadPlan(f"{self.workers} workers: 0 to {store_limits.WORKERS_MAX} are possible")
         if self.memory_mib < 0 or (self.memory_mib and "overload" not in kinds):
@@ -167,6 +169,7 @@ def read_scenario(name: str, overrides: Mapping[str, Any]) -> Plan:
         raise BadPlan(f"there is no {'file' if is_path else 'scenario'} {name!r}{known}") from None
     except (OSError, ValueError) as error:
         raise BadPlan(f"{path} cannot be read: {error}") from error
+
     if "doors" in document:  # the key in earlier releases
         document.setdefault("protocols", document.pop("doors"))
     try:

@@ -258,20 +258,22 @@ async def _execute_and_check(
     for name, why in skipped:
         log(f"skipped: {name}, because {why}")
     begun = time.monotonic()
-    outcome = _RunRecord(datetime.now(UTC), skipped, probed)
+    record = _RunRecord(datetime.now(UTC), skipped, probed)
     with (out / HISTORY).open("wb") as sink:
-        await _PhaseRunner(plan, cluster, connectivity, sink, outcome, on_status, log, faults_min).run(faults)
+        await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
     log("checking")
     history = read_history(out / HISTORY)
     excuses: dict[str, int] = {}
     with counting_excuses(excuses):
         checks = evaluation.run_checks(history, [WORKLOADS[name] for name in plan.workloads])
+
     vacuity_reasons = evaluation.vacuity_reasons(
-        history, outcome.phases, outcome.faults, faults_wanted=bool(plan.faults), last_write=outcome.last_write
+        history, record.phases, record.faults, faults_wanted=bool(plan.faults), last_write=record.last_write
     )
     vacuity_reasons += evaluation.undecided_workloads(checks)
-    verdict = evaluation.run_verdict(checks, vacuity_reasons, outcome.problem)
-    injected = {fault.fault for fault in outcome.faults}
+    verdict = evaluation.run_verdict(checks, vacuity_reasons, record.problem)
+
+    injected = {fault.fault for fault in record.faults}
     reached = tuple(name for name in faults if injected.issuperset(split_pair(name)))
     document = {
         "version": 1,
@@ -286,26 +288,27 @@ async def _execute_and_check(
         "workloads": list(plan.workloads),
         "doors": list(plan.protocols),
         "sealed": plan.sealed,
-        "started": outcome.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
+        "started": record.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
         "seconds": round(time.monotonic() - begun, 1),
         "expected": plan.expected,
         "capabilities": [
             {"name": str(capability.name), "available": capability.available, "why": capability.why}
             for capability in probed
         ],
-        "phases": [phase._asdict() for phase in outcome.phases],
+        "phases": [phase._asdict() for phase in record.phases],
         "operations": {
             **evaluation.count_operations(history),
-            "ok_by_phase": evaluation.ok_by_phase(history, outcome.phases),
+            "ok_by_phase": evaluation.ok_by_phase(history, record.phases),
         },
-        "faults": [asdict(fault) for fault in outcome.faults],
+        "faults": [asdict(fault) for fault in record.faults],
         "skipped": [{"fault": name, "why": why} for name, why in skipped],
         "not_reached": [name for name in faults if name not in reached],
         "checks": [evaluation.check_json(workload, check) for workload, check in checks],
         "excuses": dict(sorted(excuses.items())),
         "vacuous": vacuity_reasons,
-        "problem": outcome.problem,
+        "problem": record.problem,
     }
+
     (out / RESULTS).write_text(json.dumps(document, indent=1) + "\n")
     report.write(out)
     return RunResult(verdict, out, document)
@@ -313,7 +316,8 @@ async def _execute_and_check(
 
 def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple[list[str], list[tuple[str, str]]]:
     """Return the planned faults that can be injected, and the reasons why the other faults must be skipped."""
-    possible, skipped = [], []
+    possible = []
+    skipped = []
     for name in plan.faults:
         why = next(filter(None, (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))), "")
         if why:
@@ -326,9 +330,9 @@ def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple
 def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], nodes: int) -> str:
     if nodes < fault.nodes_min:
         return f"it needs {fault.nodes_min} nodes"
-    ones = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
-    if fault.destroys_disk and ones:
-        return f"it destroys a disk that may hold the only copy of writes of {', '.join(ones)} at level ONE"
+    writers_at_one = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
+    if fault.destroys_disk and writers_at_one:
+        return f"it destroys a disk that may hold the only copy of writes of {', '.join(writers_at_one)} at level ONE"
     if conflicts := [name for name in plan.workloads if name in fault.conflicts]:
         return f"it cannot run with the workload {conflicts[0]}"
     if missing := capabilities.why_unavailable(available, fault.needs):
@@ -360,11 +364,13 @@ class _PhaseRunner:
         self._record = record
         self._on_status = on_status
         self._log = log
+
         self._stop = asyncio.Event()
         self._finished = asyncio.Event()
         self._tasks = Tasks("run")
         self._outcomes = OutcomeCounter()
         self._recorder = Recorder(sink, on_line=self._outcomes.add)
+
         self._connectivity = connectivity
         self._workload_context = WorkloadContext(
             self._recorder,
@@ -377,6 +383,7 @@ class _PhaseRunner:
             access=connectivity.access,
         )
         self._observer = Observer(connectivity.nodes, self._recorder, connectivity.access)
+
         self._workloads: list[Workload] = []
         self._nemesis: Nemesis | None = None
         self._quiet_s = max(plan.seconds * _QUIET_SHARE, min(_QUIET_PHASE_S_MIN, plan.seconds / 3))
@@ -396,15 +403,17 @@ class _PhaseRunner:
                 with setting_up("the faults"):
                     self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
                 self._workload_context.receiver = context.receiver
+
             rate_hz = self._plan.rate_hz / len(self._plan.workloads)
             self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
-            tasks = [
+            monitors = [
                 self._tasks.start(self._observer.run(self._finished), awaited=True),
                 self._tasks.start(self._report_status(), awaited=True),
             ]
-            stack.push_async_callback(self._stop_tasks, tasks)
+            stack.push_async_callback(self._stop_tasks, monitors)
             load = [self._tasks.start(workload.run(), awaited=True) for workload in self._workloads]
             stack.push_async_callback(self._stop_tasks, load)
+
             try:
                 await self._run_phases(faults, load)
                 self._status.phase = "final"
@@ -430,9 +439,9 @@ class _PhaseRunner:
     async def _stop_tasks(self, tasks: list["asyncio.Task[None]"]) -> None:
         self._stop.set()
         self._finished.set()
-        for end in await asyncio.gather(*tasks, return_exceptions=True):
-            if isinstance(end, BaseException) and self._record.problem is None:
-                self._record.problem = f"the harness itself failed: {end!r}"
+        for result in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(result, BaseException) and self._record.problem is None:
+                self._record.problem = f"the harness itself failed: {result!r}"
 
     async def _run_phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
         quiet_s = self._quiet_s
@@ -465,19 +474,25 @@ class _PhaseRunner:
         """
         self._status.phase = name
         from_ns = time.monotonic_ns()
-        wanted = self._workload_context.counts["ok"] + evaluation.OK_PER_PHASE_MIN
+        ok_wanted = self._workload_context.counts["ok"] + evaluation.OK_PER_PHASE_MIN
         done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         until = time.monotonic() + (0.0 if name == "faults" else _QUIET_EXTENSION_S_MAX)
-        while not done and self._workload_context.counts["ok"] < wanted and time.monotonic() < until:
+        while not done and self._workload_context.counts["ok"] < ok_wanted and time.monotonic() < until:
             done, _ = await asyncio.wait(tasks, timeout=_STATUS_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+
         self._record.phases.append(Phase(name, from_ns, time.monotonic_ns()))
         for task in done:
             task.result()
 
     def _record_fault(self, fault: InjectedFault) -> None:
         ended = bool(fault.to_ns)
-        what = {"detail": fault.detail, "nodes": fault.nodes, "effects": fault.effects, "cut_links": fault.cut_links}
-        self._recorder.fault(f"{fault.fault} ends" if ended else fault.fault, what, ",".join(fault.nodes))
+        description = {
+            "detail": fault.detail,
+            "nodes": fault.nodes,
+            "effects": fault.effects,
+            "cut_links": fault.cut_links,
+        }
+        self._recorder.fault(f"{fault.fault} ends" if ended else fault.fault, description, ",".join(fault.nodes))
         self._status.fault = "" if ended else f"{fault.fault} {fault.detail}"
         self._status.faults = len(self._record.faults)
 
@@ -488,6 +503,7 @@ class _PhaseRunner:
                 written = await client.put(FINAL_WRITE_KEY.encode(), b"1")
                 self._record.last_write = True
                 self._workload_context.last_revision = max(self._workload_context.last_revision, written.revision or 0)
+
         for workload in self._workloads:
             await workload.prepare_final_reads()
         if self._cluster is not None:
@@ -497,12 +513,15 @@ class _PhaseRunner:
 
     async def _report_status(self) -> None:
         while not self._finished.is_set():
-            status, counts = self._status, self._outcomes.counts
+            status = self._status
+            counts = self._outcomes.counts
             status.elapsed_s = time.monotonic() - self._begun
             if status.phase in ("before", "faults"):
                 # Healing the last fault may overrun, and the `after` phase still gets its full time.
                 status.load_s = max(status.load_s, status.elapsed_s + self._quiet_s)
-            status.ok, status.refused, status.unknown = counts["ok"], counts["fail"], counts["info"]
+            status.ok = counts["ok"]
+            status.refused = counts["fail"]
+            status.unknown = counts["info"]
             status.leader = self._observer.leader
             self._on_status(status)
             with suppress(TimeoutError):

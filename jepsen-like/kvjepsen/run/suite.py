@@ -58,6 +58,7 @@ class Summary:
             if check["check"] == "linearizable":
                 self.keys += check["counts"]["keys"]
                 self.undecided += check["counts"]["undecided"]
+
         self.verdicts[document["verdict"]] += 1
         self.faults.update(fault["fault"] for fault in document["faults"])
         self.nodes[str(len(document["nodes"]))] += 1
@@ -114,6 +115,7 @@ def run_suite(
     """
     if not is_own_output(out / SUMMARY, '"operations_checked"'):
         require_absent(out, SUMMARY)
+
     summary = Summary()
     for name, plan in wanted:
         folder = out / name
@@ -130,6 +132,7 @@ def run_suite(
                 summary.incomplete[name] = str(error)
                 summary.write(out)
                 continue
+
         summary.add(name, document)
         each(name, document)
         summary.write(out)

@@ -40,12 +40,13 @@ class Append(Workload):
 
     async def run_operation(self, worker: Worker) -> None:
         key = self._key_pool.pick(worker.rng)
-        raw = key.encode()
+        raw_key = key.encode()
         if worker.rng.random() < 0.4:
             await worker.get(key)
             return
+
         element = next(self._values)
-        await worker.write("append", key, element, lambda: _append(worker, raw, element), level="quorum")
+        await worker.write("append", key, element, lambda: _append(worker, raw_key, element), level="quorum")
 
     @staticmethod
     def checks(history: History) -> list[Check]:
@@ -61,6 +62,7 @@ async def _append(worker: Worker, key: bytes, element: int) -> WriteResult:
         except KvError as error:
             error.outcome = "not_applied"  # nothing was written yet
             raise
+
         try:
             if record is None:
                 return await worker.client.put(

@@ -47,8 +47,8 @@ class Bank(Workload):
     async def run_operation(self, worker: Worker) -> None:
         if self._needs_creation:
             self._needs_creation = False  # one client at a time
-            done = await worker.transact("create", _HISTORY_KEY, _ACCOUNTS, lambda: _create(worker))
-            self._needs_creation = done is None
+            result = await worker.transact("create", _HISTORY_KEY, _ACCOUNTS, lambda: _create(worker))
+            self._needs_creation = result is None
         elif (chance := worker.rng.random()) < 0.6:
             await self._transfer(worker)
         elif chance < 0.7:
@@ -62,29 +62,31 @@ class Bank(Workload):
             await self._read_accounts(worker, "past", worker.rng.choice(("quorum", "one")), revision)
 
     async def _transfer(self, worker: Worker) -> None:
-        start, end = worker.rng.sample(sorted(_ACCOUNTS), 2)
-        keys = [_PREFIX + account.encode() for account in (start, end)]
+        payer, payee = worker.rng.sample(sorted(_ACCOUNTS), 2)
+        keys = [_PREFIX + account.encode() for account in (payer, payee)]
         try:
-            read = [await worker.client.get(key, timeout_s=READ_S_MAX) for key in keys]
+            records = [await worker.client.get(key, timeout_s=READ_S_MAX) for key in keys]
         except (KvError, LocalError):
             return
-        source, target = read
+        source, target = records
         if source is None or target is None:
             return
+
         amount = worker.rng.randint(1, _AMOUNT_MAX)
-        left = json.loads(source.value) - amount
-        if left < 0:
+        remaining = json.loads(source.value) - amount
+        if remaining < 0:
             return
+
         compare = [mod_revision(key) == record.mod_revision for key, record in zip(keys, (source, target), strict=True)]
-        then = [Put(keys[0], b"%d" % left), Put(keys[1], b"%d" % (json.loads(target.value) + amount))]
-        done = await worker.transact(
+        then = [Put(keys[0], b"%d" % remaining), Put(keys[1], b"%d" % (json.loads(target.value) + amount))]
+        result = await worker.transact(
             "transfer",
             _HISTORY_KEY,
-            {"from": start, "to": end, "amount": amount},
+            {"from": payer, "to": payee, "amount": amount},
             lambda: worker.client.txn(compare, then, timeout_s=WRITE_S_MAX),
         )
-        if done is not None and done.succeeded:
-            self._revisions.append(done.revision)
+        if result is not None and result.succeeded:
+            self._revisions.append(result.revision)
 
     async def _read_accounts(self, worker: Worker, kind: str, level: LevelName, revision: int | None = None) -> None:
         await worker.query(

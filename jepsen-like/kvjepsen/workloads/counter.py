@@ -47,33 +47,35 @@ class Counters(Workload):
         }
 
     def keys(self) -> Iterable[str]:
-        return [key for slots in self._key_pool.values() for key in slots.keys]
+        return [key for pool in self._key_pool.values() for key in pool.keys]
 
     def redis_keys(self) -> Iterable[str]:
         return self._key_pool[REDIS].keys
 
     async def run_operation(self, worker: Worker) -> None:
-        rng, reads = worker.rng, worker.rng.random() < 0.25
+        rng = worker.rng
+        is_read = worker.rng.random() < 0.25
         if worker.redis is not None:
             key = self._key_pool[REDIS].pick(rng)
-            if reads:
+            if is_read:
                 await redis.read_counter(worker, key, "quorum")
             else:
                 amount = rng.choice((1, 1, rng.randint(2, _AMOUNT_MAX)))
                 await redis.increment(worker, key, amount, guarded=rng.random() < 0.5)
             return
+
         key = self._key_pool[HTTP].pick(rng)
-        raw = key.encode()
-        if reads:
-            await worker.query(key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), _version, level="quorum")
+        raw_key = key.encode()
+        if is_read:
+            await worker.query(key, lambda: worker.client.get(raw_key, timeout_s=READ_S_MAX), _version, level="quorum")
             return
-        await worker.write("increment", key, 1, lambda: worker.client.put(raw, b"1", timeout_s=WRITE_S_MAX))
+        await worker.write("increment", key, 1, lambda: worker.client.put(raw_key, b"1", timeout_s=WRITE_S_MAX))
 
     async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
-        raw = key.encode()
+        raw_key = key.encode()
         await worker.query(
             key,
-            lambda: worker.client.get(raw, level=level, min_revision=min_revision),
+            lambda: worker.client.get(raw_key, level=level, min_revision=min_revision),
             _value if key.startswith(f"{self.name}/{REDIS}/") else _version,
             level=level,
             revision=min_revision,

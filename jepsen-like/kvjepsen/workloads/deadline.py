@@ -43,13 +43,15 @@ class ExpiringKeys(Workload):
         if not self._unexpired or worker.rng.random() < _WRITES_SHARE:
             await self._set(worker)
             return
+
         key = worker.rng.choice(self._unexpired)
-        seen = await RedisRegister(worker).read(key, "quorum", READ_S_MAX)
-        if seen is not None and seen.value is None and key in self._unexpired:
+        result = await RedisRegister(worker).read(key, "quorum", READ_S_MAX)
+        if result is not None and result.value is None and key in self._unexpired:
             self._unexpired.remove(key)
 
     async def _set(self, worker: Worker) -> None:
-        key, ttl_ms = f"{self.name}/{len(self._keys)}", worker.rng.choice(_TTLS_MS)
+        key = f"{self.name}/{len(self._keys)}"
+        ttl_ms = worker.rng.choice(_TTLS_MS)
         self._keys.append(key)
         assert worker.redis is not None
         send = partial(worker.redis.one, b"SET", key.encode(), b"1", b"PX", b"%d" % ttl_ms, timeout_s=WRITE_S_MAX)

@@ -71,11 +71,11 @@ class EtcdRegister:
     async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         revision = seen.revision or 0
-        same = Compare(key=key.encode(), target=Compare.MOD, mod_revision=revision and revision + 1)
+        unchanged = Compare(key=key.encode(), target=Compare.MOD, mod_revision=revision and revision + 1)
         put = RequestOp(request_put=PutRequest(key=key.encode(), value=_encode(new)))
 
         async def send() -> WriteResult:
-            response = await _call(self._worker, "Txn", TxnRequest(compare=[same], success=[put]))
+            response = await _call(self._worker, "Txn", TxnRequest(compare=[unchanged], success=[put]))
             if not response.succeeded:
                 raise PreconditionFailed("it has changed")
             return _write_result(response.header.revision)

@@ -75,6 +75,7 @@ class Streams(Workload):
             if await self._ensure_webhook(worker.client, key, self.context.receiver):
                 await self._publish(worker, key)
             return
+
         key = self._key_pool.pick(rng)
         if rng.random() < _PUBLISHED_SHARE:
             await self._publish(worker, key)
@@ -143,16 +144,18 @@ class Streams(Workload):
 
     async def prepare_final_reads(self) -> None:
         """Drain all streams, wait for webhook delivery to finish, and record what the receiver got."""
-        node, left = next(iter(self.context.nodes)), iter(self._key_pool.keys)
+        node = next(iter(self.context.nodes))
+        undrained_keys = iter(self._key_pool.keys)
         until = time.monotonic() + _DRAIN_S_MAX
         async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
             async def drain_streams() -> None:
                 worker = Worker(self.context, FINAL, node, client, random.Random(0))
-                for key in left:
+                for key in undrained_keys:
                     await self._consume_remaining_events(worker, key, until)
 
             await asyncio.gather(*(drain_streams() for _ in range(_CONCURRENT_DRAINS)))
+
             worker = Worker(self.context, FINAL, node, client, random.Random(0))
             until = time.monotonic() + _WEBHOOK_DELIVERY_S_MAX
             for key in self._webhook_keys:
@@ -178,7 +181,7 @@ class Streams(Workload):
         await worker.query(
             key,
             lambda: worker.client.events(key, after="0", limit=1_000, level=level, timeout_s=FINAL_S_MAX),
-            lambda found: [[event.id, int(event.fields["n"])] for event in found],
+            lambda stored_events: [[event.id, int(event.fields["n"])] for event in stored_events],
             level=level,
         )
 

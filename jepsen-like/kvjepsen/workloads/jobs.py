@@ -37,6 +37,7 @@ class Jobs(Workload):
         if worker.rng.random() < 0.55:
             await self._take(worker)
             return
+
         job = next(self._values)
         await worker.mutate("enqueue", _QUEUE, job, lambda: _send(worker, "RPUSH", _QUEUE, job))
         if worker.succeeded:
@@ -58,7 +59,8 @@ class Jobs(Workload):
 
     async def run_final_reads(self) -> None:
         """Pop all remaining jobs, including those that return to the queue because their worker never received them."""
-        context, loop = self.context, asyncio.get_running_loop()
+        context = self.context
+        loop = asyncio.get_running_loop()
         node = next(iter(context.nodes))
         async with (
             context.access.client([context.nodes[node]]) as client,

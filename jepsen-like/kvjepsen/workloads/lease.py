@@ -77,20 +77,21 @@ class LeasedKeys(Workload):
             lease = await worker.client.grant(ttl_s, timeout_s=WRITE_S_MAX)
         except (KvError, LocalError):
             return
+
         key = f"lease/{len(self._keys)}"
         self._keys.append(key)
         until_ns = granted_ns + int(ttl_s * 1e9)
-        raw = key.encode()
+        raw_key = key.encode()
         attached = await worker.write(
-            "attach", key, until_ns, lambda: worker.client.put(raw, b"1", lease=lease, timeout_s=WRITE_S_MAX)
+            "attach", key, until_ns, lambda: worker.client.put(raw_key, b"1", lease=lease, timeout_s=WRITE_S_MAX)
         )
         if attached is not None:
             self._leased[worker] = _LeasedKey(key, lease, ttl_s)
 
     async def _keep_alive(self, worker: Worker, leased: _LeasedKey) -> None:
         until_ns = time.monotonic_ns() + int(leased.ttl_s * 1e9)
-        kept = await worker.keep_alive(leased.key, leased.lease, until_ns, READ_S_MAX)
-        if kept is False:
+        is_alive = await worker.keep_alive(leased.key, leased.lease, until_ns, READ_S_MAX)
+        if is_alive is False:
             del self._leased[worker]
 
     async def prepare_final_reads(self) -> None:

@@ -56,13 +56,15 @@ class Levels(Workload):
             await super().run()
 
     def keys(self) -> Iterable[str]:
-        return [key for slots in self._key_pool.values() for key in slots.keys]
+        return [key for pool in self._key_pool.values() for key in pool.keys]
 
     async def run_operation(self, worker: Worker) -> None:
-        rng, client = worker.rng, worker.client
+        rng = worker.rng
+        client = worker.client
         write_level = rng.choice(_LEVELS)
         key = self._key_pool[write_level].pick(rng)
-        raw = key.encode()
+        raw_key = key.encode()
+
         if rng.random() < 0.45:
             value = next(self._values)
             data = json.dumps(value).encode()
@@ -70,20 +72,21 @@ class Levels(Workload):
                 "write",
                 key,
                 value,
-                lambda: client.put(raw, data, level=write_level, timeout_s=WRITE_S_MAX),
+                lambda: client.put(raw_key, data, level=write_level, timeout_s=WRITE_S_MAX),
                 level=write_level,
             )
             self.remember_receipt(worker, result)
             if result is not None and write_level != "quorum":
                 await self._read_on_other_nodes(worker, key, "one" if write_level == "all" else "all")
             return
+
         level = rng.choice(_LEVELS)
-        bound = rng.choice(_STALENESS_MS) if level == "one" and rng.random() < 0.3 else None
+        staleness_ms = rng.choice(_STALENESS_MS) if level == "one" and rng.random() < 0.3 else None
         await worker.read(
             key,
-            lambda: client.get(raw, level=level, max_staleness_ms=bound, timeout_s=READ_S_MAX),
+            lambda: client.get(raw_key, level=level, max_staleness_ms=staleness_ms, timeout_s=READ_S_MAX),
             level=level,
-            max_staleness_ms=bound,
+            max_staleness_ms=staleness_ms,
         )
 
     async def _read_on_other_nodes(self, worker: Worker, key: str, level: LevelName) -> None:

@@ -43,12 +43,14 @@ class Locks(Workload):
         if worker.etcd is not None:
             await self._increment_over_etcd(worker, key)
             return
+
         lock = worker.client.lock(f"{key}/turn", _TTL_S, timeout_s=WRITE_S_MAX)
         try:
             await lock.acquire(_WAIT_S_MAX)
         except (KvError, LocalError, TimeoutError):
             worker.context.counts["locks not got"] += 1
             return
+
         try:
             await self._increment(worker, key, lock)
         finally:
@@ -74,6 +76,7 @@ class Locks(Workload):
             except (KvError, LocalError):
                 worker.context.counts["locks not got"] += 1
                 return
+
             record = await worker.query(key, lambda: read_record(worker, key), _counter_value, level="quorum")
             if worker.succeeded:
                 if worker.rng.random() < _REVOKED_SHARE:

@@ -49,15 +49,17 @@ class Mixed(Workload):
         rng = worker.rng
         self._operations += 1
         self._generation = self._operations // 600
-        generation, shard = self._generation, rng.randrange(_SHARD_COUNT)
+        generation = self._generation
+        shard = rng.randrange(_SHARD_COUNT)
+
         draw = rng.random()
         if draw < 0.35:
             await self._import_shard(worker, generation, shard)
         elif draw < 0.55:
             key = rng.choice(self._shard_keys(generation, shard))
-            raw = key.encode()
+            raw_key = key.encode()
             await worker.write(
-                "delete", key, None, lambda: worker.client.delete(raw, timeout_s=WRITE_S_MAX), level="quorum"
+                "delete", key, None, lambda: worker.client.delete(raw_key, timeout_s=WRITE_S_MAX), level="quorum"
             )
         else:
             await self._read_shard(worker, generation, shard)
@@ -67,11 +69,12 @@ class Mixed(Workload):
         keys = self._shard_keys(generation, shard)
 
         async def write_key(key: str) -> None:
-            value, raw = next(self._values), key.encode()
+            value = next(self._values)
+            raw_key = key.encode()
             data = json.dumps(value).encode()
             writer = Worker(self.context, worker.name, worker.node, worker.client, worker.rng)
             await writer.write(
-                "write", key, value, lambda: worker.client.put(raw, data, timeout_s=WRITE_S_MAX), level="quorum"
+                "write", key, value, lambda: worker.client.put(raw_key, data, timeout_s=WRITE_S_MAX), level="quorum"
             )
 
         await asyncio.gather(*(write_key(key) for key in keys))

@@ -38,10 +38,12 @@ class Order(Workload):
         return self._keys
 
     async def run_operation(self, worker: Worker) -> None:
-        rng, key = worker.rng, f"{self.name}/{len(self._keys)}"
+        rng = worker.rng
+        key = f"{self.name}/{len(self._keys)}"
         self._keys.append(key)
         if rng.random() < 0.5:
             worker = await self._moving_worker(worker)
+
         for pair in range(_PAIRS_PER_KEY):
             await self._request(worker, rng.choice(("write", "write", "delete")), key, 2 * pair, "one")
             if not worker.succeeded:
@@ -61,6 +63,7 @@ class Order(Workload):
         if f == "read":
             await worker.get(key, level)
             return
+
         if f == "delete":
             delete = partial(client.delete, key, level=level, timeout_s=WRITE_S_MAX)
             result = await worker.write(f, key, None, delete, level=level)

@@ -19,6 +19,7 @@ from kvstore.redis.client import Answer, Command, RedisClient
 _LONG_TIMEOUT_SHARE: Final = 0.2
 _LONG_TIMEOUT_S: Final = limits.REDIS_COMMAND_S_MAX + 1
 
+# For each level: the commands that set it before a request, and those that reset it afterwards.
 _LEVEL_COMMANDS: Final[dict[str, tuple[tuple[Command, ...], tuple[Command, ...]]]] = {
     "one": (((b"READONLY",),), ((b"READWRITE",),)),
     "quorum": ((), ()),
@@ -51,7 +52,8 @@ class RedisRegister:
         return ReadResult(_decode(value)) if worker.succeeded else None
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
-        worker, command = self._worker, (b"SET", key.encode(), _encode(value))
+        worker = self._worker
+        command = (b"SET", key.encode(), _encode(value))
         await worker.mutate("write", key, value, lambda: _send_command(worker, command, level=level), level=level)
 
     async def delete(self, key: str, level: LevelName) -> None:
@@ -64,30 +66,38 @@ class RedisRegister:
         await worker.mutate("delete", key, None, send, level=level)
 
     async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
-        worker, raw, old = self._worker, key.encode(), seen.value
+        worker = self._worker
+        raw_key = key.encode()
+        old = seen.value
         if old is None and worker.rng.random() < 0.5:
-            await worker.mutate("cas", key, [None, new], lambda: self._put_if_absent(raw, new, level), level=level)
+            await worker.mutate("cas", key, [None, new], lambda: self._put_if_absent(raw_key, new, level), level=level)
         else:
-            await worker.mutate("cas", key, [old, new], lambda: self._watch_and_set(raw, old, new, level), level=level)
+            await worker.mutate(
+                "cas", key, [old, new], lambda: self._watch_and_set(raw_key, old, new, level), level=level
+            )
 
-    async def _put_if_absent(self, raw: bytes, new: int, level: LevelName) -> None:
-        if await _send_command(self._worker, (b"SET", raw, _encode(new), b"NX"), level=level) is None:
+    async def _put_if_absent(self, raw_key: bytes, new: int, level: LevelName) -> None:
+        if await _send_command(self._worker, (b"SET", raw_key, _encode(new), b"NX"), level=level) is None:
             raise PreconditionFailed("it is there")
 
-    async def _watch_and_set(self, raw: bytes, old: int | None, new: int, level: LevelName) -> None:
+    async def _watch_and_set(self, raw_key: bytes, old: int | None, new: int, level: LevelName) -> None:
         worker = self._worker
         try:
             *_, current = await _send_commands(
-                worker, ((b"WATCH", raw), (b"GET", raw)), level="quorum", timeout_s=READ_S_MAX
+                worker, ((b"WATCH", raw_key), (b"GET", raw_key)), level="quorum", timeout_s=READ_S_MAX
             )
         except (KvError, LocalError) as error:
             _redis(worker).close()  # a leftover WATCH must not affect a later transaction on another key
             raise NothingWritten(str(error)) from error
+
         if _decode(current) != old:
             await _redis(worker).request((b"UNWATCH",), timeout_s=READ_S_MAX)
             raise PreconditionFailed("another value is there")
-        *_, done = await _send_commands(worker, ((b"MULTI",), (b"SET", raw, _encode(new)), (b"EXEC",)), level=level)
-        if done is None:
+
+        *_, exec_reply = await _send_commands(
+            worker, ((b"MULTI",), (b"SET", raw_key, _encode(new)), (b"EXEC",)), level=level
+        )
+        if exec_reply is None:
             raise PreconditionFailed("it has changed since it was watched")
 
 
@@ -96,8 +106,9 @@ async def increment(worker: Worker, key: str, amount: int, *, guarded: bool = Fa
 
     If `guarded`, send INCRBYFLOAT, for which the node reads the value and writes the sum under a guard.
     """
-    raw, name = key.encode(), b"INCRBYFLOAT" if guarded else b"INCRBY"
-    command = (b"INCR", raw) if amount == 1 and not guarded else (name, raw, b"%d" % amount)
+    raw_key = key.encode()
+    name = b"INCRBYFLOAT" if guarded else b"INCRBY"
+    command = (b"INCR", raw_key) if amount == 1 and not guarded else (name, raw_key, b"%d" % amount)
     await worker.mutate(
         "increment", key, amount, lambda: _send_command(worker, command), lambda new_value: {"stands": int(new_value)}
     )
@@ -129,6 +140,7 @@ async def _send_commands(
     """
     if timeout_s is None:
         timeout_s = _LONG_TIMEOUT_S if worker.rng.random() < _LONG_TIMEOUT_SHARE else WRITE_S_MAX
+
     before, after = _LEVEL_COMMANDS[level]
     replies = await _redis(worker).request(*before, *commands, *after, timeout_s=timeout_s)
     for response in replies[: len(before) + len(commands)]:

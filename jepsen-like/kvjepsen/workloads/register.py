@@ -59,10 +59,12 @@ class Register(Workload):
         await _register_for(worker).read(self._key_pool.pick(worker.rng), "quorum", _READ_TIMEOUT_S_MIN)
 
     async def run_operation(self, worker: Worker) -> None:
-        key, rng = self._key_pool.pick(worker.rng), worker.rng
+        key = self._key_pool.pick(worker.rng)
+        rng = worker.rng
         register = _register_for(worker)
         draw = rng.random()
         level: LevelName = "all" if rng.random() < 0.1 else "quorum"
+
         if draw < 0.4:
             if (worker.redis or worker.etcd) is not None and rng.random() < _AT_ONE_SHARE:
                 level = "one"
@@ -104,26 +106,31 @@ class HttpRegister:
         return ReadResult.of(record) if self._worker.succeeded else None
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
-        client, raw, data = self._worker.client, key.encode(), json.dumps(value).encode()
+        client = self._worker.client
+        raw_key = key.encode()
+        data = json.dumps(value).encode()
         await self._worker.write(
-            "write", key, value, lambda: client.put(raw, data, level=level, timeout_s=WRITE_S_MAX), level=level
+            "write", key, value, lambda: client.put(raw_key, data, level=level, timeout_s=WRITE_S_MAX), level=level
         )
 
     async def delete(self, key: str, level: LevelName) -> None:
-        client, raw = self._worker.client, key.encode()
+        client = self._worker.client
+        raw_key = key.encode()
         await self._worker.write(
-            "delete", key, None, lambda: client.delete(raw, level=level, timeout_s=WRITE_S_MAX), level=level
+            "delete", key, None, lambda: client.delete(raw_key, level=level, timeout_s=WRITE_S_MAX), level=level
         )
 
     async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
-        client, raw, data = self._worker.client, key.encode(), json.dumps(new).encode()
+        client = self._worker.client
+        raw_key = key.encode()
+        data = json.dumps(new).encode()
         condition = {"if_revision": seen.revision} if seen.revision else {"if_absent": True}
         await self._worker.write(
             "cas",
             key,
             [seen.value, new],
-            lambda: client.put(raw, data, level=level, timeout_s=WRITE_S_MAX, **condition),
+            lambda: client.put(raw_key, data, level=level, timeout_s=WRITE_S_MAX, **condition),
             level=level,
             revision=seen.revision,
         )

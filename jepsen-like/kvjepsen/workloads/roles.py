@@ -36,8 +36,11 @@ class Roles(Workload):
 
         After each change, send requests as that user. Stop if a change fails.
         """
-        number, admin = next(self._values), worker.client
-        name, key, password = f"user-{number}", f"roles/{number}", secrets.token_hex(16)
+        number = next(self._values)
+        admin = worker.client
+        name = f"user-{number}"
+        key = f"roles/{number}"
+        password = secrets.token_hex(16)
         try:
             await admin.add_role(name, timeout_s=WRITE_S_MAX)
             await admin.grant_permission(name, ("read", "write"), key=key, timeout_s=WRITE_S_MAX)
@@ -45,6 +48,7 @@ class Roles(Workload):
             token, _ = await admin.get_token(name, password, timeout_s=WRITE_S_MAX)
         except (KvError, LocalError):
             return
+
         async with replace(self.context.access, token=token).client([self.context.nodes[worker.node]]) as user:
             for f, change in _ROUNDS * [("grant", admin.grant_role), ("revoke", admin.revoke_role)]:
                 await worker.mutate(f, key, None, partial(change, name, name, timeout_s=WRITE_S_MAX))
@@ -59,8 +63,8 @@ class Roles(Workload):
             "get": partial(user.get, key, timeout_s=READ_S_MAX),
             "put": partial(user.put, key, b"1", timeout_s=WRITE_S_MAX),
         }
-        for what in worker.rng.sample(list(requests), len(requests)):
-            await worker.mutate("use", key, what, partial(_is_permitted, requests[what]), lambda served: served)
+        for method in worker.rng.sample(list(requests), len(requests)):
+            await worker.mutate("use", key, method, partial(_is_permitted, requests[method]), lambda served: served)
 
     @staticmethod
     def checks(history: History) -> list[Check]:

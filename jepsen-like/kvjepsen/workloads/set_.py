@@ -38,15 +38,21 @@ class Sets(Workload):
         return self._key_pool.keys
 
     async def run_operation(self, worker: Worker) -> None:
-        key, rng = self._key_pool.pick(worker.rng), worker.rng
+        key = self._key_pool.pick(worker.rng)
+        rng = worker.rng
         if rng.random() < 0.25:
             await self._read_members(worker, key, "quorum", READ_S_MAX)
             return
+
         element = next(self._values)
-        raw = f"{key}/{element}".encode()
+        raw_key = f"{key}/{element}".encode()
         level: LevelName = "all" if rng.random() < 0.1 else "quorum"
         await worker.write(
-            "add", key, element, lambda: worker.client.put(raw, b"1", level=level, timeout_s=WRITE_S_MAX), level=level
+            "add",
+            key,
+            element,
+            lambda: worker.client.put(raw_key, b"1", level=level, timeout_s=WRITE_S_MAX),
+            level=level,
         )
 
     async def _read_members(self, worker: Worker, key: str, level: LevelName, timeout_s: float) -> None:

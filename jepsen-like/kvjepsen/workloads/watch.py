@@ -137,6 +137,7 @@ class Watchers(Workload):
                 revision = (await client.range(prefix=_PREFIX, limit=1)).revision
                 for watcher in self._watchers:
                     watcher.start = revision + 1
+
         async with Tasks("watchers") as following:
             for watcher in self._watchers:
                 following.start(watcher.follow())
@@ -156,14 +157,14 @@ class Watchers(Workload):
     async def _change(self, worker: Worker, put: list[str], delete: list[str], timeout_s: float = WRITE_S_MAX) -> None:
         number = next(self._values)
         value = {"n": number, "put": put, "delete": delete}
-        raw = b"%d" % number
+        data = b"%d" % number
         client = worker.client
         if len(put) + len(delete) > 1:
-            steps: list[Step] = [*(Put(key.encode(), raw) for key in put), *(Delete(key.encode()) for key in delete)]
+            steps: list[Step] = [*(Put(key.encode(), data) for key in put), *(Delete(key.encode()) for key in delete)]
             await worker.transact("change", _HISTORY_KEY, value, lambda: client.txn((), steps, timeout_s=timeout_s))
         elif put:
             key = put[0].encode()
-            await worker.write("change", _HISTORY_KEY, value, lambda: client.put(key, raw, timeout_s=timeout_s))
+            await worker.write("change", _HISTORY_KEY, value, lambda: client.put(key, data, timeout_s=timeout_s))
         else:
             key = delete[0].encode()
             await worker.write("change", _HISTORY_KEY, value, lambda: client.delete(key, timeout_s=timeout_s))
@@ -179,6 +180,7 @@ class Watchers(Workload):
             await self._change(worker, [_LAST_KEY], [], FINAL_S_MAX)
         if not worker.succeeded:
             return
+
         await asyncio.gather(*(self._catch_up(watcher, self.context.last_revision) for watcher in self._watchers))
         for watcher in self._watchers:
             self._record(watcher)

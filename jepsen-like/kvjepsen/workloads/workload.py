@@ -132,9 +132,9 @@ class Worker:
         """Like `read`, with a plain request over HTTP."""
         return await self.read(key, lambda: self.client.get(key, level=level, timeout_s=timeout_s), level=level)
 
-    async def read(self, key: str, send: Callable[[], Awaitable[Record | None]], **more: Any) -> Record | None:
+    async def read(self, key: str, send: Callable[[], Awaitable[Record | None]], **fields: Any) -> Record | None:
         """Run and record a read of one key. Return None if the key is absent or the read failed (see `succeeded`)."""
-        invocation = self._invoke("read", key, **more)
+        invocation = self._invoke("read", key, **fields)
         record: Record | None = await self._send(invocation, send)
         if self.succeeded:
             if record is None:
@@ -149,24 +149,24 @@ class Worker:
         return record
 
     async def query(
-        self, key: str, send: Callable[[], Awaitable[Any]], to_value: Callable[[Any], Any], **more: Any
+        self, key: str, send: Callable[[], Awaitable[Any]], to_value: Callable[[Any], Any], **fields: Any
     ) -> Any:
         """Run and record a read whose result has no revision, such as a set or a counter."""
-        invocation = self._invoke("read", key, **more)
-        found = await self._send(invocation, send)
+        invocation = self._invoke("read", key, **fields)
+        response = await self._send(invocation, send)
         if self.succeeded:
-            self._count_outcome(self.context.recorder.ok(invocation, value=to_value(found)))
-        return found
+            self._count_outcome(self.context.recorder.ok(invocation, value=to_value(response)))
+        return response
 
     async def write(
-        self, f: str, key: str, value: Any, send: Callable[[], Awaitable[WriteResult]], **more: Any
+        self, f: str, key: str, value: Any, send: Callable[[], Awaitable[WriteResult]], **fields: Any
     ) -> WriteResult | None:
         """Run and record a write.
 
         Return None if it failed or its outcome is unknown. A write at ONE is only accepted: it is recorded as unknown
         until its receipt is read.
         """
-        self.last_invocation = invocation = self._invoke(f, key, value, **more)
+        self.last_invocation = invocation = self._invoke(f, key, value, **fields)
         result: WriteResult | None = await self._send(invocation, send)
         if result is not None:
             if result.revision is None:
@@ -187,47 +187,48 @@ class Worker:
         value: Any,
         send: Callable[[], Awaitable[Any]],
         to_value: Callable[[Any], Any] | None = None,
-        **more: Any,
+        **fields: Any,
     ) -> None:
         """Run and record a write whose response has no revision.
 
         The history records `to_value(response)` as the result, or `value` if no such function is given.
         """
-        invocation = self._invoke(f, key, value, **more)
+        invocation = self._invoke(f, key, value, **fields)
         response = await self._send(invocation, send)
         if self.succeeded:
-            shown = {} if to_value is None else {"value": to_value(response)}
-            self._count_outcome(self.context.recorder.ok(invocation, **shown))
+            result_fields = {} if to_value is None else {"value": to_value(response)}
+            self._count_outcome(self.context.recorder.ok(invocation, **result_fields))
 
     async def transact(
-        self, f: str, key: str, value: Any, send: Callable[[], Awaitable[TxnResult]], **more: Any
+        self, f: str, key: str, value: Any, send: Callable[[], Awaitable[TxnResult]], **fields: Any
     ) -> TxnResult | None:
         """Run and record a writing transaction. If its comparisons do not hold, it is recorded as failed with UNMET."""
-        invocation = self._invoke(f, key, value, **more)
-        done: TxnResult | None = await self._send(invocation, send)
-        if done is None:
+        invocation = self._invoke(f, key, value, **fields)
+        result: TxnResult | None = await self._send(invocation, send)
+        if result is None:
             return None
-        if not done.succeeded:
+        if not result.succeeded:
             self._count_outcome(self.context.recorder.fail(invocation, UNMET))
-            return done
-        self.context.last_revision = max(self.context.last_revision, done.revision)
-        self._count_outcome(self.context.recorder.ok(invocation, revision=done.revision))
-        return done
+            return result
+        self.context.last_revision = max(self.context.last_revision, result.revision)
+        self._count_outcome(self.context.recorder.ok(invocation, revision=result.revision))
+        return result
 
     async def keep_alive(self, key: str, lease: int, until_ns: int, timeout_s: float) -> bool | None:
         """Renew the lease of `key` until at least `until_ns`. Return False if it has expired, None on an error."""
         invocation = self._invoke("keep", key, until_ns)
-        kept = await self._send(invocation, lambda: self.client.keep_alive([lease], timeout_s=timeout_s))
-        if kept is None:
+        renewed = await self._send(invocation, lambda: self.client.keep_alive([lease], timeout_s=timeout_s))
+        if renewed is None:
             return None
-        recorder, alive = self.context.recorder, lease in kept.leases
+        recorder = self.context.recorder
+        alive = lease in renewed.leases
         self._count_outcome(recorder.ok(invocation) if alive else recorder.fail(invocation, GONE))
         return alive
 
-    def _invoke(self, f: str, key: str, value: Any = None, **more: Any) -> Line:
+    def _invoke(self, f: str, key: str, value: Any = None, **fields: Any) -> Line:
         self.succeeded = False
         return self.context.recorder.invoke(
-            self._process, f, key=key, value=value, client=self.name, node=self.node, **more
+            self._process, f, key=key, value=value, client=self.name, node=self.node, **fields
         )
 
     async def _send(self, invocation: Line, send: Callable[[], Awaitable[Any]]) -> Any:
@@ -250,6 +251,7 @@ class Worker:
         not_applied = isinstance(error, CannotConnect) or (
             isinstance(error, KvError) and error.outcome == "not_applied"
         )
+
         recorder = self.context.recorder
         if isinstance(error, KvError) and error.outcome == "committed":
             # A write at ALL that timed out after committing: it has only the guarantees of a write at QUORUM.
@@ -260,6 +262,7 @@ class Worker:
         else:
             self._count_outcome(recorder.info(invocation, code))
             self._process = self.context.new_process()
+
         await asyncio.sleep(self.rng.uniform(0, 2 * _REFUSED_PAUSE_S))
 
     def _count_outcome(self, completion: Line) -> None:
@@ -307,6 +310,7 @@ class Workload(ABC):
         rng = random.Random(f"{self.context.seed}/{self.name}/{number}")
         # The offset shifts after each round of nodes, so that every node receives requests over every protocol.
         protocol = self.protocols[(number + number // len(names)) % len(self.protocols)]
+
         async with AsyncExitStack() as stack:
             access = self.context.access
             client = await stack.enter_async_context(access.client([self.context.nodes[node]]))
@@ -315,6 +319,7 @@ class Workload(ABC):
             )
             etcd = await stack.enter_async_context(access.etcd(self.context.etcd[node])) if protocol == ETCD else None
             worker = Worker(self.context, f"{self.name}-{number}", node, client, rng, redis, etcd)
+
             while not self.context.stop.is_set():
                 await operation(worker)
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))
@@ -330,17 +335,17 @@ class Workload(ABC):
         """
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for invocation, receipt in self._receipts:
-                found = await client.wait_receipt(receipt, FINAL_S_MAX)
+                outcome = await client.wait_receipt(receipt, FINAL_S_MAX)
                 holder = parse_receipt_id(receipt).node if invocation.node == ANY_NODE else invocation.node
-                if found.state == "committed":
-                    self.context.last_revision = max(self.context.last_revision, found.revision or 0)
-                    self.context.recorder.ok(invocation, revision=found.revision, node=holder)
+                if outcome.state == "committed":
+                    self.context.last_revision = max(self.context.last_revision, outcome.revision or 0)
+                    self.context.recorder.ok(invocation, revision=outcome.revision, node=holder)
                     self.context.counts["receipts committed"] += 1
-                elif found.state == "superseded":
+                elif outcome.state == "superseded":
                     self.context.recorder.fail(invocation, "superseded", node=holder)
                     self.context.counts["receipts superseded"] += 1
                 else:
-                    self.context.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
+                    self.context.counts[f"receipts {outcome.state} {outcome.reason or ''}".strip()] += 1
 
     async def wait_until_keys_expire(self) -> None:
         """Wait until all keys of the workload have expired, or have had more than enough time to."""
@@ -355,7 +360,8 @@ class Workload(ABC):
         The QUORUM reads go to the first node over HTTP and, if the workload uses Redis, also to the last node over
         Redis.
         """
-        nodes, keys = list(self.context.nodes), list(self.keys())
+        nodes = list(self.context.nodes)
+        keys = list(self.keys())
         await self._final_reads_over_http(nodes[0], "quorum", keys)
         if REDIS in self.protocols:
             await self._final_reads_over_redis(nodes[-1], "quorum")
@@ -366,13 +372,13 @@ class Workload(ABC):
                 await self._final_reads_over_redis(node, "one")
 
     async def _final_reads_over_http(self, node: str, level: LevelName, keys: Sequence[str]) -> None:
-        waiting = iter(keys)
+        unread_keys = iter(keys)
         min_revision = self.context.last_revision if level == "one" else None
         async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
             async def read_keys() -> None:
                 worker = Worker(self.context, FINAL, node, client, random.Random(0))
-                for key in waiting:
+                for key in unread_keys:
                     await self.final_read(worker, key, level, min_revision)
 
             await asyncio.gather(*(read_keys() for _ in range(_IN_FLIGHT)))
@@ -433,7 +439,8 @@ class KeyPool:
         """Pick the key for the next operation."""
         slot = rng.randrange(len(self._open))
         if self._used[slot] >= self._ops_per_key:
-            self._used[slot], self._open[slot] = 0, self._new_key()
+            self._used[slot] = 0
+            self._open[slot] = self._new_key()
         self._used[slot] += 1
         return self._open[slot]
 
@@ -471,18 +478,21 @@ class LinearizabilityResult(Result):
 def check_linearizability(history: History) -> Check:
     """Check every key for linearizability. Final reads at ONE are left to the convergence checker."""
     checked = history.select(lambda op: op.client != FINAL or op.level != "one")
-    found = checker.check(checked)
+    search = checker.check(checked)
     findings: tuple[Finding, ...] = ()
-    if found.witness is not None:
-        problem = f"the operations on key {found.witness.key} have no linearization"
-        findings = (Finding("not linearizable", problem, found.witness.ops),)
+    if search.witness is not None:
+        problem = f"the operations on key {search.witness.key} have no linearization"
+        findings = (Finding("not linearizable", problem, search.witness.ops),)
+
     result = LinearizabilityResult(
-        verdict=found.verdict if found.verdict is not Verdict.VALID or _has_required_call(checked) else Verdict.UNKNOWN,
-        broken=len(found.failed),
+        verdict=search.verdict
+        if search.verdict is not Verdict.VALID or _has_required_call(checked)
+        else Verdict.UNKNOWN,
+        broken=len(search.failed),
         findings=findings,
-        keys=found.keys,
-        ops=found.ops,
-        undecided=len(found.undecided),
+        keys=search.keys,
+        ops=search.ops,
+        undecided=len(search.undecided),
     )
     return make_check("linearizable", LINEARIZABILITY_GUARANTEE, result, checked)
 
