@@ -49,13 +49,15 @@ class Connection:
 
     async def read_response(self) -> HttpResponse:
         """Read the next response."""
-        head = (await self._reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+        head = await self._reader.readuntil(b"\r\n\r\n")
+        status_line, *header_lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
         headers = {}
-        for line in head[1:-2]:
+        for line in header_lines:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
+
         body = await self._reader.readexactly(int(headers.get("content-length", "0")))
-        return HttpResponse(int(head[0].split()[1]), headers, body)
+        return HttpResponse(int(status_line.split()[1]), headers, body)
 
     def close(self) -> None:
         """Close the connection."""

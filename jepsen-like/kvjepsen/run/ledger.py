@@ -269,14 +269,7 @@ class RecordingClient(AsyncClient):
 
     async def batch(self, ops: Sequence[BatchOp], *, timeout_s: Duration | None = None) -> list[BatchResult]:
         """See AsyncClient.batch."""
-        attempts = [
-            None
-            if isinstance(op, Get)
-            else self.ledger.attempt(
-                as_bytes("key", op.key), as_bytes("value", op.value) if isinstance(op, Put) else None
-            )
-            for op in ops
-        ]
+        attempts = [self._register_in_ledger(op) for op in ops]
 
         begun_s = time.monotonic()
         results = await super().batch(ops, timeout_s=timeout_s)
@@ -284,6 +277,13 @@ class RecordingClient(AsyncClient):
             if attempt is not None:
                 self.record_outcome(attempt, cast(WriteResult | KvError | LocalError, result), begun_s)
         return results
+
+    def _register_in_ledger(self, op: BatchOp) -> Attempt | None:
+        if isinstance(op, Get):
+            return None
+        key = as_bytes("key", op.key)
+        value = as_bytes("value", op.value) if isinstance(op, Put) else None
+        return self.ledger.attempt(key, value)
 
     def record_outcome(self, attempt: Attempt, result: WriteResult | KvError | LocalError, begun_s: float) -> None:
         """Record the outcome of a write in the ledger."""

@@ -24,8 +24,6 @@ def print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-# Polls every node for its state, and records each change in the history.
-
 _POLL_INTERVAL_S: Final = 0.2
 _RESPONSE_S_MAX: Final = 0.5
 

@@ -1,4 +1,17 @@
-"""Executes one run against real processes, on a new cluster or an existing one."""
+"""Executes one run against real processes, on a new cluster or an existing one. Its phases:
+
+    before   load without faults, for 12 % of the time, and at least 2 s unless the run is very short
+    faults   load and faults
+    after    load on the healed cluster, as long as `before`
+    final    one last write, and the final reads
+
+Then the history is checked. A run writes:
+
+    OUT/results.json    the operation counts, faults, checks and verdict
+    OUT/report.html     the same as a web page
+    OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
+    OUT/cluster/        the nodes' data and logs, deleted after a pass
+"""
 
 import asyncio
 import importlib.util
@@ -44,17 +57,6 @@ from kvstore.errors import KvError, LocalError
 from kvstore.util.install_hints import install_command
 from kvstore.util.tasks import Tasks
 
-# One run: load, faults, healing, final reads and checks. It writes:
-#
-#     OUT/results.json    the operation counts, faults, checks and verdict
-#     OUT/report.html     the same as a web page
-#     OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
-#     OUT/cluster/        the nodes' data and logs, deleted after a pass
-#
-# Phases: `before` (no faults; 12 % of the time, at least 2 s), `faults`, `after` (healed; as long as `before`),
-# `final`.
-
-
 # Low thresholds, so that snapshots and log compaction happen within seconds.
 NODE_ENV: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
 
@@ -86,9 +88,12 @@ class Status:
 class _RunRecord:
     """The facts collected during a run, for its results."""
 
-    started: datetime
-    skipped: list[tuple[str, str]]
     capabilities: list[Capability]
+    possible_faults: list[str]
+    skipped: list[tuple[str, str]]
+    """The planned faults that cannot be injected, each with the reason."""
+    started: datetime = field(default_factory=lambda: datetime.now(UTC))
+    started_monotonic_s: float = field(default_factory=time.monotonic)
     phases: list[Phase] = field(default_factory=list)
     faults: list[InjectedFault] = field(default_factory=list)
     last_write: bool = False
@@ -132,6 +137,53 @@ def run(
     Raises BadPlan, SetupFailed or OSError; and NoEndpointResponds, Unauthenticated or Forbidden if `endpoints` are
     unusable.
     """
+    _check_options(plan, endpoints, mutant, kv)
+    plan = plan.validate()
+    program = _node_program(mutant, kv)
+    has_fault_agent = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
+    if has_fault_agent:
+        plan = _with_held_disks(plan)
+
+    async def execute(cluster: Cluster | None, connectivity: _Connectivity) -> RunResult:
+        probed = capabilities.probe(cluster, has_fault_agent=has_fault_agent)
+        faults, skipped = _select_faults(plan, probed, len(connectivity.nodes))
+        for name, why in skipped:
+            log(f"skipped: {name}, because {why}")
+
+        record = _RunRecord(probed, faults, skipped)
+        with (out / HISTORY).open("wb") as sink:
+            await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
+
+        log("checking")
+        return _check_and_report(plan, out, record, connectivity.nodes, is_own_cluster=cluster is not None)
+
+    if endpoints:
+        nodes = _attach(plan, endpoints, access, log)
+        plan = msgspec.structs.replace(plan, nodes=len(nodes))
+        out.mkdir(parents=True, exist_ok=True)
+        return asyncio.run(execute(None, _Connectivity(nodes, access, NO_KEYS)))
+
+    out.mkdir(parents=True, exist_ok=True)
+    home = out / "cluster"
+    try:
+        with setting_up("the cluster"):
+            sealed = SealedSetup(home) if plan.sealed else None
+            cluster = _start_cluster(plan, home, program, _node_env(plan, mutant, sealed))
+            connectivity = _connectivity_of(cluster, access, sealed)
+        result = asyncio.run(execute(cluster, connectivity))
+    except BaseException:
+        lifecycle.destroy(home, keep=True)
+        raise
+
+    passed = result.verdict == "passed"
+    if passed and sealed is not None:
+        sealed.delete()
+    lifecycle.destroy(home, keep=not passed)
+    return result
+
+
+def _check_options(plan: Plan, endpoints: tuple[str, ...], mutant: str | None, kv: Path | None) -> None:
+    """Raise BadPlan if these options do not go together, or need a missing package."""
     if set(plan.protocols) & {REDIS, ETCD} and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
     if missing := missing_package(plan):
@@ -146,63 +198,62 @@ def run(
         raise BadPlan("the published library does not support the Redis and etcd protocols")
     if kv is not None and (endpoints or mutant):
         raise BadPlan("--kv goes with neither --endpoints nor --mutant")
-    program = fault_agent.PROGRAM if mutant is None else MUTANTS[mutant][1].program
-    program = program if kv is None else str(kv.absolute())
-    has_fault_agent = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
-    plan = _with_held_disks(plan.validate()) if has_fault_agent else plan.validate()
-    if endpoints:
-        existing = _node_urls(None, endpoints)
-        plan = msgspec.structs.replace(plan, nodes=len(existing))
-        unreachable = asyncio.run(probe_endpoints(existing, access))
-        asyncio.run(require_unused_keys(plan, existing, access))
-        for line in attach_notice(plan, existing, unreachable):
-            log(line)
-    out.mkdir(parents=True, exist_ok=True)
-    cluster: Cluster | None = None
-    sealed: SealedSetup | None = None
-    home = out / "cluster"
-    if not endpoints:
-        try:
-            env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)  # heavy operations fill logs of the default size
-            env |= {held_disk.ENV_VARIABLE: "1"} if plan.held_disks else {}
-            env |= {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
-            env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
-            env |= {"KV_MEMORY_BYTES_MAX": str(plan.memory_mib << 20)} if plan.memory_mib else {}
-            with setting_up("the cluster"):
-                if plan.sealed:
-                    sealed = SealedSetup(home)
-                    env |= sealed.env
-                cluster = lifecycle.bring_up(
-                    home,
-                    plan.nodes,
-                    env=env,
-                    proxy=True,
-                    redis=REDIS in plan.protocols,
-                    etcd=ETCD in plan.protocols,
-                    tls=plan.sealed,
-                    program=program,
-                    start=grow_from_one_node if _begins_with_one_node(plan) else Cluster.up,
-                )
-                if sealed is not None:
-                    access = sealed.grant_access(cluster)
-        except BaseException:
-            lifecycle.destroy(home, keep=True)
-            raise
-    result: RunResult | None = None
-    try:
-        connectivity = _Connectivity(
-            _node_urls(cluster, endpoints), access, NO_KEYS if sealed is None else sealed.vault
-        )
-        result = asyncio.run(
-            _execute_and_check(plan, out, cluster, connectivity, on_status, log, has_fault_agent, faults_min)
-        )
-    finally:
-        if cluster is not None:
-            passed = result is not None and result.verdict == "passed"
-            if passed and sealed is not None:
-                sealed.delete()
-            lifecycle.destroy(home, keep=not passed)
-    return result
+
+
+def _node_program(mutant: str | None, kv: Path | None) -> str:
+    """The module or the executable that the nodes run."""
+    if kv is not None:
+        return str(kv.absolute())
+    if mutant is not None:
+        return MUTANTS[mutant][1].program
+    return fault_agent.PROGRAM
+
+
+def _attach(plan: Plan, endpoints: tuple[str, ...], access: Access, log: Callable[[str], None]) -> dict[str, str]:
+    """Check that an existing cluster can take the run. Returns its nodes' URLs by name; a name is HOST:PORT."""
+    nodes = {endpoint.partition("://")[2]: endpoint for endpoint in endpoints}
+    unreachable = asyncio.run(probe_endpoints(nodes, access))
+    asyncio.run(require_unused_keys(plan, nodes, access))
+    for line in attach_notice(plan, nodes, unreachable):
+        log(line)
+    return nodes
+
+
+def _node_env(plan: Plan, mutant: str | None, sealed: SealedSetup | None) -> dict[str, str]:
+    env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)  # heavy operations fill logs of the default size
+    if plan.held_disks:
+        env[held_disk.ENV_VARIABLE] = "1"
+    if mutant is not None:
+        env[mutant_server.ENV_VARIABLE] = mutant
+    if plan.workers:
+        env["KV_WORKERS"] = str(plan.workers)
+    if plan.memory_mib:
+        env["KV_MEMORY_BYTES_MAX"] = str(plan.memory_mib << 20)
+    if sealed is not None:
+        env |= sealed.env
+    return env
+
+
+def _start_cluster(plan: Plan, home: Path, program: str, env: dict[str, str]) -> Cluster:
+    return lifecycle.bring_up(
+        home,
+        plan.nodes,
+        env=env,
+        proxy=True,
+        redis=REDIS in plan.protocols,
+        etcd=ETCD in plan.protocols,
+        tls=plan.sealed,
+        program=program,
+        start=grow_from_one_node if _begins_with_one_node(plan) else Cluster.up,
+    )
+
+
+def _connectivity_of(cluster: Cluster, access: Access, sealed: SealedSetup | None) -> _Connectivity:
+    """How to reach a cluster that this run has started. In a sealed one, this creates the credentials."""
+    nodes = {node.name: node.http for node in cluster.topology.nodes}
+    if sealed is None:
+        return _Connectivity(nodes, access, NO_KEYS)
+    return _Connectivity(nodes, sealed.grant_access(cluster), sealed.vault)
 
 
 def missing_package(plan: Plan) -> str | None:
@@ -223,13 +274,6 @@ def _with_held_disks(plan: Plan) -> Plan:
     return msgspec.structs.replace(plan, held_disks=plan.held_disks or held)
 
 
-def _node_urls(cluster: Cluster | None, endpoints: tuple[str, ...]) -> dict[str, str]:
-    """Return the nodes' URLs by name. The nodes of an existing cluster are named by their addresses."""
-    if cluster is None:
-        return {endpoint.partition("://")[2]: endpoint for endpoint in endpoints}
-    return {node.name: node.http for node in cluster.topology.nodes}
-
-
 def _redis_addresses(cluster: Cluster | None) -> dict[str, str]:
     """The address of each node's Redis listener."""
     nodes = () if cluster is None else cluster.topology.nodes
@@ -242,26 +286,10 @@ def _etcd_addresses(cluster: Cluster | None) -> dict[str, str]:
     return {node.name: node.etcd for node in nodes if node.etcd is not None}
 
 
-async def _execute_and_check(
-    plan: Plan,
-    out: Path,
-    cluster: Cluster | None,
-    connectivity: "_Connectivity",
-    on_status: Callable[[Status], None],
-    log: Callable[[str], None],
-    has_fault_agent: bool,
-    faults_min: int,
+def _check_and_report(
+    plan: Plan, out: Path, record: _RunRecord, nodes: dict[str, str], *, is_own_cluster: bool
 ) -> RunResult:
-    nodes = connectivity.nodes
-    probed = capabilities.probe(cluster, has_fault_agent=has_fault_agent)
-    faults, skipped = _select_faults(plan, probed, len(nodes))
-    for name, why in skipped:
-        log(f"skipped: {name}, because {why}")
-    begun = time.monotonic()
-    record = _RunRecord(datetime.now(UTC), skipped, probed)
-    with (out / HISTORY).open("wb") as sink:
-        await _PhaseRunner(plan, cluster, connectivity, sink, record, on_status, log, faults_min).run(faults)
-    log("checking")
+    """Check the history of a finished run, and write its results and its report."""
     history = read_history(out / HISTORY)
     excuses: dict[str, int] = {}
     with counting_excuses(excuses):
@@ -274,13 +302,13 @@ async def _execute_and_check(
     verdict = evaluation.run_verdict(checks, vacuity_reasons, record.problem)
 
     injected = {fault.fault for fault in record.faults}
-    reached = tuple(name for name in faults if injected.issuperset(split_pair(name)))
+    reached = tuple(name for name in record.possible_faults if injected.issuperset(split_pair(name)))
     document = {
         "version": 1,
         "verdict": verdict,
         "scenario": plan.scenario or None,
         "title": msgspec.structs.replace(plan, faults=reached).name,
-        "command": plan.command(() if cluster is not None else tuple(nodes.values())),
+        "command": plan.command(() if is_own_cluster else tuple(nodes.values())),
         "seed": plan.seed,
         "kvstore": __version__,
         "python": platform.python_version(),
@@ -289,11 +317,11 @@ async def _execute_and_check(
         "doors": list(plan.protocols),
         "sealed": plan.sealed,
         "started": record.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
-        "seconds": round(time.monotonic() - begun, 1),
+        "seconds": round(time.monotonic() - record.started_monotonic_s, 1),
         "expected": plan.expected,
         "capabilities": [
             {"name": str(capability.name), "available": capability.available, "why": capability.why}
-            for capability in probed
+            for capability in record.capabilities
         ],
         "phases": [phase._asdict() for phase in record.phases],
         "operations": {
@@ -301,8 +329,8 @@ async def _execute_and_check(
             "ok_by_phase": evaluation.ok_by_phase(history, record.phases),
         },
         "faults": [asdict(fault) for fault in record.faults],
-        "skipped": [{"fault": name, "why": why} for name, why in skipped],
-        "not_reached": [name for name in faults if name not in reached],
+        "skipped": [{"fault": name, "why": why} for name, why in record.skipped],
+        "not_reached": [name for name in record.possible_faults if name not in reached],
         "checks": [evaluation.check_json(workload, check) for workload, check in checks],
         "excuses": dict(sorted(excuses.items())),
         "vacuous": vacuity_reasons,
@@ -319,8 +347,8 @@ def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple
     possible = []
     skipped = []
     for name in plan.faults:
-        why = next(filter(None, (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))), "")
-        if why:
+        reasons = (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))
+        if why := next(filter(None, reasons), ""):
             skipped.append((name, why))
         else:
             possible.append(name)
@@ -351,7 +379,7 @@ class _PhaseRunner:
         self,
         plan: Plan,
         cluster: Cluster | None,
-        connectivity: "_Connectivity",
+        connectivity: _Connectivity,
         sink: BinaryIO,
         record: _RunRecord,
         on_status: Callable[[Status], None],
@@ -365,8 +393,8 @@ class _PhaseRunner:
         self._on_status = on_status
         self._log = log
 
-        self._stop = asyncio.Event()
-        self._finished = asyncio.Event()
+        self._stop = asyncio.Event()  # ends the load
+        self._finished = asyncio.Event()  # ends the observer and the status reports
         self._tasks = Tasks("run")
         self._outcomes = OutcomeCounter()
         self._recorder = Recorder(sink, on_line=self._outcomes.add)
@@ -393,16 +421,7 @@ class _PhaseRunner:
     async def run(self, faults: list[str]) -> None:
         async with AsyncExitStack() as stack:
             if faults and self._cluster is not None:
-                context = self._new_fault_context(self._cluster)
-                self._nemesis = Nemesis(
-                    context,
-                    on_fault=self._record_fault,
-                    failed_operations=lambda: self._workload_context.failed_operations,
-                )
-                self._record.faults = self._nemesis.injected
-                with setting_up("the faults"):
-                    self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
-                self._workload_context.receiver = context.receiver
+                await self._prepare_nemesis(self._cluster, faults, stack)
 
             rate_hz = self._plan.rate_hz / len(self._plan.workloads)
             self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
@@ -422,6 +441,19 @@ class _PhaseRunner:
                 self._record.phases.append(Phase("final", from_ns, time.monotonic_ns()))
             except (NotConverged, KvError, LocalError) as error:
                 self._record.problem = f"in the phase '{self._status.phase}': {error}"
+
+    async def _prepare_nemesis(self, cluster: Cluster, faults: list[str], stack: AsyncExitStack) -> None:
+        """Set up what `faults` need, until `stack` is closed."""
+        context = self._new_fault_context(cluster)
+        self._nemesis = Nemesis(
+            context,
+            on_fault=self._record_fault,
+            failed_operations=lambda: self._workload_context.failed_operations,
+        )
+        self._record.faults = self._nemesis.injected
+        with setting_up("the faults"):
+            self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
+        self._workload_context.receiver = context.receiver
 
     def _new_fault_context(self, cluster: Cluster) -> FaultContext:
         context = FaultContext(cluster, random.Random(self._plan.seed), self._log)
@@ -444,25 +476,30 @@ class _PhaseRunner:
                 self._record.problem = f"the harness itself failed: {result!r}"
 
     async def _run_phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
-        quiet_s = self._quiet_s
-        await self._run_phase("before", quiet_s, load)
-        if self._nemesis is not None:
-            stop_nemesis = asyncio.Event()
-            nemesis_task = self._tasks.start(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis), awaited=True)
-            await self._run_phase("faults", self._plan.seconds - 2 * quiet_s, [*load, nemesis_task])
-            while self._nemesis.counts.total() < self._faults_min and not any(
-                task.done() for task in [*load, nemesis_task]
-            ):
-                await asyncio.sleep(_STATUS_INTERVAL_S)
-            stop_nemesis.set()
-            await nemesis_task
-            last = self._record.phases.pop()
-            self._record.phases.append(last._replace(to_ns=time.monotonic_ns()))
-        else:
-            await self._run_phase("faults", self._plan.seconds - 2 * quiet_s, load)
-        await self._run_phase("after", quiet_s, load)
+        await self._run_phase("before", self._quiet_s, load)
+        await self._run_fault_phase(faults, load)
+        await self._run_phase("after", self._quiet_s, load)
         self._stop.set()
         await asyncio.gather(*load)
+
+    async def _run_fault_phase(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
+        seconds = self._plan.seconds - 2 * self._quiet_s
+        if self._nemesis is None:
+            await self._run_phase("faults", seconds, load)
+            return
+
+        stop_nemesis = asyncio.Event()
+        nemesis_task = self._tasks.start(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis), awaited=True)
+        tasks = [*load, nemesis_task]
+        await self._run_phase("faults", seconds, tasks)
+
+        # The phase goes on until enough faults were injected, and the last one is healed.
+        while self._nemesis.counts.total() < self._faults_min and not any(task.done() for task in tasks):
+            await asyncio.sleep(_STATUS_INTERVAL_S)
+        stop_nemesis.set()
+        await nemesis_task
+        phases = self._record.phases
+        phases[-1] = phases[-1]._replace(to_ns=time.monotonic_ns())
 
     async def _run_phase(
         self, name: Literal["before", "faults", "after"], seconds: float, tasks: list["asyncio.Task[None]"]

@@ -1,6 +1,7 @@
 """Workload requests over the etcd protocol (gRPC), with one connection per client and no retries.
 
-Revisions and leases are recorded in the store's own numbering, so that both protocols report the same order.
+Revisions and leases are recorded in the store's own numbering, so that both protocols report the same order. etcd's
+revisions are higher by one: the store's revision 7 is etcd's revision 8.
 """
 
 import json
@@ -71,7 +72,8 @@ class EtcdRegister:
     async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         revision = seen.revision or 0
-        unchanged = Compare(key=key.encode(), target=Compare.MOD, mod_revision=revision and revision + 1)
+        etcd_revision = revision + 1 if revision else 0  # 0 means "absent" in both numberings
+        unchanged = Compare(key=key.encode(), target=Compare.MOD, mod_revision=etcd_revision)
         put = RequestOp(request_put=PutRequest(key=key.encode(), value=_encode(new)))
 
         async def send() -> WriteResult:

@@ -96,6 +96,7 @@ class Streams(Workload):
         )
 
     async def _ensure_webhook(self, client: AsyncClient, key: str, receiver: Receiver) -> bool:
+        """Create the stream's webhook if it has none. Return whether it has one now."""
         # The platform is optional. Without it, no run has a receiver.
         from kvfleet.events.webhooks import Webhook, consumer_group_name, webhooks_table
 
@@ -111,6 +112,7 @@ class Streams(Workload):
         return key in self._with_group
 
     async def _ensure_group(self, client: AsyncClient, key: str) -> bool:
+        """Create the stream's consumer group if it has none. Return whether it has one now."""
         if key not in self._with_group:
             with suppress(KvError, LocalError):
                 with suppress(GroupExists):
@@ -164,7 +166,7 @@ class Streams(Workload):
                 await worker.mutate("receive", key, None, partial(self._delivered, key), list)
 
     async def _consume_remaining_events(self, worker: Worker, key: str, until: float) -> None:
-        taken = None
+        taken = None  # also after a failed poll; only an empty list shows that the stream is drained
         while taken != [] and time.monotonic() < until:
             if not await self._ensure_group(worker.client, key):
                 await asyncio.sleep(_IDLE_S)

@@ -67,10 +67,14 @@ class Jobs(Workload):
             context.access.redis(context.redis[node]) as redis,
         ):
             worker = Worker(context, FINAL, node, client, random.Random(0), redis)
-            until, taken = loop.time() + _RETURN_S_MAX, len(self._taken)
-            while loop.time() < until and not (await self._take(worker) and self._acknowledged <= self._taken):
-                if len(self._taken) > taken:
-                    until, taken = loop.time() + _RETURN_S_MAX, len(self._taken)
+            until = loop.time() + _RETURN_S_MAX
+            while loop.time() < until:
+                taken_before = len(self._taken)
+                is_empty = await self._take(worker)
+                if is_empty and self._acknowledged <= self._taken:
+                    break
+                if len(self._taken) > taken_before:
+                    until = loop.time() + _RETURN_S_MAX
 
     @staticmethod
     def checks(history: History) -> list[Check]:

@@ -21,6 +21,7 @@ from kvstore.util.tasks import Tasks
 
 _KEY_COUNT: Final = 60
 _SHARD_COUNT: Final = 12
+_OPS_PER_GENERATION: Final = 600  # then the workload moves on to new keys
 
 
 class Mixed(Workload):
@@ -48,7 +49,7 @@ class Mixed(Workload):
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng
         self._operations += 1
-        self._generation = self._operations // 600
+        self._generation = self._operations // _OPS_PER_GENERATION
         generation = self._generation
         shard = rng.randrange(_SHARD_COUNT)
 

@@ -51,6 +51,7 @@ class Order(Workload):
             await self._request(worker, rng.choice(("read", "cas", "delete", "write")), key, 2 * pair + 1, "quorum")
 
     async def _moving_worker(self, worker: Worker) -> Worker:
+        """The counterpart of `worker` that sends each request to the next node."""
         name = f"{worker.name}-moving"
         if name not in self._moving:
             client = self.context.access.client(list(self.context.nodes.values()), balance="round_robin")

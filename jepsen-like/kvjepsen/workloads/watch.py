@@ -10,7 +10,7 @@ import random
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvjepsen.checking import watches
 from kvjepsen.records import History
@@ -42,6 +42,12 @@ _RETRY_S: Final = 0.1
 _EVENTS_PER_LINE: Final = 1_000
 
 
+class _Event(NamedTuple):
+    revision: int
+    key: str
+    number: int | None  # None for a delete
+
+
 @dataclass
 class _Watcher:
     """One watcher and the events that it has received. It resumes at revision `start` after an interruption."""
@@ -50,7 +56,7 @@ class _Watcher:
     endpoints: Sequence[str]
     access: Access
     start: int = 1
-    received: list[tuple[int, str, int | None]] = field(default_factory=list)
+    received: list[_Event] = field(default_factory=list)
     gaps: list[tuple[int, int]] = field(default_factory=list)
     error: str | None = None
 
@@ -62,25 +68,29 @@ class _Watcher:
                     await self._watch_once(client, until)
                     return
                 except Compacted as compacted:
-                    begin = compacted.revision or self.start
-                    self.gaps.append((self.start, begin - 1))
-                    self.start = begin
+                    self._skip_compacted(compacted)
                 except (KvError, LocalError) as error:
                     self.error = error.code if isinstance(error, KvError) else type(error).__name__
+
+    def _skip_compacted(self, compacted: Compacted) -> None:
+        """Record the revisions that the node no longer has as a gap, and resume after them."""
+        resume_at = compacted.revision or self.start
+        self.gaps.append((self.start, resume_at - 1))
+        self.start = resume_at
 
     async def _watch_once(self, client: AsyncClient, until: int | None) -> None:
         watch = client.watch(prefix=_PREFIX, start=self.start, timeout_s=_CATCH_UP_S_MAX)
         try:
             async for event in watch:
                 number = None if event.value is None else json.loads(event.value)
-                self.received.append((event.revision, event.key.decode(), number))
+                self.received.append(_Event(event.revision, event.key.decode(), number))
                 if until is not None and event.revision >= until:
                     return
         finally:
             watch.close()
             # Drop a partly received revision: the next watch delivers all of it again.
             self.start = max(self.start, (watch.revision or 0) + 1)
-            while self.received and self.received[-1][0] >= self.start:
+            while self.received and self.received[-1].revision >= self.start:
                 self.received.pop()
 
 
@@ -96,15 +106,13 @@ class _EtcdWatcher(_Watcher):
                     async for changes in etcd.watch_changes(client, _PREFIX, self.start):
                         for revision, key, record, _ in changes:
                             number = None if record is None else json.loads(record.value)
-                            self.received.append((revision, key.decode(), number))
+                            self.received.append(_Event(revision, key.decode(), number))
                         if changes:
                             self.start = changes[-1].revision + 1
                         if until is not None and self.start > until:
                             return
                 except Compacted as compacted:
-                    begin = compacted.revision or self.start
-                    self.gaps.append((self.start, begin - 1))
-                    self.start = begin
+                    self._skip_compacted(compacted)
                 except (KvError, LocalError):
                     await asyncio.sleep(_RETRY_S)
 
@@ -123,8 +131,8 @@ class Watchers(Workload):
         self._watchers = [_Watcher(f"watch-at-{name}", [url], access) for name, url in context.nodes.items()]
         self._watchers.append(_Watcher("watch-at-all", list(context.nodes.values()), access))
         if ETCD in context.protocols:
-            at = list(context.etcd.items())
-            self._watchers += [_EtcdWatcher(f"watch-by-etcd-at-{name}", [address], access) for name, address in at]
+            for name, address in context.etcd.items():
+                self._watchers.append(_EtcdWatcher(f"watch-by-etcd-at-{name}", [address], access))
             self._watchers.append(_EtcdWatcher("watch-by-etcd-at-all", list(context.etcd.values()), access))
 
     def keys(self) -> Iterable[str]:

@@ -166,7 +166,8 @@ class Worker:
         Return None if it failed or its outcome is unknown. A write at ONE is only accepted: it is recorded as unknown
         until its receipt is read.
         """
-        self.last_invocation = invocation = self._invoke(f, key, value, **fields)
+        invocation = self._invoke(f, key, value, **fields)
+        self.last_invocation = invocation
         result: WriteResult | None = await self._send(invocation, send)
         if result is not None:
             if result.revision is None:
@@ -232,6 +233,7 @@ class Worker:
         )
 
     async def _send(self, invocation: Line, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the response of `send`. If it fails, record that, and return None."""
         recorder = self.context.recorder
         try:
             response = await send()
@@ -484,10 +486,11 @@ def check_linearizability(history: History) -> Check:
         problem = f"the operations on key {search.witness.key} have no linearization"
         findings = (Finding("not linearizable", problem, search.witness.ops),)
 
+    verdict = search.verdict
+    if verdict is Verdict.VALID and not _has_required_call(checked):
+        verdict = Verdict.UNKNOWN
     result = LinearizabilityResult(
-        verdict=search.verdict
-        if search.verdict is not Verdict.VALID or _has_required_call(checked)
-        else Verdict.UNKNOWN,
+        verdict=verdict,
         broken=len(search.failed),
         findings=findings,
         keys=search.keys,
