@@ -171,9 +171,13 @@ class Leadership:
         older copy, in which case entries that it had acknowledged must be sent again. For the same reason, replies to
         earlier messages are dropped from now on: they travel on the follower's connection, and may still arrive.
         """
-        if peer in self.progress:
-            self.progress[peer].drop_snapshot()
-            self.progress[peer].reconnected(self._context.journal.last_index, self._seq + 1)
+        context = self._context
+        if (progress := self.progress.get(peer)) is not None:
+            progress.drop_snapshot()
+            progress.reconnected(context.journal.last_index, self._seq + 1)
+            # After a reset, its next reply is still a round trip away. Handshakes alone keep no leader in office (R10).
+            if context.now_s - progress.last_message_s <= context.settings.election_s_min:
+                progress.excused_until_s = context.now_s
         self.is_heartbeat_due = True
 
     def disconnected(self, peer: str) -> None:

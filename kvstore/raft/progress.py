@@ -100,7 +100,7 @@ class Progress:
         self.last_reply_s = last_reply_s
         """When it last replied to an append or a snapshot chunk; never after `last_message_s`."""
         self.excused_until_s = last_reply_s
-        """`last_message_s`, moved forward by the leader's own stalls and by busy reports; never in the future."""
+        """`last_message_s`, moved forward by the leader's stalls, busy reports and a reconnect; never in the future."""
         self.busy_s = float("-inf")
         """When its latest busy report arrived (R17)."""
         self._in_flight: deque[_SentAppend] = deque()

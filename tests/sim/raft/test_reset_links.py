@@ -8,7 +8,7 @@ import pytest
 from kvstore.errors import MembersUnreachable, NoQuorum
 from tests.support.long_cases import long_after, long_except
 from tests.support.store.linked_cluster import LinkedCluster
-from tests.support.store.sim_levels import ALL, ONE, QUORUM, run_until
+from tests.support.store.sim_levels import ALL, ONE, QUORUM, run_until, start_write
 
 
 def reset_links(cluster, *names):
@@ -20,16 +20,13 @@ def reset_links(cluster, *names):
     ("size", "down", "round_trip_s", "whose"),
     long_except(
         product([3, 5], [0, 1], [0.002, 0.02, 0.05, 0.1], ["follower", "leader", "all"]),
-        [(3, 0, 0.1, "follower"), (3, 1, 0.05, "follower"), (5, 0, 0.02, "leader")],
+        [(3, 0, 0.1, "follower"), (3, 1, 0.1, "follower"), (5, 0, 0.02, "leader")],
     ),
 )
 def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s, whose):
-    # A leader must regain its majority within an election timeout. At 100 ms, that takes the timeouts of the manual.
-    leader_keeps_majority = whose == "follower" and size - down > 2
-    timeouts = {} if round_trip_s < 0.1 or leader_keeps_majority else {"election_s_min": 0.5, "election_s_max": 0.8}
-
-    with closing(LinkedCluster(size, round_trip_s=round_trip_s, **timeouts)) as cluster:
+    with closing(LinkedCluster(size, round_trip_s=round_trip_s)) as cluster:
         leader, follower, *_ = cluster.voters
+        cluster.run_for(3.0)  # until the round trips are measured
         if down:
             cluster.kill(cluster.voters[-1])
             cluster.run_for(0.5)
@@ -44,7 +41,7 @@ def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s,
             assert cluster.node(follower).ready() is None
 
         failures = {(*kind, error.outcome) for kind, request in requests if (error := cluster.run(request))}
-        assert failures <= {(follower, "put", ALL, "committed")}  # only the lost response could confirm the level
+        assert not failures
         assert cluster.elections == 0
 
 
@@ -155,3 +152,51 @@ def test_followers_give_up_a_killed_leader_before_the_election_timeout(seed, res
             cluster.start(leader)
         run_until(cluster, lambda: all(cluster.node(name).engine.leader != leader for name in followers))
         assert cluster.time.now - killed_s < 2 * cluster.settings.heartbeat_s + 0.07  # with a redial and a handshake
+
+
+@pytest.mark.parametrize("seed", long_after(1, range(10)))
+def test_followers_give_up_a_killed_leader_early_if_their_redials_hang(seed):
+    with closing(LinkedCluster(3, seed=seed)) as cluster:
+        leader, *followers = cluster.voters
+        cluster.run_for(4.0)  # until the round trips are measured
+
+        cluster.kill(leader)
+        cluster.network.powered_off.add(leader)  # as when its address ends with its container
+        cluster.run_for(3 * cluster.settings.heartbeat_s + 0.02)
+        assert all(cluster.node(name).engine.leader != leader for name in followers)
+
+
+def test_reset_fails_no_write_at_all_with_a_short_timeout(cluster):
+    leader, follower, _ = cluster.voters
+    reset_links(cluster, follower)
+    assert cluster.run(cluster.try_request(leader, "put", ALL, timeout_s=0.5)) is None
+
+
+@pytest.mark.parametrize("is_voter_stalled", [False, True])
+def test_level_all_is_checked_again_after_a_lost_response(cluster, is_voter_stalled):
+    leader, follower, other = cluster.voters
+    machine = cluster.node(leader).machine
+    put = start_write(cluster, follower, b"k", b"v", ALL, timeout_s=2.0)
+    run_until(cluster, lambda: machine.get(b"k") is not None)
+    revision = machine.revision
+
+    if is_voter_stalled:
+        cluster.hang_disk(other, 60)
+    cluster.network.reset(follower, leader)
+    cluster.run_for(2.2)
+
+    if is_voter_stalled:
+        assert (put.exception().outcome, put.exception().missing) == ("committed", (other,))
+    else:
+        assert put.result().acked == 3
+    assert machine.revision == revision
+
+
+def test_handshakes_alone_keep_no_leader_in_office(cluster):
+    leader, *followers = cluster.voters
+    engine = cluster.node(leader).engine
+    cluster.cut(leader, *followers)
+    for _ in range(7):
+        cluster.run_for(0.1)
+        engine.peer_connected(engine.peer(followers[0]))
+    assert not engine.leads
