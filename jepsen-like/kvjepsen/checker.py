@@ -86,36 +86,41 @@ def check(
     Raises UnknownOperation if the model does not support an operation, and Disagreement if the search and the revision
     checker disagree.
     """
-    failed: dict[str | None, tuple[list[Call], SearchResult[Call]]] = {}
-    by_revision: dict[str | None, tuple[int, ...]] = {}
+    failed_by_search: dict[str | None, tuple[list[Call], SearchResult[Call]]] = {}
+    failed_by_revisions: dict[str | None, tuple[int, ...]] = {}
     undecided: list[tuple[str | None, str]] = []
     by_key = history.by_key()
+
     for key, operations in by_key.items():
         calls = to_calls(operations, MODELS[model])
-        outcome, by_revisions = _search_key(calls, bounds, clock), _check_by_revisions(operations)
+        by_search = _search_key(calls, bounds, clock)
+        by_revisions = _check_by_revisions(operations)
         if (
-            Verdict.UNKNOWN not in (outcome.verdict, by_revisions.verdict)
-            and outcome.verdict is not by_revisions.verdict
+            Verdict.UNKNOWN not in (by_search.verdict, by_revisions.verdict)
+            and by_search.verdict is not by_revisions.verdict
         ):
             raise Disagreement(
-                f"key {key!r}: {outcome.verdict} by search, "
+                f"key {key!r}: {by_search.verdict} by search, "
                 f"{by_revisions.verdict} by revisions ({by_revisions.finding})"
             )
-        if outcome.verdict is Verdict.INVALID:
-            failed[key] = (calls, outcome)
+
+        if by_search.verdict is Verdict.INVALID:
+            failed_by_search[key] = (calls, by_search)
         elif by_revisions.finding is not None:
-            by_revision[key] = by_revisions.finding.ops
-        elif Verdict.VALID not in (outcome.verdict, by_revisions.verdict):
-            undecided.append((key, outcome.reason))
+            failed_by_revisions[key] = by_revisions.finding.ops
+        elif Verdict.VALID not in (by_search.verdict, by_revisions.verdict):
+            undecided.append((key, by_search.reason))
         each()
+
     first_witness = None
-    if failed:
-        key = min(failed, key=lambda key: failed[key][1].reached)
-        calls, outcome = failed[key]
-        first_witness = Witness(key, tuple(call.i for call in find_witness(calls, outcome.reached, clock=clock)))
-    elif by_revision:
-        first_witness = Witness(*next(iter(by_revision.items())))
-    invalid_keys = (*failed, *by_revision)
+    if failed_by_search:
+        key = min(failed_by_search, key=lambda key: failed_by_search[key][1].reached)
+        calls, by_search = failed_by_search[key]
+        first_witness = Witness(key, tuple(call.i for call in find_witness(calls, by_search.reached, clock=clock)))
+    elif failed_by_revisions:
+        first_witness = Witness(*next(iter(failed_by_revisions.items())))
+
+    invalid_keys = (*failed_by_search, *failed_by_revisions)
     verdict = Verdict.INVALID if invalid_keys else Verdict.UNKNOWN if undecided else Verdict.VALID
     return Linearizability(
         verdict, model, len(by_key), len(history.operations), invalid_keys, tuple(undecided), first_witness

@@ -37,29 +37,32 @@ def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous or incomplete.
     Without --dir nothing is left after a pass.
     """
-    where = Path(tempfile.mkdtemp(prefix="kv-crashloop-")) if directory is None else directory
+    run_directory = Path(tempfile.mkdtemp(prefix="kv-crashloop-")) if directory is None else directory
     faults = ("kill", "kill-leader", "kill-starting")
     plan = Plan(title=f"{kills} kills", nodes=nodes, workloads=_WORKLOADS, faults=faults, seconds=10.0, seed=seed)
+
     try:
-        require_absent(where, "cluster")
-        if not is_own_output(where / RESULTS, '"kvstore":'):
-            require_absent(where, RESULTS, HISTORY, REPORT)
-        result = run(plan, where, log=print_progress, faults_min=kills)
+        require_absent(run_directory, "cluster")
+        if not is_own_output(run_directory / RESULTS, '"kvstore":'):
+            require_absent(run_directory, RESULTS, HISTORY, REPORT)
+        result = run(plan, run_directory, log=print_progress, faults_min=kills)
     except BadFolder as error:
         raise click.UsageError(str(error)) from None
     except SetupFailed as error:
         click.echo(f"incomplete: {error}")
         sys.exit(error.exit_code)
+
     for check in result.document["checks"]:
         for finding in check["findings"]:
             print_progress(f"{check['check']}: {finding['kind']}: {finding['problem']}")
     click.echo(
         f"{result.verdict}: {len(result.document['faults'])} kills, {result.document['operations']['ok']:,} operations"
     )
+
     if result.verdict == "passed" and directory is None:
-        shutil.rmtree(where)
+        shutil.rmtree(run_directory)
     else:
-        print_progress(f"the report is {where / REPORT}")
+        print_progress(f"the report is {run_directory / REPORT}")
     sys.exit(EXIT_CODES[result.verdict])
 
 

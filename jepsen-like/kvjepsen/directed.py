@@ -101,7 +101,8 @@ class _Schedule:
         self._outcome = outcome
         self._progress = progress
         self._shown = False
-        self._before, self._write = b"before %d" % number, b"older %d" % number
+        self._before = b"before %d" % number
+        self._write = b"older %d" % number
         self._others = [name for name in cluster.topology.names if name not in (_FIRST_NODE, _SECOND_NODE)]
 
     async def run(self) -> None:
@@ -120,6 +121,7 @@ class _Schedule:
             await client.put(_KEY, self._before, level="all")
         view = await self._wait_for_view(_FIRST_NODE, lambda view: view["leader"] == _FIRST_NODE, "does not lead")
         index = int(view["commit_index"]) + 1
+
         await self._restrict_replication(_FIRST_NODE, [_SECOND_NODE], None)
         await self._restrict_replication(_SECOND_NODE, self._others, index)
         for name in self._others:
@@ -158,17 +160,18 @@ class _Schedule:
 
     async def _replicate_to_majority(self, index: int, third: str) -> None:
         """Step (c): let n2 replicate the old write to a majority, and record whether a read shows it."""
-        left = [name for name in self._others if name != third]
+        peers = [name for name in self._others if name != third]
         await in_thread(self._cluster.resume, _SECOND_NODE)
         await self._wait_for_view(
             _SECOND_NODE,
-            lambda view: view["leader"] == _SECOND_NODE and all(_has_replicated(view, name, index) for name in left),
-            f"does not lead, or has not sent entry {index} to {', '.join(left)}",
+            lambda view: view["leader"] == _SECOND_NODE and all(_has_replicated(view, name, index) for name in peers),
+            f"does not lead, or has not sent entry {index} to {', '.join(peers)}",
         )
         self._outcome.copies += 3
         self._progress(
-            f"(c) {_SECOND_NODE}, {', '.join(left)} hold entry {index}, of an older term than {_SECOND_NODE} leads in"
+            f"(c) {_SECOND_NODE}, {', '.join(peers)} hold entry {index}, of an older term than {_SECOND_NODE} leads in"
         )
+
         deadline = time.monotonic() + _OBSERVATION_TIME_S
         async with AsyncClient([self._url(_SECOND_NODE)], sessions=False) as client:
             while time.monotonic() < deadline:
@@ -190,14 +193,15 @@ class _Schedule:
         if not await self._wait_ready(self._cluster.topology.names):
             return
         self._progress(f"(d) {third} came back and leads; all are up again")
+
         for name in self._cluster.topology.names:
             async with AsyncClient([self._url(name)], sessions=False, timeout_s=_STEP_S_MAX) as client:
-                found = await client.get_value(_KEY)
-            if found != self._before:
-                self._outcome.findings.append(f"{name} holds {found!r} in the end, not {self._before!r}")
+                value = await client.get_value(_KEY)
+            if value != self._before:
+                self._outcome.findings.append(f"{name} holds {value!r} in the end, not {self._before!r}")
             elif self._shown:
                 self._outcome.findings.append(
-                    f"{_SECOND_NODE} showed {self._write!r}, and {name} holds {found!r} in the end"
+                    f"{_SECOND_NODE} showed {self._write!r}, and {name} holds {value!r} in the end"
                 )
 
     async def _wait_ready(self, names: Sequence[str]) -> bool:
@@ -211,7 +215,7 @@ class _Schedule:
             except NotReady:
                 for name in names:
                     view = await in_thread(probe.cluster_view, self._cluster.topology.node(name)) or {"alarms": []}
-                    if divergences := [each["detail"] for each in view["alarms"] if each["code"] == "divergence"]:
+                    if divergences := [alarm["detail"] for alarm in view["alarms"] if alarm["code"] == "divergence"]:
                         self._outcome.findings += divergences
                         return False
                 if time.monotonic() >= deadline:
@@ -241,7 +245,7 @@ class _Schedule:
 
 def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:
     """Whether the leader's `view` shows the entry at `index` as durable on node `name`."""
-    return any(each["name"] == name and (each["match_index"] or 0) >= index for each in view["members"])
+    return any(member["name"] == name and (member["match_index"] or 0) >= index for member in view["members"])
 
 
 def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress: Progress) -> Figure8Result:
@@ -279,6 +283,7 @@ def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
     except SetupFailed as error:
         click.echo(f"incomplete: {error}")
         sys.exit(error.exit_code)
+
     for line in [*outcome.findings, *([] if outcome.problem is None else [outcome.problem])]:
         print_progress(line)
     if outcome.verdict != "passed":

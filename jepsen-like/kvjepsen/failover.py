@@ -76,12 +76,14 @@ class Failover:
                 for url in endpoints
             ]
             admin_client = await stack.enter_async_context(AsyncClient(endpoints))
+
             writers = Tasks("writers")
             for number, key in enumerate(keys):
                 writers.start(self._write(clients[number % len(clients)], key))
             ordinary = await stack.enter_async_context(AsyncClient(endpoints))
             keys.append(f"{self._key_prefix}client".encode())
             writers.start(self._client.write(ordinary, keys[-1]))
+
             try:
                 plan: tuple[tuple[LeaderFailure, int], ...] = (("kill", kills), ("pause", pauses))
                 for fault, rounds in plan:
@@ -91,6 +93,7 @@ class Failover:
                 await self._wait_caught_up(admin_client)
             finally:
                 await writers.stop()
+
             for key in keys:
                 with suppress(NotFound):
                     await admin_client.delete(key)
@@ -115,24 +118,25 @@ class Failover:
         # Inject the fault at a random point between heartbeats, after connections are established.
         await asyncio.sleep(random.uniform(*_SETTLING_TIME_RANGE_S))
         leader = await in_thread(self._cluster.wait_leader)
+
         self._client.start_measurement()
-        since = time.monotonic()
+        fault_s = time.monotonic()
         await in_thread(self._cluster.kill if fault == "kill" else self._cluster.pause, leader)
         # A write that began before this point may still have been served by the old leader.
-        self._leader_stopped_s, self._first_acknowledgement = (
-            time.monotonic(),
-            asyncio.get_running_loop().create_future(),
-        )
+        self._leader_stopped_s = time.monotonic()
+        self._first_acknowledgement = asyncio.get_running_loop().create_future()
+
         try:
             async with asyncio.timeout(_GAP_S_MAX):
-                acknowledged = await self._first_acknowledgement
+                acknowledged_s = await self._first_acknowledgement
                 client_gap_s = await self._client.gap_s(self._leader_stopped_s)
         except TimeoutError:
             raise NotReady(f"no write was acknowledged {_GAP_S_MAX:g} s after {leader} had failed") from None
         finally:
             if fault == "pause":
                 await in_thread(self._cluster.resume, leader)
-        self.gaps_s[fault].append(acknowledged - since)
+
+        self.gaps_s[fault].append(acknowledged_s - fault_s)
         self.client_gaps_s[fault].append(client_gap_s)
         if fault == "kill":
             await in_thread(self._cluster.restart, leader)
@@ -145,6 +149,7 @@ class Failover:
             except (KvError, LocalError):
                 await asyncio.sleep(RETRY_S)
                 continue
+
             self.acknowledged += 1
             if (
                 self._first_acknowledgement is not None
@@ -158,13 +163,14 @@ class Failover:
         names = self._cluster.topology.names
         deadline = time.monotonic() + _CAUGHT_UP_S_MAX
         await in_thread(self._cluster.wait_ready, names, _CAUGHT_UP_S_MAX)
-        floor: int | None = None
+
+        index_min: int | None = None
         while True:
             with suppress(KvError, LocalError):
                 view = await client.cluster()
-                floor = view.commit_index if floor is None else floor
+                index_min = view.commit_index if index_min is None else index_min
                 applied = {member.name: member.applied_index or 0 for member in view.members}
-                if all(applied.get(name, 0) >= floor for name in names):
+                if all(applied.get(name, 0) >= index_min for name in names):
                     return
             if time.monotonic() >= deadline:
                 raise NotReady(f"not every node has caught up after {_CAUGHT_UP_S_MAX:g} s")
@@ -182,14 +188,17 @@ class _OrdinaryClient:
 
     def start_measurement(self) -> None:
         """Start a new measurement."""
-        self._longest_s, self._gap_future, self._leader_stopped_s = 0.0, None, math.inf
+        self._longest_s = 0.0
+        self._gap_future = None
+        self._leader_stopped_s = math.inf
 
     async def gap_s(self, stopped: float) -> float:
         """Wait until a write that began after the time `stopped` is acknowledged.
 
         Return the longest time between two acknowledgements since `start_measurement`.
         """
-        self._leader_stopped_s, self._gap_future = stopped, asyncio.get_running_loop().create_future()
+        self._leader_stopped_s = stopped
+        self._gap_future = asyncio.get_running_loop().create_future()
         return await self._gap_future
 
     async def write(self, client: AsyncClient, key: bytes) -> None:
@@ -201,6 +210,7 @@ class _OrdinaryClient:
             except (KvError, LocalError):
                 await asyncio.sleep(RETRY_S)
                 continue
+
             now = time.monotonic()
             self._longest_s = max(self._longest_s, now - self._acknowledged)
             self._acknowledged = now

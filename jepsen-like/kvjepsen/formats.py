@@ -104,6 +104,7 @@ def _parse_jepsen(raw: bytes, number: int) -> Line | None:
         if _LOG_LINE.match(text) and "jepsen.util" not in text:
             return None  # other lines of the same log
         raise ValueError("not a line of Jepsen's: INFO jepsen.util - PROCESS :TYPE :F VALUE")
+
     process, event, f, rest = match.groups()
     if process.startswith(":"):
         return Line(number, 0, process[1:], "info", f, value=rest)
@@ -131,9 +132,13 @@ def _parse_clojure_value(text: str) -> tuple[Any, str | None]:
 def _parse_porcupine(raw: bytes, number: int) -> Line:
     fields = _parse_edn_map(raw.decode().strip())
     try:
-        event, process, f, key = fields["type"], fields["process"], fields["f"], fields["key"]
+        event = fields["type"]
+        process = fields["process"]
+        f = fields["f"]
+        key = fields["key"]
     except KeyError as missing:
         raise ValueError(f"there is no :{missing.args[0]}") from None
+
     value = fields.get("value") or None  # in these stores "" and absent are the same
     if event not in ("invoke", "ok", "fail", "info") or not isinstance(process, int):
         raise ValueError(f"cannot use :type {event!r} with :process {process!r}")
@@ -148,12 +153,13 @@ def _parse_porcupine(raw: bytes, number: int) -> Line:
 def _parse_edn_map(text: str) -> dict[str, Any]:
     if not (text.startswith("{") and text.endswith("}")):
         raise ValueError("not an EDN map on one line")
+
     fields: dict[str, Any] = {}
-    at = 1
-    while at < len(text) - 1:
-        match = _EDN_FIELD.match(text, at)
+    position = 1
+    while position < len(text) - 1:
+        match = _EDN_FIELD.match(text, position)
         if match is None:
-            raise ValueError(f"cannot read the map from {text[at : at + 20]!r}")
+            raise ValueError(f"cannot read the map from {text[position : position + 20]!r}")
         name, number, keyword, nil, string = match.groups()
         if number is not None:
             fields[name] = int(number)
@@ -161,10 +167,11 @@ def _parse_edn_map(text: str) -> dict[str, Any]:
             fields[name] = re.sub(r"\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[1]), string)
         else:
             fields[name] = None if nil else keyword
-        at = match.end()
+        position = match.end()
     return fields
 
 
+# For each format: the parser of a line, and whether its lines have times.
 _FORMATS: Final[dict[str, tuple[Callable[[bytes, int], Line | None], bool]]] = {
     "jsonl": (_parse_jsonl, True),
     "jepsen": (_parse_jepsen, False),

@@ -48,18 +48,18 @@ class _FileBuffer:
 
     def overlay(self, on_disk_data: bytes, size: int, offset: int) -> bytes:
         """Return `size` bytes at `offset`: the real file's `on_disk_data`, overlaid with the unsynced changes."""
-        seen = bytearray(on_disk_data.ljust(size, b"\0"))
+        content = bytearray(on_disk_data.ljust(size, b"\0"))
         for position, data in self._changes:
             start = position - offset
             if data is None:
                 if start < size:
                     first = max(start, 0)
-                    seen[first:] = bytes(size - first)
+                    content[first:] = bytes(size - first)
             elif start < size and start + len(data) > 0:
                 begin = max(start, 0)
                 part = data[begin - start : size - start]
-                seen[begin : begin + len(part)] = part
-        return bytes(seen[: max(self.size - offset, 0)])
+                content[begin : begin + len(part)] = part
+        return bytes(content[: max(self.size - offset, 0)])
 
     def flush(self, fd: int) -> None:
         """Apply the buffered changes to the real file, and clear them."""
@@ -128,15 +128,17 @@ class _DirectoryBuffer:
         replaced.
         """
         moves = {real: name for name, real in self.real.items() if real not in (None, name)}
-        kept = set(self.real.values())
+        still_named = set(self.real.values())
         removed = {name for name, real in self.real.items() if real is None and name not in moves}
+
         while moves:
             real = next(real for real, name in moves.items() if name not in moves)
             target = os.path.join(self.directory, moves.pop(real))
             if os.path.exists(target):
                 forget(target)
             os.replace(os.path.join(self.directory, real), target)
-        for name in removed | (self._created - kept):
+
+        for name in removed | (self._created - still_named):
             path = os.path.join(self.directory, name)
             if os.path.exists(path):
                 forget(path)
@@ -177,8 +179,11 @@ def install_if_enabled() -> None:
 
 def install() -> None:
     """Patch OsFile and OsDisk so that this process buffers all unsynced changes."""
-    unsynced, lock = _UnsyncedChanges(), threading.RLock()  # snapshots are written by a thread
-    real_pread, real_sync, real_sync_dir = OsFile.pread, OsFile.sync, OsDisk.sync_dir
+    unsynced = _UnsyncedChanges()
+    lock = threading.RLock()  # snapshots are written by a thread
+    real_pread = OsFile.pread
+    real_sync = OsFile.sync
+    real_sync_dir = OsDisk.sync_dir
 
     def pwrite(file: OsFile, data: bytes, offset: int) -> None:
         unsynced.file_buffer(file).write(data, offset)
@@ -258,4 +263,5 @@ def _write_fully(fd: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, offset)
-        view, offset = view[written:], offset + written
+        view = view[written:]
+        offset = offset + written

@@ -180,7 +180,9 @@ class Pairing:
             raise ValueError(f"i is {line.i} after {self._last_i}: it has to rise")
         if timed and line.t_ns < self._last_ns:
             raise ValueError(f"t_ns is {line.t_ns} after {self._last_ns}: time went back")
-        self._last_i, self._last_ns = line.i, line.t_ns
+        self._last_i = line.i
+        self._last_ns = line.t_ns
+
         line.level = line.level and line.level.lower()
         t_ns = line.t_ns if timed else None
         if line.process == NEMESIS:
@@ -198,11 +200,14 @@ class Pairing:
         self.history.observations.append(Observation(line.i, t_ns, line.node, line.value))
 
     def _invoke(self, line: Line, t_ns: int | None) -> None:
-        before = self._open.get(line.process)
-        if before is not None and before.answered == NEVER:
-            raise ValueError(f"process {line.process!r} invokes again before {before.f} (i {before.i}) was answered")
+        previous = self._open.get(line.process)
+        if previous is not None and previous.answered == NEVER:
+            raise ValueError(
+                f"process {line.process!r} invokes again before {previous.f} (i {previous.i}) was answered"
+            )
         if line.f == "cas" and not (isinstance(line.value, list) and len(line.value) == 2):
             raise ValueError("the value of a cas is [old, new]")
+
         operation = Operation(
             line.i,
             t_ns,
@@ -223,21 +228,28 @@ class Pairing:
         operation = self._open.get(line.process)
         if operation is None:
             raise ValueError(f"process {line.process!r} has no operation that {line.type!r} could end")
-        event = outcome_of(line, operation.level)
-        if operation.answered != NEVER and event == "info":
+        outcome = outcome_of(line, operation.level)
+        if operation.answered != NEVER and outcome == "info":
             raise ValueError(f"{operation.f} (i {operation.i}) is of unknown outcome already")
         if line.f != operation.f or key_of(line) not in (None, operation.key):
             raise ValueError(f"it ends {line.f}, but process {line.process!r} invoked {operation.f} (i {operation.i})")
+
         if operation.answered == NEVER:
-            operation.answered, operation.answered_ns = line.i, t_ns
-        operation.outcome = event
-        operation.shown, operation.error = line.value, line.error
-        operation.revision, operation.version = line.revision, line.version
+            operation.answered = line.i
+            operation.answered_ns = t_ns
+        operation.outcome = outcome
+        operation.shown = line.value
+        operation.error = line.error
+        operation.revision = line.revision
+        operation.version = line.version
         operation.node = line.node or operation.node
         operation.client = line.client or operation.client
         operation.level = line.level or operation.level
-        if event != "info":
-            operation.ended, operation.ended_ns = line.i, t_ns
+
+        # An operation with unknown outcome stays open, because a receipt may still complete it.
+        if outcome != "info":
+            operation.ended = line.i
+            operation.ended_ns = t_ns
             del self._open[line.process]
 
 
@@ -259,21 +271,21 @@ class Recorder:
         self._clock_ns = clock_ns
         self._next_i = 0
 
-    def invoke(self, process: int | str, f: str, *, key: str | None = None, value: Any = None, **more: Any) -> Line:
+    def invoke(self, process: int | str, f: str, *, key: str | None = None, value: Any = None, **fields: Any) -> Line:
         """Record an invocation. `more` sets other fields of Line. Pass the result to `ok`, `fail` or `info`."""
-        return self._write("invoke", process, f, key=key, value=value, **more)
+        return self._write("invoke", process, f, key=key, value=value, **fields)
 
-    def ok(self, invoked: Line, **shown: Any) -> Line:
+    def ok(self, invoked: Line, **fields: Any) -> Line:
         """Record that the operation took effect. `shown` may set value, revision, version and node."""
-        return self._record_completion("ok", invoked, **shown)
+        return self._record_completion("ok", invoked, **fields)
 
-    def fail(self, invoked: Line, error: str, **shown: Any) -> Line:
+    def fail(self, invoked: Line, error: str, **fields: Any) -> Line:
         """Record that the operation did not take effect."""
-        return self._record_completion("fail", invoked, error=error, **shown)
+        return self._record_completion("fail", invoked, error=error, **fields)
 
-    def info(self, invoked: Line, error: str | None = None, **shown: Any) -> Line:
+    def info(self, invoked: Line, error: str | None = None, **fields: Any) -> Line:
         """Record that the outcome is unknown. The client must continue as a new process."""
-        return self._record_completion("info", invoked, error=error, **shown)
+        return self._record_completion("info", invoked, error=error, **fields)
 
     def fault(self, f: str, value: Any = None, node: str | None = None) -> Line:
         """Record an action of the nemesis."""
@@ -283,14 +295,14 @@ class Recorder:
         """Record a node's self-reported state."""
         return self._write("info", OBSERVER, "view", value=view, node=node)
 
-    def _record_completion(self, event: Event, invoked: Line, **shown: Any) -> Line:
-        same = {"key": invoked.key, "client": invoked.client, "level": invoked.level}
+    def _record_completion(self, event: Event, invoked: Line, **fields: Any) -> Line:
+        inherited = {"key": invoked.key, "client": invoked.client, "level": invoked.level}
         if invoked.f != "read":
-            same["value"] = invoked.value
-        return self._write(event, invoked.process, invoked.f, **{**same, "node": invoked.node, **shown})
+            inherited["value"] = invoked.value
+        return self._write(event, invoked.process, invoked.f, **{**inherited, "node": invoked.node, **fields})
 
-    def _write(self, event: Event, process: int | str, f: str, **more: Any) -> Line:
-        line = Line(self._next_i, self._clock_ns(), process, event, f, **more)
+    def _write(self, event: Event, process: int | str, f: str, **fields: Any) -> Line:
+        line = Line(self._next_i, self._clock_ns(), process, event, f, **fields)
         self._sink.write(encode(line))
         self._next_i += 1
         self._on_line(line)
@@ -307,11 +319,13 @@ def encode(line: Line) -> bytes:
             raw.decode()
         except UnicodeDecodeError:
             key_field = {"key_base64": raw}
+
     fields: dict[str, Any] = {}
     for name in _ENCODED_FIELDS:
         fields |= key_field if name == "key" else {name: getattr(line, name)}
     if line.max_staleness_ms is not None:
         fields["max_staleness_ms"] = line.max_staleness_ms
+
     data = msgspec.json.encode(fields) + b"\n"
     if len(data) > limits.HISTORY_LINE_BYTES_MAX:
         raise ValueError(f"a line of {len(data):,} bytes; at most {limits.HISTORY_LINE_BYTES_MAX:,} are allowed")
@@ -355,18 +369,18 @@ _ENCODED_FIELDS: Final = (
 def requested(op: Operation, value: Callable[[Any], str]) -> str:
     """Describe the client's request. `value` formats a value."""
     if op.f == "cas":
-        what = f"cas {value(op.value[0])} to {value(op.value[1])}"
+        request = f"cas {value(op.value[0])} to {value(op.value[1])}"
     else:
-        what = op.f if op.value is None else f"{op.f} {value(op.value)}"
+        request = op.f if op.value is None else f"{op.f} {value(op.value)}"
     condition = "" if op.asked_revision is None else f" if at revision {op.asked_revision}"
-    return what + condition
+    return request + condition
 
 
 def answered(op: Operation, value: Callable[[Any], str]) -> str:
     """Describe the response that the client received. `value` formats a value."""
-    at = "" if op.revision is None else f" at revision {op.revision}"
+    at_revision = "" if op.revision is None else f" at revision {op.revision}"
     if op.outcome == "ok":
-        return (value(op.shown) if op.f == "read" else "ok") + at
+        return (value(op.shown) if op.f == "read" else "ok") + at_revision
     if op.outcome == "fail":
         return f"failed: {op.error}" if op.error else "failed"
     return f"unknown: {op.error}" if op.error else "unknown"

@@ -89,12 +89,14 @@ def newest_segment(journal: Path, vault: Vault = NO_KEYS) -> Segment:
     data = path.read_bytes()
     header, start = form.decode_header(data, str(path))
     state = form.LogState(header)
+
     cipher: Cipher | None = None
     if header.key is None:
         replayed = form.replay(data, start, header.salt, state, str(path))
     else:
         cipher = vault.unwrap(str(path), header.key.key_id, header.key.wrapped, header.key.context)
         replayed = replay_sealed(data, start, header.salt, state, str(path), cipher)
+
     _, index, term = state.entries[-1]
     return Segment(path, len(data), replayed.end, replayed.mark, header.salt, index, term, cipher)
 
@@ -128,12 +130,14 @@ class BitFlip(Fault):
         path, offset = await in_thread(flip_random_bit, data, context.rng, context.vault)
         injection = Injection([target], f"{path.relative_to(data)}:{offset}", duration_s=0.0)
         yield injection
+
         message = await self._expect_start_failure(context, target)
         if path.name not in message or "offset" not in message:
             raise CorruptionNotDetected(
                 f"{target} does not start, but does not name {path} and an offset either:\n{message}"
             )
         injection.effects.append(f"{target} refused to start, and named {path.name}")
+
         await members.remove_member(context, target, force=True)
         await members.wipe_member(context, target)
         await members.add_member(context, target)
@@ -154,10 +158,13 @@ def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> t
     """Flip one bit in the newest snapshot, or in the durable part of the newest segment. Return (file, offset)."""
     snapshots = sorted((data / "snapshots").glob("*.snap"))
     if snapshots and rng.random() < _SNAPSHOT_PROBABILITY:
-        path, size = snapshots[-1], snapshots[-1].stat().st_size
+        path = snapshots[-1]
+        size = snapshots[-1].stat().st_size
     else:
         segment = newest_segment(data / "journal", vault)
-        path, size = segment.path, segment.mark
+        path = segment.path
+        size = segment.mark
+
     offset = rng.randrange(size)
     with path.open("r+b") as file:
         file.seek(offset)
@@ -197,6 +204,7 @@ class SlowSync(Fault):
             yield injection
         finally:
             await context.send_command(targets, slow_sync_ms=[0, 0])
+
         spent = sum([await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]) - sum(before)
         if spent > self.slow_ms[0] / 1_000:
             injection.effects.append(f"{spent:.2f} s spent in fsync")
@@ -260,6 +268,7 @@ class TornTail(Fault):
         finally:
             for target in targets:
                 await in_thread(context.cluster.start, target)
+
         await in_thread(context.cluster.wait_ready, targets, READY_S_MAX)
         for target, tail in torn.items():
             if tail.is_on_disk():
@@ -285,7 +294,8 @@ def torn_group(segment: Segment, rng: random.Random) -> bytes:
         whole = group + records
     else:
         whole = sealed_group(segment.cipher, rng.randbytes(NONCE_BYTES), group, records)
+
     if rng.random() < 0.5:
         return whole[: rng.randint(form.GROUP_RECORD_BYTES + 4, len(whole) - 1)]
-    lost = rng.randrange(len(whole) // _SECTOR_BYTES)
-    return whole[: lost * _SECTOR_BYTES] + bytes(_SECTOR_BYTES) + whole[(lost + 1) * _SECTOR_BYTES :]
+    lost_sector = rng.randrange(len(whole) // _SECTOR_BYTES)
+    return whole[: lost_sector * _SECTOR_BYTES] + bytes(_SECTOR_BYTES) + whole[(lost_sector + 1) * _SECTOR_BYTES :]

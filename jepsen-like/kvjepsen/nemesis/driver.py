@@ -104,33 +104,37 @@ class Nemesis:
         """
         before = await self._cluster_state()
         faults = [FAULTS[part] for part in split_pair(name)]
-        injection: list[Injection] = []
+        injections: list[Injection] = []
         records: list[InjectedFault] = []
         self._context.affected_nodes.clear()
+
         try:
             async with AsyncExitStack() as stack:
                 for fault in faults:
-                    injection.append(await stack.enter_async_context(fault.inject(self._context)))
-                    self._context.affected_nodes.update(injection[-1].nodes)
-                    records.append(self._record_start(fault, injection[-1], before.leader))
+                    injections.append(await stack.enter_async_context(fault.inject(self._context)))
+                    self._context.affected_nodes.update(injections[-1].nodes)
+                    records.append(self._record_start(fault, injections[-1], before.leader))
+
                 duration_s = (
                     self._context.rng.uniform(*faults[0].duration_s)
-                    if injection[0].duration_s is None
-                    else injection[0].duration_s
+                    if injections[0].duration_s is None
+                    else injections[0].duration_s
                 )
                 # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
                 short_s = min(duration_s, _DURATION_S_MIN)
                 await asyncio.sleep(short_s)
                 with suppress(TimeoutError):
                     await asyncio.wait_for((stop or asyncio.Event()).wait(), duration_s - short_s)
+
             cluster = self._context.cluster
             await in_thread(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
         finally:
             for record in records:
                 record.to_ns = time.monotonic_ns()
             self._context.affected_nodes.clear()
+
         after = await self._cluster_state()
-        for fault, injected, record in zip(faults, injection, records, strict=True):
+        for fault, injected, record in zip(faults, injections, records, strict=True):
             record.effects = [
                 *injected.effects,
                 *_observed_effects(before, after, fault.effect_scope if len(faults) > 1 else EffectScope.ANY),
@@ -156,10 +160,12 @@ class Nemesis:
         while not any(view and view["leader"] for view in views.values()) and time.monotonic() < deadline:
             views = await in_thread(cluster.views)
         newest = max(filter(None, views.values()), key=lambda view: int(view["term"]), default=None)
+
         pids = {}
         for name in cluster.topology.names:
             process = cluster.process(name)
             pids[name] = None if process is None else process.pid
+
         counts = {"resets_total": 0, "held_bytes_total": 0}
         if cluster.topology.links:
             with suppress(NoProxies):
@@ -186,6 +192,7 @@ def pairing_error(name: str) -> str:
         len(faults) == 2 and [fault.effect_scope for fault in faults] == [EffectScope.NODES, EffectScope.LINKS]
     ):
         return ""
+
     names_by_scope = {
         scope: ", ".join(fault.name for fault in FAULTS.values() if fault.effect_scope is scope)
         for scope in EffectScope

@@ -127,17 +127,17 @@ class FaultContext:
         """Every (source, target) pair of different nodes."""
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
-    async def send_command(self, names: list[str], **what: Any) -> None:
+    async def send_command(self, names: list[str], **command: Any) -> None:
         """Send a command to the fault agent in each of these nodes; see kvjepsen.programs.fault_agent."""
         for name in names:
-            await in_thread(fault_agent.send_command, self.cluster, name, **what)
+            await in_thread(fault_agent.send_command, self.cluster, name, **command)
 
     async def metric(self, name: str, sample: str) -> float:
         """Return the value of a node's metric, retrying while the node is busy; 0 if it never responds."""
         for _ in range(_METRICS_TRIES):
-            found = await in_thread(probe.metric, self.cluster.topology.node(name), sample)
-            if found is not None:
-                return found
+            value = await in_thread(probe.metric, self.cluster.topology.node(name), sample)
+            if value is not None:
+                return value
             await asyncio.sleep(_METRICS_PAUSE_S)
         return 0.0
 

@@ -57,8 +57,10 @@ class Membership(Fault):
 
     async def _add_and_interrupt(self, context: FaultContext, target: str) -> str:
         """Add `target`. Once it has its first entries, cut it off, and perhaps restart it. Returns what was done."""
-        cluster, restarts = context.cluster, context.rng.random() < 0.5
+        cluster = context.cluster
+        restarts = context.rng.random() < 0.5
         links = [pair for pair in context.links if target in pair]
+
         await in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
         try:
             await _add_learner(context, target)
@@ -151,15 +153,17 @@ async def _request_until(
 ) -> None:
     """Send `request` to the other nodes repeatedly, until member `target`, as they report it, meets `condition`."""
     others = _other_endpoints(context, target)
-    deadline, problem = time.monotonic() + READY_S_MAX, ""
+    deadline = time.monotonic() + READY_S_MAX
+    problem = ""
     async with context.client(_RESPONSE_S_MAX, others) as client:
         while True:
             with suppress(KvError, LocalError):
                 view = await client.cluster_document()
-                if condition(next((each for each in view["members"] if each["name"] == target), None)):
+                if condition(next((member for member in view["members"] if member["name"] == target), None)):
                     return
             if time.monotonic() >= deadline:
                 raise NotReady(f"{target} {failure} within {READY_S_MAX:g} s. {problem}")
+
             try:
                 if request is not None:
                     await request(client)
@@ -206,6 +210,7 @@ class Lag(Fault):
         leader = await context.leader()
         target = context.rng.choice([name for name in context.names if name != leader])
         others = [name for name in context.names if name != target]
+
         await in_thread(context.cluster.kill, target)
         injection = Injection([target], duration_s=0.0)
         try:
@@ -213,6 +218,7 @@ class Lag(Fault):
             await self._force_compaction(context, others)
         finally:
             await in_thread(context.cluster.start, target)
+
         await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         await _wait_metric_above(context, target, _SNAPSHOTS_INSTALLED_METRIC, 0, "no snapshot was installed")
         injection.effects.append(f"{target} installed a snapshot")
@@ -222,6 +228,7 @@ class Lag(Fault):
         async with context.client(_LAG_S_MAX, endpoints) as client:
             for _ in range(_FILLER_BYTES // limits.VALUE_BYTES_MAX):
                 await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
+
             before = [await context.metric(name, _SNAPSHOTS_TAKEN_METRIC) for name in others]
             for name, taken in zip(others, before, strict=True):
                 await _wait_metric_above(context, name, _SNAPSHOTS_TAKEN_METRIC, taken, "no snapshot was taken")

@@ -35,8 +35,8 @@ class MemoryFull(Fault):
             try:
                 for name in context.names:
                     await context.send_command([name], data_room=context.rng.randint(*_HEADROOM_BYTES))
-                growing = (bytes(min(count, 4) * _FILLER_BYTES) for count in range(1, _PUTS_MAX + 1))
-                if await write_until_full(client, key, growing):
+                growing_values = (bytes(min(count, 4) * _FILLER_BYTES) for count in range(1, _PUTS_MAX + 1))
+                if await write_until_full(client, key, growing_values):
                     injection.effects.append("507 storage_full")
                 yield injection
             finally:

@@ -91,7 +91,8 @@ async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
     """Stop dropping packets, and record the number dropped as an effect."""
     if context.loss is None:
         return
-    loss, context.loss = context.loss, None
+    loss = context.loss
+    context.loss = None
     if dropped := await in_thread(loss.stop):
         injection.effects.append(f"{dropped:,} packets dropped")
 
@@ -112,9 +113,11 @@ class Reset(Fault):
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        topology, rng = context.cluster.topology, context.rng
+        topology = context.cluster.topology
+        rng = context.rng
         times = rng.randint(*_RESET_COUNT)
         yield Injection(context.names, f"{times} times", duration_s=0.0)
+
         for _ in range(times):
             await in_thread(faults.reset, topology, rng.sample(context.links, rng.randint(1, len(context.links))))
             await in_thread(faults.heal, topology)
@@ -215,6 +218,7 @@ class _Partition(_LinkFault):
         method = context.rng.choice(("stall", "reset", "drop")[: 3 if context.can_drop_packets else 2])
         injection.detail = f"{shape}, {method}"
         injection.cut_links = pairs
+
         if method == "drop":
             await _start_dropping(
                 context, [link.port for link in topology.links if (link.source, link.target) in pairs], 100
@@ -291,7 +295,9 @@ class Ring(_Partition):
         return context.rng.sample(context.names, len(context.names))
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        count, reach = len(nodes), (len(nodes) // 2 + 1) // 2
+        # A node keeps `reach` neighbours on each side of the ring: with 5 nodes one, with 7 nodes two.
+        count = len(nodes)
+        reach = (len(nodes) // 2 + 1) // 2
         pairs = [
             (nodes[i], nodes[j])
             for i in range(count)

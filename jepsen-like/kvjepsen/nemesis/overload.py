@@ -61,6 +61,7 @@ class Overload(Fault):
         )
         injection = Injection([node.name], f"{operation.name} {size:,}", duration_s=0.0)
         yield injection  # so that the history records the operation before it starts
+
         async with AsyncExitStack() as stack:
             if operation.link_mbit and context.links:
                 stack.push_async_callback(in_thread, faults.heal, context.cluster.topology)
@@ -72,6 +73,7 @@ class Overload(Fault):
             served, message = await _run_in_subprocess(
                 Job(operation.name, size, target, may_be_refused=context.memory_mib > 0)
             )
+
         injection.effects += [message, f"the bystander waited up to {bystander.longest_s:.1f} s"]
         for problem in bystander.problems:
             context.observe(node.name, {STARVED: problem})
@@ -103,6 +105,7 @@ def _operation_schedule(context: FaultContext) -> Iterator[tuple[Operation, int]
     others = [name for name in OPERATIONS if name not in _FIRST_OPERATIONS]
     names = (*_FIRST_OPERATIONS, *context.rng.sample(others, len(others)))
     operations = [OPERATIONS[name] for name in names if served[OPERATIONS[name].protocol]]
+
     for operation in operations:
         yield operation, operation.size
     while True:
@@ -137,6 +140,7 @@ async def _keep_lease_alive(context: FaultContext, name: str) -> None:
                 elif (await client.keep_alive([lease])).gone:
                     context.observe(name, {LOST_LEASE: lease})
                     lease = None
+
             began = now()
             await asyncio.sleep(_RENEW_EVERY_S)
             if now() - began > _LEASE_TTL_S / 2:

@@ -53,6 +53,7 @@ class PowerLoss(Fault):
         targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
         injection = Injection(targets, "simulated disks" if context.held_disks else "", duration_s=0.0)
         yield injection
+
         await asyncio.gather(*(in_thread(context.cluster.pause, name) for name in targets))
         await asyncio.gather(*(self._cut_power(context, name) for name in targets))
         injection.effects.append(f"{plural(len(targets), 'node')} restarted on synced data only")
@@ -93,7 +94,8 @@ class _DiskImagePower:
 
     def _mount(self, image: DiskImage) -> None:
         image.mount(self._data)
-        self._image, self._mounted = image, True
+        self._image = image
+        self._mounted = True
 
     def _unmount(self) -> None:
         self._image.unmount(self._data)
@@ -101,13 +103,13 @@ class _DiskImagePower:
 
     async def cut_power(self) -> None:
         """Copy the paused node's image, kill the node, and mount the copy in its place."""
-        before = self._image
-        copied = await in_thread(before.copy, self._spare_image)
+        old_image = self._image
+        new_image = await in_thread(old_image.copy, self._spare_image)
         await in_thread(self._context.cluster.kill, self._name)
         await in_thread(self._unmount)
-        await in_thread(before.remove)
-        await in_thread(self._mount, copied)
-        self._spare_image = before.path
+        await in_thread(old_image.remove)
+        await in_thread(self._mount, new_image)
+        self._spare_image = old_image.path
 
     async def tear_down(self) -> None:
         """Copy the image's contents back to a plain directory. The node stays stopped."""
@@ -116,12 +118,12 @@ class _DiskImagePower:
 
     def _move_off_image(self) -> None:
         if self._mounted:
-            back = self._data.with_name("data.back")
-            back.mkdir(mode=0o700)
-            copy_tree(self._data, back)
+            plain_copy = self._data.with_name("data.back")
+            plain_copy.mkdir(mode=0o700)
+            copy_tree(self._data, plain_copy)
             self._unmount()
             self._data.rmdir()
-            back.rename(self._data)
+            plain_copy.rename(self._data)
             shutil.rmtree(self._original_data)
         elif self._original_data.exists():
             _restore(self._original_data, self._data)

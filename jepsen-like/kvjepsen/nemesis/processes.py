@@ -136,6 +136,7 @@ class TransferLeadership(Fault):
         target = context.rng.choice([name for name in context.names if name != leader])
         injection = Injection([target], duration_s=0.0)
         yield injection
+
         deadline = time.monotonic() + _TRANSFER_S_MAX
         async with context.client(_TRANSFER_ATTEMPT_S_MAX) as client:
             while not injection.effects and time.monotonic() < deadline:

@@ -51,8 +51,10 @@ class WebhookFault(Fault):
         self._home, (self._port,) = home, free_ports(1)
         self._link = Link((HOST, 0), (HOST, self._port))
         await self._link.start()
-        self._receiver, self._agent = self._start_receiver(), self._start_agent(context)
+        self._receiver = self._start_receiver()
+        self._agent = self._start_agent(context)
         context.receiver = Receiver(f"http://{HOST}:{self._link.port}", home / _DELIVERIES_FILE)
+
         try:
             yield
         finally:
@@ -77,6 +79,7 @@ class WebhookFault(Fault):
             finally:
                 self._agent = self._start_agent(context)
             return
+
         method = context.rng.choice(("killed", "stopped", "cut off"))
         injection = Injection([], f"the receiver is {method}")
         try:

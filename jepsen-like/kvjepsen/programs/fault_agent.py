@@ -63,6 +63,7 @@ def send_command(cluster: Cluster, name: str, **command: Any) -> None:
     process = cluster.process(name)
     if process is None or not processes.send(process, signal.SIGUSR1):
         raise NotReady(f"{name} does not run")
+
     deadline = time.monotonic() + _CONFIRMATION_S_MAX
     while not (home / _CONFIRMATION_FILE).exists() or json.loads((home / _CONFIRMATION_FILE).read_text()) != number:
         if time.monotonic() >= deadline:
@@ -101,6 +102,7 @@ class _ActiveFaults:
     def handle_command(self, _signal: int, _frame: object) -> None:
         with open(_COMMAND_FILE) as file:
             command = json.load(file)
+
         if "slow_sync_ms" in command:
             self.slow_sync_ms = tuple(command["slow_sync_ms"])
         if "clock" in command:
@@ -120,17 +122,21 @@ class _ActiveFaults:
                 worker._loop.call_soon_threadsafe(_inject_worker_fault, worker, command["workers"])
         if "alter" in command:
             self._corrupt_value(command["alter"].encode())
+
         write_atomically(_CONFIRMATION_FILE, json.dumps(command["number"]), durable=False)
 
     def install_clocks(self) -> None:
         """Patch this process's clocks, starting from the offsets of `set_boot_clocks`, if any."""
-        real_time_ns, real_monotonic = time.time_ns, SystemClock.monotonic
+        real_time_ns = time.time_ns
+        real_monotonic = SystemClock.monotonic
 
         def time_ns() -> int:
             offset_ms, rate, since = self._clock
             return real_time_ns() + round(offset_ms * 1e6 + (rate - 1) * (time.monotonic() - since) * 1e9)
 
-        time.time_ns, time.time = time_ns, lambda: time_ns() / 1e9
+        time.time_ns = time_ns
+        time.time = lambda: time_ns() / 1e9
+
         if not os.path.exists(_BOOT_CLOCKS):
             return
         with open(_BOOT_CLOCKS) as file:
@@ -153,19 +159,21 @@ class _ActiveFaults:
         """Replaces Leadership._send_entries: send one message with the entries that the current command allows."""
         if self.entries is None:
             return _REAL_SEND_ENTRIES(leadership, peer, progress, heartbeat)
-        names, upto = self.entries
-        log, next_index = leadership._context.journal.log, progress.next
-        stop = None if upto is None else max(0, upto + 1 - log[0].index)
+
+        allowed_peers, index_max = self.entries
+        log = leadership._context.journal.log
+        next_index = progress.next
+        stop = None if index_max is None else max(0, index_max + 1 - log[0].index)
         entries = [(term, command) for command, _, term in log[next_index - log[0].index : stop]]
-        if peer not in names or not entries:
+        if peer not in allowed_peers or not entries:
             return False
         leadership._send_append(peer, progress, entries, sum(len(command) for _, command in entries))
         return True
 
-    def _limit_descriptors(self, more: int | None) -> None:
+    def _limit_descriptors(self, spare: int | None) -> None:
         soft, hard = self._descriptors
-        if more is not None:
-            soft = min(soft, max(int(name) for name in os.listdir("/dev/fd")) + 1 + more)
+        if spare is not None:
+            soft = min(soft, max(int(name) for name in os.listdir("/dev/fd")) + 1 + spare)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
     def _limit_data(self, room: int | None) -> None:
@@ -184,7 +192,8 @@ class _ActiveFaults:
 
 
 def _inject_worker_fault(worker: Worker, action: str) -> None:
-    link, signals = worker.link, {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
+    link = worker.link
+    signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
     if action in signals:
         worker.process.send_signal(signals[action])
     elif action == "break":
@@ -192,6 +201,7 @@ def _inject_worker_fault(worker: Worker, action: str) -> None:
     elif link._transport is not None and not link.closed.done():
         if action == "cut":
             link._transport.pause_reading()
+            # An attribute of the instance hides the method, so nothing is sent until "heal" removes it.
             vars(link)["flush"] = lambda: None
         elif vars(link).pop("flush", None):
             link._transport.resume_reading()
@@ -204,8 +214,11 @@ def main() -> None:
     faults = _ActiveFaults()
     faults.install_clocks()
 
-    real_start, real_sync, real_allocate = Node.start, OsFile.sync, OsFile.allocate
-    real_free_bytes, real_start_pool = OsDisk.free_bytes, Pool.start
+    real_start = Node.start
+    real_sync = OsFile.sync
+    real_allocate = OsFile.allocate
+    real_free_bytes = OsDisk.free_bytes
+    real_start_pool = Pool.start
     real_limits = MemoryGuard.current_limits
 
     def current_limits(guard: MemoryGuard) -> list[MemoryLimit]:
@@ -244,6 +257,7 @@ def main() -> None:
     ):
         setattr(owner, replacement.__name__, replacement)
     Pool.start = start_pool  # type: ignore[assignment, method-assign]
+
     signal.signal(signal.SIGUSR1, faults.handle_command)
     runpy.run_module(KV, run_name="__main__")
 

@@ -25,7 +25,7 @@ class Receiver(NamedTuple):
         if not self.file.exists():
             return []
         lines = map(json.loads, self.file.read_text().splitlines())
-        return [(event_id, fields) for to, event_id, fields in lines if to == path]
+        return [(event_id, fields) for event_path, event_id, fields in lines if event_path == path]
 
 
 def serve(port: int, file: str) -> None:

@@ -143,9 +143,12 @@ class HttpApi:
     async def cluster(self, _request: web.Request) -> web.Response:
         """Return this node's cluster view. The digest is omitted if an entry was applied while computing it."""
         store = self._store
-        status, revision, index = store.getStatus(), store.revision, store.raftLastApplied
+        status = store.getStatus()
+        revision = store.revision
+        index = store.raftLastApplied
         digest = hashlib.sha256(repr(sorted(store.data.items())).encode()).hexdigest()[:16]
-        current = {"index": index, "value": digest} if index == store.raftLastApplied else None
+        own_digest = {"index": index, "value": digest} if index == store.raftLastApplied else None
+
         members = []
         for address, name in self._names.items():
             own = name == self._own_name
@@ -154,9 +157,10 @@ class HttpApi:
                 {
                     **{"name": name, "role": role, "voter": True, "reachable": True, "http": None, "peer": address},
                     **{"match_index": None, "applied_index": index if own else None, "intents_pending": 0},
-                    "digest": current if own else None,
+                    "digest": own_digest if own else None,
                 }
             )
+
         leader = status["leader"]
         return web.json_response(
             {
@@ -183,32 +187,39 @@ class HttpApi:
     async def _lookup(self, request: web.Request, key: bytes, *, prefix: bool) -> Any:
         if request.query.get("level") != "one":
             return await self._propose(request, lambda done: self._store.lookup(key, prefix, callback=done))
-        floor, deadline = int(request.query.get("min_revision", 0)), time.monotonic() + _timeout_s(request)
-        while self._store.revision < floor:
+
+        min_revision = int(request.query.get("min_revision", 0))
+        deadline = time.monotonic() + _timeout_s(request)
+        while self._store.revision < min_revision:
             if time.monotonic() >= deadline:
-                raise DeadlineExceeded(f"revision {floor} is not here yet", read=True)
+                raise DeadlineExceeded(f"revision {min_revision} is not here yet", read=True)
             await asyncio.sleep(_POLL_S)
         return self._store.lookup_locally(key, prefix)
 
     async def change(self, request: web.Request) -> web.Response:
         """Handle a PUT or DELETE request by proposing the write to the replicated log."""
-        key, name = _key(request), request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
+        key = _key(request)
+        name = request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
         if name is not None and "KV-Session" in request.headers:
             name = name.rpartition("/")[0]  # strip the header's last field, which may change between retries
+
         if request.query.get("level") == "one":
             raise BadRequest("the published library has no level ONE")
         condition = 0 if "If-None-Match" in request.headers else None
         if "If-Match" in request.headers:
             condition = int(request.headers["If-Match"].strip('"'))
         value = await request.read() if request.method == "PUT" else None
-        what, revision, version = await self._propose(
+
+        outcome, revision, version = await self._propose(
             request, lambda done: self._store.change(key, value, condition, name, callback=done)
         )
-        if what == "unmet":
+        if outcome == "unmet":
             raise PreconditionFailed("the condition does not hold")
-        if what == "absent":
+        if outcome == "absent":
             raise NotFound("there is no such key")
-        level, majority = Level(request.query.get("level", "quorum")), len(self._names) // 2 + 1
+
+        level = Level(request.query.get("level", "quorum"))
+        majority = len(self._names) // 2 + 1
         result = WriteResult(key, revision, version, level, majority, majority, "committed", None)
         return web.json_response(result.to_json())
 
@@ -275,6 +286,7 @@ def main() -> int:
         if address.rpartition(":")[0] != HOST:
             print(f"{address}: the published library runs what it is sent; it listens on {HOST} only", file=sys.stderr)
             return 2
+
     topology = Topology.load(Path.cwd().parent)
     peers = [node for node in topology.nodes if node.name != args.name]
     others = [Peer(node.peer, topology.dial_address(args.name, node.name)) for node in peers]
