@@ -95,10 +95,8 @@ def check(
         calls = to_calls(operations, MODELS[model])
         by_search = _search_key(calls, bounds, clock)
         by_revisions = _check_by_revisions(operations)
-        if (
-            Verdict.UNKNOWN not in (by_search.verdict, by_revisions.verdict)
-            and by_search.verdict is not by_revisions.verdict
-        ):
+        both_decided = Verdict.UNKNOWN not in (by_search.verdict, by_revisions.verdict)
+        if both_decided and by_search.verdict is not by_revisions.verdict:
             raise Disagreement(
                 f"key {key!r}: {by_search.verdict} by search, "
                 f"{by_revisions.verdict} by revisions ({by_revisions.finding})"
@@ -121,7 +119,12 @@ def check(
         first_witness = Witness(*next(iter(failed_by_revisions.items())))
 
     invalid_keys = (*failed_by_search, *failed_by_revisions)
-    verdict = Verdict.INVALID if invalid_keys else Verdict.UNKNOWN if undecided else Verdict.VALID
+    if invalid_keys:
+        verdict = Verdict.INVALID
+    elif undecided:
+        verdict = Verdict.UNKNOWN
+    else:
+        verdict = Verdict.VALID
     return Linearizability(
         verdict, model, len(by_key), len(history.operations), invalid_keys, tuple(undecided), first_witness
     )
@@ -164,7 +167,8 @@ def concurrency(calls: list[Call]) -> int:
     """Return the maximum number of concurrent calls, ignoring calls that never completed."""
     events = [(call.invoked, 1) for call in calls if call.ended != NEVER]
     events += [(call.ended, -1) for call in calls if call.ended != NEVER]
-    peak = in_flight = 0
+    peak = 0
+    in_flight = 0
     for _, change in sorted(events):
         in_flight += change
         peak = max(peak, in_flight)

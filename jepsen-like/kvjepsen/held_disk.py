@@ -51,11 +51,11 @@ class _FileBuffer:
         content = bytearray(on_disk_data.ljust(size, b"\0"))
         for position, data in self._changes:
             start = position - offset
-            if data is None:
+            if data is None:  # a resize: everything after it reads as zeros
                 if start < size:
                     first = max(start, 0)
                     content[first:] = bytes(size - first)
-            elif start < size and start + len(data) > 0:
+            elif start < size and start + len(data) > 0:  # a write that overlaps the range
                 begin = max(start, 0)
                 part = data[begin - start : size - start]
                 content[begin : begin + len(part)] = part

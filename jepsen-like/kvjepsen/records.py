@@ -272,11 +272,11 @@ class Recorder:
         self._next_i = 0
 
     def invoke(self, process: int | str, f: str, *, key: str | None = None, value: Any = None, **fields: Any) -> Line:
-        """Record an invocation. `more` sets other fields of Line. Pass the result to `ok`, `fail` or `info`."""
+        """Record an invocation. `fields` are other fields of Line. Pass the result to `ok`, `fail` or `info`."""
         return self._write("invoke", process, f, key=key, value=value, **fields)
 
     def ok(self, invoked: Line, **fields: Any) -> Line:
-        """Record that the operation took effect. `shown` may set value, revision, version and node."""
+        """Record that the operation took effect. `fields` may set value, revision, version and node."""
         return self._record_completion("ok", invoked, **fields)
 
     def fail(self, invoked: Line, error: str, **fields: Any) -> Line:

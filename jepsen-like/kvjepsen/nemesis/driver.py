@@ -111,15 +111,14 @@ class Nemesis:
         try:
             async with AsyncExitStack() as stack:
                 for fault in faults:
-                    injections.append(await stack.enter_async_context(fault.inject(self._context)))
-                    self._context.affected_nodes.update(injections[-1].nodes)
-                    records.append(self._record_start(fault, injections[-1], before.leader))
+                    injection = await stack.enter_async_context(fault.inject(self._context))
+                    injections.append(injection)
+                    self._context.affected_nodes.update(injection.nodes)
+                    records.append(self._record_start(fault, injection, before.leader))
 
-                duration_s = (
-                    self._context.rng.uniform(*faults[0].duration_s)
-                    if injections[0].duration_s is None
-                    else injections[0].duration_s
-                )
+                duration_s = injections[0].duration_s
+                if duration_s is None:
+                    duration_s = self._context.rng.uniform(*faults[0].duration_s)
                 # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
                 short_s = min(duration_s, _DURATION_S_MIN)
                 await asyncio.sleep(short_s)
@@ -134,11 +133,9 @@ class Nemesis:
             self._context.affected_nodes.clear()
 
         after = await self._cluster_state()
-        for fault, injected, record in zip(faults, injections, records, strict=True):
-            record.effects = [
-                *injected.effects,
-                *_observed_effects(before, after, fault.effect_scope if len(faults) > 1 else EffectScope.ANY),
-            ]
+        for fault, injection, record in zip(faults, injections, records, strict=True):
+            scope = fault.effect_scope if len(faults) > 1 else EffectScope.ANY
+            record.effects = [*injection.effects, *_observed_effects(before, after, scope)]
             self.counts[record.fault] += 1
             self._on_fault(record)
         return records
@@ -171,12 +168,12 @@ class Nemesis:
             with suppress(NoProxies):
                 counts = await in_thread(faults.link_counts, cluster.topology)
         return _ClusterState(
-            0 if newest is None else int(newest["term"]),
-            None if newest is None else newest["leader"],
-            pids,
-            counts["resets_total"],
-            counts["held_bytes_total"],
-            self._failed_operations(),
+            term=0 if newest is None else int(newest["term"]),
+            leader=None if newest is None else newest["leader"],
+            pids=pids,
+            resets=counts["resets_total"],
+            held_bytes=counts["held_bytes_total"],
+            failed_operations=self._failed_operations(),
         )
 
 
@@ -187,10 +184,8 @@ def split_pair(name: str) -> list[str]:
 
 def pairing_error(name: str) -> str:
     """Return why the faults in `name` cannot be combined, or "" if they can or there is only one."""
-    faults = [FAULTS[part] for part in split_pair(name)]
-    if len(faults) == 1 or (
-        len(faults) == 2 and [fault.effect_scope for fault in faults] == [EffectScope.NODES, EffectScope.LINKS]
-    ):
+    scopes = [FAULTS[part].effect_scope for part in split_pair(name)]
+    if len(scopes) == 1 or scopes == [EffectScope.NODES, EffectScope.LINKS]:
         return ""
 
     names_by_scope = {

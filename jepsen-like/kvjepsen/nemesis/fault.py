@@ -104,19 +104,22 @@ class FaultContext:
 
     def random_minority(self) -> list[str]:
         """Return at least one random node, such that these and `affected_nodes` together are a minority."""
-        some = max(1, self.rng.randint(1, max(1, (len(self.names) - 1) // 2)) - len(self.affected_nodes))
-        return self.rng.sample(self._eligible_nodes(), some)
+        minority_size = self.rng.randint(1, max(1, self._minority_max))
+        count = max(1, minority_size - len(self.affected_nodes))
+        return self.rng.sample(self._eligible_nodes(), count)
+
+    @property
+    def _minority_max(self) -> int:
+        return (len(self.names) - 1) // 2
 
     def _eligible_nodes(self) -> list[str]:
         """Return the possible targets: normally all nodes.
 
         If the other fault of a pair already affects the largest possible minority, return only its `affected_nodes`.
         """
-        return (
-            self.names
-            if len(self.affected_nodes) < (len(self.names) - 1) // 2 or not self.affected_nodes
-            else sorted(self.affected_nodes)
-        )
+        if self.affected_nodes and len(self.affected_nodes) >= self._minority_max:
+            return sorted(self.affected_nodes)
+        return self.names
 
     async def leader_or_minority(self) -> list[str]:
         """Return either the leader or a random minority, with equal probability."""

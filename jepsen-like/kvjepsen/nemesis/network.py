@@ -215,14 +215,14 @@ class _Partition(_LinkFault):
     async def start(self, context: FaultContext, injection: Injection) -> None:
         topology = context.cluster.topology
         pairs, shape = self.links_to_cut(context, injection.nodes)
-        method = context.rng.choice(("stall", "reset", "drop")[: 3 if context.can_drop_packets else 2])
+        methods = ("stall", "reset", "drop") if context.can_drop_packets else ("stall", "reset")
+        method = context.rng.choice(methods)
         injection.detail = f"{shape}, {method}"
         injection.cut_links = pairs
 
         if method == "drop":
-            await _start_dropping(
-                context, [link.port for link in topology.links if (link.source, link.target) in pairs], 100
-            )
+            ports = [link.port for link in topology.links if (link.source, link.target) in pairs]
+            await _start_dropping(context, ports, percent=100)
         else:
             await in_thread(faults.stall if method == "stall" else faults.reset, topology, pairs)
 
@@ -255,7 +255,9 @@ class Isolate(_Partition):
         return [context.random_node()]
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        return cut_pairs([*([name] for name in nodes), [name for name in context.names if name not in nodes]]), "alone"
+        isolated = [[name] for name in nodes]
+        others = [name for name in context.names if name not in nodes]
+        return cut_pairs([*isolated, others]), "alone"
 
 
 class IsolateLeader(LeaderFault, Isolate):
@@ -321,7 +323,9 @@ class OneWay(_Partition):
         # A killed or paused node sends nothing, so cutting its outgoing links would have no effect.
         silent = any(context.cluster.state(name) != "running" for name in nodes)
         deaf = context.rng.random() < 0.5 or silent
-        return cut_pairs([others, nodes] if deaf else [nodes, others], one_way=True), "deaf" if deaf else "mute"
+        if deaf:
+            return cut_pairs([others, nodes], one_way=True), "deaf"
+        return cut_pairs([nodes, others], one_way=True), "mute"
 
 
 def _describe_groups(groups: Sequence[Sequence[str]]) -> str:

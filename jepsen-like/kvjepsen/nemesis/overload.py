@@ -49,7 +49,7 @@ class Overload(Fault):
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
-        context.overloads = _operation_schedule(context)
+        context.overloads = _upcoming_operations(context)
         yield
 
     @asynccontextmanager
@@ -84,11 +84,16 @@ class Overload(Fault):
                 context.observe(name, {"role": None, EXITED: True})
                 await in_thread(context.cluster.start, name)
         if context.memory_mib:
-            peaks = {name: _peak_mib(each.pid) for name in context.names if (each := context.cluster.process(name))}
-            injection.effects.append(f"peak so far {max(peaks.values(), default=0):,} MiB")
-            for name, peak in peaks.items():
-                if peak > context.memory_mib:
-                    context.observe(name, {EXCESS_MEMORY: peak})
+            _check_memory(context, injection)
+
+
+def _check_memory(context: FaultContext, injection: Injection) -> None:
+    """Record each node whose peak memory has exceeded the run's limit."""
+    peaks = {name: _peak_mib(process.pid) for name in context.names if (process := context.cluster.process(name))}
+    injection.effects.append(f"peak so far {max(peaks.values(), default=0):,} MiB")
+    for name, peak in peaks.items():
+        if peak > context.memory_mib:
+            context.observe(name, {EXCESS_MEMORY: peak})
 
 
 def _peak_mib(pid: int) -> int:
@@ -99,7 +104,7 @@ def _peak_mib(pid: int) -> int:
     return 0
 
 
-def _operation_schedule(context: FaultContext) -> Iterator[tuple[Operation, int]]:
+def _upcoming_operations(context: FaultContext) -> Iterator[tuple[Operation, int]]:
     node = context.cluster.topology.nodes[0]
     served = {"http": node.http, "redis": node.redis, "etcd": node.etcd}
     others = [name for name in OPERATIONS if name not in _FIRST_OPERATIONS]

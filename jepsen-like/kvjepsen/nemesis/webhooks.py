@@ -48,7 +48,9 @@ class WebhookFault(Fault):
         home = context.cluster.topology.directory.parent / "webhooks"
         home.mkdir()
         (home / _CONFIG_FILE).write_text(_AGENT_CONFIG)
-        self._home, (self._port,) = home, free_ports(1)
+        self._home = home
+
+        (self._port,) = free_ports(1)
         self._link = Link((HOST, 0), (HOST, self._port))
         await self._link.start()
         self._receiver = self._start_receiver()

@@ -39,15 +39,16 @@ class _WorkerFault(ToggleFault):
         return context.rng.sample(context.names, context.rng.randint(1, len(context.names)))
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
+        start_command, *stop_commands = self.commands
         if ready := [name for name in injection.nodes if await _wait_workers_ready(context, name)]:
-            await context.send_command(ready, workers=self.commands[0])
-            injection.effects.append(f"{self.commands[0]}: the workers of {', '.join(ready)}")
-        if self.commands[1:] and context.rng.random() < _UNTIL_REPLACED_PROBABILITY:
+            await context.send_command(ready, workers=start_command)
+            injection.effects.append(f"{start_command}: the workers of {', '.join(ready)}")
+        if stop_commands and context.rng.random() < _UNTIL_REPLACED_PROBABILITY:
             injection.duration_s = _UNTIL_REPLACED_S
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
-        if self.commands[1:]:
-            await context.send_command(injection.nodes, workers=context.rng.choice(self.commands[1:]))
+        if stop_commands := self.commands[1:]:
+            await context.send_command(injection.nodes, workers=context.rng.choice(stop_commands))
         for name in injection.nodes:
             if not await _wait_workers_ready(context, name):
                 raise NotReady(

@@ -91,7 +91,7 @@ class _ActiveFaults:
         self.pools: list[Pool] = []
         self.memory_low = False
         self.entries: tuple[list[str], int | None] | None = None
-        self._clock = (0.0, 1.0, time.monotonic())
+        self._clock = (0.0, 1.0, time.monotonic())  # the wall clock's offset in ms, its rate, and since when
         self._data_bytes_max: int | None = None
         self._descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
 
@@ -222,7 +222,10 @@ def main() -> None:
     real_limits = MemoryGuard.current_limits
 
     def current_limits(guard: MemoryGuard) -> list[MemoryLimit]:
-        return real_limits(guard) + [MemoryLimit("the harness", guard.resident_bytes() // 2, 0)] * faults.memory_low
+        limits = real_limits(guard)
+        if faults.memory_low:
+            return [*limits, MemoryLimit("the harness", guard.resident_bytes() // 2, 0)]
+        return limits
 
     def start_pool(pool: Pool) -> None:
         faults.pools.append(pool)

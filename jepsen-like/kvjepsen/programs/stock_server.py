@@ -41,6 +41,9 @@ _POLL_S: Final = 0.01
 _ROLES: Final = {0: "follower", 1: "candidate", 2: "leader"}
 _NOT_APPLIED_REASONS: Final = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER)
 
+_StoredRecord = tuple[bytes, int, int, int]
+"""value, create_revision, mod_revision, version"""
+
 
 class Peer(TCPNode):
     """A peer that is identified by its address, but dialed through the port of its proxy."""
@@ -56,12 +59,12 @@ class Peer(TCPNode):
 
 
 class Store(SyncObj):
-    """The replicated state machine. `data` maps each key to (value, create_revision, mod_revision, version)."""
+    """The replicated state machine."""
 
     def __init__(self, own_name: str, others: list[Peer], journal: Path) -> None:
         super().__init__(TCPNode(own_name), others, SyncObjConf(journalFile=str(journal)))
         # Attributes set after the library's constructor are replicated state.
-        self.data: dict[bytes, tuple[bytes, int, int, int]] = {}
+        self.data: dict[bytes, _StoredRecord] = {}
         self.revision = 0
         self.results: dict[str, tuple[str, int, int]] = {}
 
@@ -79,26 +82,25 @@ class Store(SyncObj):
         return answer
 
     def _change(self, key: bytes, value: bytes | None, condition: int | None) -> tuple[str, int, int]:
-        old = self.data.get(key)
-        if condition is not None and condition != (0 if old is None else old[2]):
+        _, create_revision, mod_revision, version = self.data.get(key, (b"", 0, 0, 0))
+        if condition is not None and condition != mod_revision:
             return "unmet", 0, 0
-        if value is None and old is None:
+        if value is None and key not in self.data:
             return "absent", 0, 0
+
         self.revision += 1
         if value is None:
-            assert old is not None
             del self.data[key]
-            return "done", self.revision, old[3]
-        created, version = (self.revision, 1) if old is None else (old[1], old[3] + 1)
-        self.data[key] = (value, created, self.revision, version)
-        return "done", self.revision, version
+            return "done", self.revision, version
+        self.data[key] = (value, create_revision or self.revision, self.revision, version + 1)
+        return "done", self.revision, version + 1
 
     @replicated
-    def lookup(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
+    def lookup(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, _StoredRecord]]]:
         """Read through the log: return the revision, and the record of `key` or of all keys with that prefix."""
         return self.lookup_locally(key, prefix)
 
-    def lookup_locally(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
+    def lookup_locally(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, _StoredRecord]]]:
         """Like `lookup`, from this node's applied state."""
         if not prefix:
             return self.revision, [(key, self.data[key])] if key in self.data else []
@@ -155,8 +157,15 @@ class HttpApi:
             role = _ROLES[status["state"]] if own else "follower"
             members.append(
                 {
-                    **{"name": name, "role": role, "voter": True, "reachable": True, "http": None, "peer": address},
-                    **{"match_index": None, "applied_index": index if own else None, "intents_pending": 0},
+                    "name": name,
+                    "role": role,
+                    "voter": True,
+                    "reachable": True,
+                    "http": None,
+                    "peer": address,
+                    "match_index": None,
+                    "applied_index": index if own else None,
+                    "intents_pending": 0,
                     "digest": own_digest if own else None,
                 }
             )
@@ -164,9 +173,14 @@ class HttpApi:
         leader = status["leader"]
         return web.json_response(
             {
-                **{"cluster_id": "stock", "node": self._own_name, "term": status["raft_term"], "revision": revision},
-                **{"leader": None if leader is None else self._names.get(leader.id), "alarms": []},
-                **{"commit_index": status["commit_idx"], "members": members},
+                "cluster_id": "stock",
+                "node": self._own_name,
+                "term": status["raft_term"],
+                "revision": revision,
+                "leader": None if leader is None else self._names.get(leader.id),
+                "alarms": [],
+                "commit_index": status["commit_idx"],
+                "members": members,
             }
         )
 
@@ -270,7 +284,7 @@ def _timeout_s(request: web.Request) -> float:
     return int(request.query.get("timeout_ms", _TIMEOUT_MS)) / 1_000
 
 
-def _record(item: tuple[bytes, tuple[bytes, int, int, int]]) -> tuple[bytes, Record]:
+def _record(item: tuple[bytes, _StoredRecord]) -> tuple[bytes, Record]:
     key, (value, created, modified, version) = item
     return key, Record(value, created, modified, version, 0, ZERO_STAMP)
 
