@@ -120,14 +120,15 @@ class Auth:
 
     def rights(self, user: str) -> Rights:
         """What `user` may do now; nothing if there is no such user."""
-        known = self.users.get(user)
-        if known is None:
+        account = self.users.get(user)
+        if account is None:
             return NO_RIGHTS
         if user == ROOT:
             return _ALL_RIGHTS
+
         rights = self._rights.get(user)
         if rights is None:
-            permissions = (each for role in known.roles for each in self.permissions(role))
+            permissions = (permission for role in account.roles for permission in self.permissions(role))
             rights = self._rights[user] = Rights(permissions)
         return rights
 
@@ -149,6 +150,7 @@ class Auth:
             changed = self._change(action, settings)
         except _Refused as error:
             return error.result._replace(revision=self.revision)
+
         if changed:
             self.revision += 1
             self._clear_caches()
@@ -192,6 +194,7 @@ class Auth:
     def _enable(self, secret: bytes, record: bytes) -> bool:
         if self.enabled:
             raise _Refused(AUTH_REFUSED, "auth is enabled already")
+
         if record:
             roles = self.users[ROOT].roles if ROOT in self.users else ()
             self.users[ROOT] = User(record, self.revision + 1, roles)
@@ -201,7 +204,8 @@ class Auth:
         return self._add_signing_key(secret, 1)
 
     def _disable(self) -> bool:
-        changed, self.enabled = self.enabled, False
+        changed = self.enabled
+        self.enabled = False
         return changed
 
     def _add_user(self, settings: Mapping[str, int], user: str, record: bytes) -> bool:
@@ -219,36 +223,36 @@ class Auth:
         return True
 
     def _set_password(self, user: str, record: bytes) -> bool:
-        known = self._user(user)
+        account = self._user(user)
         if not record:
             self._check_not_root(user, "lose its password")
-        self.users[user] = User(record, self.revision + 1, known.roles)
+        self.users[user] = User(record, self.revision + 1, account.roles)
         return True
 
     def _rotate_password(self, user: str, record: bytes, until_ms: int) -> bool:
-        known = self._user(user)
-        if record == known.password:  # a repeated rotation only moves the deadline
-            old = known.old and known.old._replace(until_ms=until_ms)
+        account = self._user(user)
+        if record == account.password:  # a repeated rotation only moves the deadline
+            old = account.old and account.old._replace(until_ms=until_ms)
         else:
-            old = OldPassword(known.password, known.since, until_ms) if known.password else None
+            old = OldPassword(account.password, account.since, until_ms) if account.password else None
             self._set_password(user, record)
         self.users[user] = self.users[user]._replace(old=old)
         return True
 
     def _grant_role_to_user(self, settings: Mapping[str, int], user: str, role: str) -> bool:
-        known = self._user(user)
+        account = self._user(user)
         self._role(role)
-        if role in known.roles:
+        if role in account.roles:
             return False
-        _check_count_limit(settings, "auth_user_roles_max", len(known.roles), "roles of one user")
-        self.users[user] = known._replace(roles=tuple(sorted((*known.roles, role))))
+        _check_count_limit(settings, "auth_user_roles_max", len(account.roles), "roles of one user")
+        self.users[user] = account._replace(roles=tuple(sorted((*account.roles, role))))
         return True
 
     def _revoke_role_from_user(self, user: str, role: str) -> bool:
-        known = self._user(user)
-        if role not in known.roles:
+        account = self._user(user)
+        if role not in account.roles:
             raise _Refused(AUTH_NOT_FOUND, f"{user} does not have the role {role}")
-        self.users[user] = known._replace(roles=tuple(each for each in known.roles if each != role))
+        self.users[user] = account._replace(roles=tuple(name for name in account.roles if name != role))
         return True
 
     def _add_role(self, settings: Mapping[str, int], role: str) -> bool:
@@ -262,28 +266,28 @@ class Auth:
         self._role(role)
         del self.roles[role]
         shrink(self.roles)
-        for user, known in self.users.items():
-            if role in known.roles:
-                self.users[user] = known._replace(roles=tuple(each for each in known.roles if each != role))
+        for user, account in self.users.items():
+            if role in account.roles:
+                self.users[user] = account._replace(roles=tuple(name for name in account.roles if name != role))
         return True
 
     def _grant_permission(
         self, settings: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None
     ) -> bool:
         ranges = self._role(role)
-        had = ranges.get((start, end), 0)
-        if not had:
+        granted = ranges.get((start, end), 0)
+        if not granted:
             _check_count_limit(settings, "auth_role_ranges_max", len(ranges), "ranges of one role")
-        ranges[start, end] = had | verbs
-        return had | verbs != had
+        ranges[start, end] = granted | verbs
+        return granted | verbs != granted
 
     def _revoke_permission(self, role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
         ranges = self._role(role)
-        had = ranges.get((start, end), 0)
-        if not had & verbs:
+        granted = ranges.get((start, end), 0)
+        if not granted & verbs:
             raise _Refused(AUTH_NOT_FOUND, f"{role} has no such permission on exactly this range")
-        if left := had & ~verbs:
-            ranges[start, end] = left
+        if remaining := granted & ~verbs:
+            ranges[start, end] = remaining
         else:
             del ranges[start, end]
             shrink(ranges)
@@ -291,15 +295,15 @@ class Auth:
 
     def _add_signing_key(self, secret: bytes, alone: int) -> bool:
         # Key numbers are never reused, so a token cannot be attributed to another key.
-        kept = [] if alone else self.keys[-(_SIGNING_KEYS_KEPT - 1) :]
-        self.keys = [*kept, (self.revision + 1, secret)]
+        previous_keys = [] if alone else self.keys[-(_SIGNING_KEYS_KEPT - 1) :]
+        self.keys = [*previous_keys, (self.revision + 1, secret)]
         return True
 
     def _user(self, user: str) -> User:
-        known = self.users.get(user)
-        if known is None:
+        account = self.users.get(user)
+        if account is None:
             raise _Refused(AUTH_NOT_FOUND, f"there is no user {user}")
-        return known
+        return account
 
     def _role(self, role: str) -> dict[KeyRange, int]:
         ranges = self.roles.get(role)
@@ -336,8 +340,8 @@ class Auth:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         kind, *rest = row
         if kind == _USER_ROW:
-            name, password, since, roles, *more = rest
-            old = OldPassword(*more) if more else None
+            name, password, since, roles, *old_password_fields = rest
+            old = OldPassword(*old_password_fields) if old_password_fields else None
             if old is not None:
                 _check_row(_is_valid(USER_ROTATE, name, old.password, old.until_ms) and 0 < old.since < since)
             _check_row(_is_valid(USER_ADD, name, password) and name not in self.users)
@@ -358,7 +362,9 @@ class Auth:
 
     def finish_loading(self, *, enabled: bool, revision: int) -> None:
         """Complete the state after the last `add_row`. Raises ValueError if the rows are inconsistent."""
-        self.enabled, self.revision = enabled, revision
+        self.enabled = enabled
+        self.revision = revision
+
         _check_row(all(role in self.roles for user in self.users.values() for role in user.roles))
         _check_row(all(user.since <= revision for user in self.users.values()))
         _check_row(all(number <= revision for number, _ in self.keys) and len(self.keys) <= _SIGNING_KEYS_KEPT)

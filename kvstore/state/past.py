@@ -70,8 +70,12 @@ class PastOverrides(dict[bytes, Record | None]):
         self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[bytes]:
         """The keys that were in the range at the past revision, given the current `records`."""
-        kept = records.keys_except(self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse)
-        return merge(kept, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse)
+        still_present = records.keys_except(
+            self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse
+        )
+        return merge(
+            still_present, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse
+        )
 
 
 NO_OVERRIDES: Final[Overrides] = PastOverrides()
@@ -98,6 +102,7 @@ class PastRevisions:
         overlay = self._overlays.get(revision)
         if _is_nearly_complete(contents, revision if overlay is None else overlay.upto, limit):
             return True
+
         if self._preparing is None:
             self._preparing = revision, overlay or _Overlay(revision)
         revision, overlay = self._preparing
@@ -147,4 +152,5 @@ class _Overlay:
             self.overrides.note(key, before, after)
         self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
         if len(self.overrides) > PAST_KEYS_MAX:
-            self.upto, self.overrides = _OVERLAY_TOO_LARGE, PastOverrides()
+            self.upto = _OVERLAY_TOO_LARGE
+            self.overrides = PastOverrides()

@@ -70,7 +70,9 @@ class DatabaseSizes:
     def lower_uncounted(self) -> None:
         """Call this after each entry: overhead that was freed is no longer exempt."""
         overhead = self.overhead
-        self.uncounted = {each: min(size, overhead[each]) for each, size in self.uncounted.items() if overhead[each]}
+        self.uncounted = {
+            database: min(size, overhead[database]) for database, size in self.uncounted.items() if overhead[database]
+        }
 
     def load_uncounted(self, rows: Iterable[tuple[int, int]]) -> None:
         """Restore the items of `uncounted` from a snapshot. Raises ValueError or TypeError if they are malformed."""

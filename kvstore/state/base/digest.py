@@ -59,27 +59,27 @@ def raw_stamp(stamp: Stamp) -> RawStamp:
 @lru_cache(maxsize=1)  # the keys of one entry share their stamp
 def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
     """A function (key, revision) -> hash, for tombstones that carry `stamp`."""
-    base = hasher_for_stamp(stamp)
+    stamp_hasher = hasher_for_stamp(stamp)
 
     def tombstone_hash(key: bytes, revision: int) -> int:
-        state = base.copy()
-        state.update(_pack_tombstone(TOMBSTONE_TAG, len(key), revision) + key)
-        return int.from_bytes(state.digest(), "little")
+        hasher = stamp_hasher.copy()
+        hasher.update(_pack_tombstone(TOMBSTONE_TAG, len(key), revision) + key)
+        return int.from_bytes(hasher.digest(), "little")
 
     return tombstone_hash
 
 
 def hash_bytes(data: bytes) -> int:
     """The 64-bit hash of `data`."""
-    state = _EMPTY_HASHER.copy()  # faster than the constructor
-    state.update(data)
-    return int.from_bytes(state.digest(), "little")
+    hasher = _EMPTY_HASHER.copy()  # faster than the constructor
+    hasher.update(data)
+    return int.from_bytes(hasher.digest(), "little")
 
 
 def hasher_for_stamp(stamp: RawStamp) -> blake2b:
     """A BLAKE2b object that has already hashed `stamp`. Callers copy it for each item with that stamp."""
     ms, counter, node, sequence = stamp
     name = node.encode()
-    state = _EMPTY_HASHER.copy()
-    state.update(_pack_stamp(ms, counter, sequence, len(name)) + name)
-    return state
+    hasher = _EMPTY_HASHER.copy()
+    hasher.update(_pack_stamp(ms, counter, sequence, len(name)) + name)
+    return hasher

@@ -73,26 +73,29 @@ class FrozenIteration(Generic[V]):
         present = list(islice(self._keys.irange(self._cursor), count_max))
         removed = list(islice(self._removed.irange(self._cursor), count_max)) if self._removed else []
         candidates = sorted({*present, *removed}) if removed else present
+
         entries: list[tuple[bytes, V]] = []
-        room = bytes_max
-        passed = 0
+        bytes_left = bytes_max
+        visited_count = 0
         # Truncating both lists omits no key: each list's `count_max` keys precede all keys beyond its end.
         for key in candidates[:count_max]:
             value = self._saved[key] if key in self._saved else self._values[key]
             if not isinstance(value, _Absent):
-                room -= size(key, value)
-                if room < 0 and entries:
+                bytes_left -= size(key, value)
+                if bytes_left < 0 and entries:
                     break
                 entries.append((key, value))
-            passed += 1
-        self.done = passed == len(candidates) and max(len(present), len(removed)) < count_max
-        self._advance_past(candidates[:passed])
+            visited_count += 1
+
+        self.done = visited_count == len(candidates) and max(len(present), len(removed)) < count_max
+        self._advance_past(candidates[:visited_count])
         return entries
 
     def close(self) -> None:
         """Release all saved values. Idempotent."""
         if self._ended is not _no_op:
-            ended, self._ended = self._ended, _no_op
+            ended = self._ended
+            self._ended = _no_op
             self._saved.clear()
             self._removed.clear()
             ended()
@@ -200,14 +203,16 @@ class Keyspace(Generic[V]):
 
         Long runs of them are skipped by bisection.
         """
-        keys, step = self._keys, -1 if reverse else 1
+        keys = self._keys
+        step = -1 if reverse else 1
         low = keys.bisect_left(start)
         positions = range(low, low + self.count(start, end))[::step]
+
         while chunk := positions[:_CHUNK_KEYS]:
             first, last = sorted((chunk[0], chunk[-1]))
-            kept = list(filterfalse(is_excluded, keys[first : last + 1][::step]))
-            yield from kept
-            positions = positions[len(chunk) if kept else _run_length(keys, positions, excluded) :]
+            included = list(filterfalse(is_excluded, keys[first : last + 1][::step]))
+            yield from included
+            positions = positions[len(chunk) if included else _run_length(keys, positions, excluded) :]
 
     def iterate_frozen(self) -> FrozenIteration[V]:
         """Start an iteration over the map as it is now. Close it when done: until then, changes save the old values."""
@@ -235,6 +240,7 @@ def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList
 
     The key at the first position must be in `subset`.
     """
+    # Within the run, each key's positions in the two lists differ by the same offset.
     offset = subset.bisect_left(keys[positions[0]]) - positions[0]
     return bisect_left(
         positions, True, key=lambda at: not (0 <= at + offset < len(subset) and subset[at + offset] == keys[at])

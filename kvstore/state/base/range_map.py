@@ -27,6 +27,7 @@ class RangeMap(Generic[V]):
         if end is not None and end <= start:
             return
 
+        # Replace the boundaries within the range by one at each of its ends, if the value changes there.
         low = bisect_left(self._starts, start)
         high = len(self._starts) if end is None else bisect_right(self._starts, end)
         intervals: dict[bytes, V | None] = {}
@@ -47,4 +48,4 @@ class RangeMap(Generic[V]):
         high = len(self._starts) if end is None else bisect_left(self._starts, end)
         bounds = self._starts[low:high]
         parts = zip([start, *bounds], [*bounds, end], self._values[low - 1 : high], strict=True)
-        return [(part_start, part_end) for part_start, part_end, found in parts if found == value]
+        return [(part_start, part_end) for part_start, part_end, part_value in parts if part_value == value]

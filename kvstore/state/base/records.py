@@ -95,32 +95,33 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
 
     The function maps (key, value, create_revision, mod_revision, version, lease) to (packed record, hash).
     """
-    base = hasher_for_stamp(stamp)
+    stamp_hasher = hasher_for_stamp(stamp)
     ms, counter, node, sequence = stamp
-    value_bytes_max, compact, full = -1, b"", b""
-    number = _NODE_NUMBERS.get(node)
-    if number is None:
-        number = _assign_node_number(node)
-    if number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
+    value_bytes_max, compact_head, full_head = -1, b"", b""
+    node_number = _NODE_NUMBERS.get(node)
+    if node_number is None:
+        node_number = _assign_node_number(node)
+    if node_number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
         value_bytes_max = PACKED_VALUE_BYTES_MAX
         clock = ms << _COUNTER_BITS | counter
-        full = _pack_full(_FULL_LAYOUT, number, clock, sequence)
-        compact = b"" if sequence else _pack_compact(_COMPACT_LAYOUT, number, clock)
+        full_head = _pack_full(_FULL_LAYOUT, node_number, clock, sequence)
+        compact_head = b"" if sequence else _pack_compact(_COMPACT_LAYOUT, node_number, clock)
 
     def pack(
         key: bytes, value: bytes, create_revision: int, mod_revision: int, version: int, lease: int
     ) -> tuple[PackedRecord, int]:
         numbers = pack_record_fields(RECORD_TAG, len(key), create_revision, mod_revision, version, lease)
-        state = base.copy()
-        state.update(numbers + key)
-        state.update(value)
-        digest = state.digest()
-        summand = int.from_bytes(digest, "little")
+        hasher = stamp_hasher.copy()
+        hasher.update(numbers + key)
+        hasher.update(value)
+        digest = hasher.digest()
+        record_hash = int.from_bytes(digest, "little")
+
         if len(value) > value_bytes_max:
-            return (value, create_revision, mod_revision, version, lease, stamp, summand), summand
-        if version == 1 and compact and not lease and create_revision == mod_revision:
-            return compact + digest + numbers[_MOD_REVISION_SLICE] + value, summand
-        return full + digest + numbers[_METADATA_SLICE] + value, summand
+            return (value, create_revision, mod_revision, version, lease, stamp, record_hash), record_hash
+        if version == 1 and compact_head and not lease and create_revision == mod_revision:
+            return compact_head + digest + numbers[_MOD_REVISION_SLICE] + value, record_hash
+        return full_head + digest + numbers[_METADATA_SLICE] + value, record_hash
 
     return pack
 
@@ -167,8 +168,8 @@ def record_of(record: PackedRecord) -> Record:
         _, node, clock, sequence, _, create, mod, version, lease = _unpack_full(record)
         stamp = new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence))
         return new_tuple(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
-    value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
-    return new_tuple(Record, (value, create, mod, version, lease, new_tuple(Stamp, raw)))
+    value, create, mod, version, lease, raw_stamp, _ = cast(RawRecord, record)
+    return new_tuple(Record, (value, create, mod, version, lease, new_tuple(Stamp, raw_stamp)))
 
 
 def record_without_stamp(record: PackedRecord) -> Record:
@@ -199,7 +200,10 @@ def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> 
             value, create, mod, version, lease, stamp, digest = record
         elif record[0] == _COMPACT_LAYOUT:
             _, node, clock, digest, mod = _unpack_compact(record)
-            value, create, version, lease = record[_COMPACT_HEAD_BYTES:], mod, 1, 0
+            value = record[_COMPACT_HEAD_BYTES:]
+            create = mod
+            version = 1
+            lease = 0
             stamp = (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0)
         elif record[0] == _FULL_LAYOUT:
             _, node, clock, sequence, digest, create, mod, version, lease = _unpack_full(record)
@@ -207,9 +211,10 @@ def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> 
             stamp = (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence)
         else:
             return False
-        state = hasher_for_stamp(stamp)
-        state.update(pack_record_fields(RECORD_TAG, len(key), create, mod, version, lease) + key + value)
-        if int.from_bytes(state.digest(), "little") != digest or not (0 < create <= mod <= revision and version > 0):
+
+        hasher = hasher_for_stamp(stamp)
+        hasher.update(pack_record_fields(RECORD_TAG, len(key), create, mod, version, lease) + key + value)
+        if int.from_bytes(hasher.digest(), "little") != digest or not (0 < create <= mod <= revision and version > 0):
             return False
     return True
 
@@ -217,7 +222,10 @@ def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> 
 def node_names(records: Iterable[PackedRecord]) -> list[tuple[int, str]]:
     """(number, name) of the nodes in the stamps of `records`. Another process needs them for `with_local_nodes`."""
     encoded = {record[_NODE_SLICE] for record in records if type(record) is bytes}
-    return [(number, _NODE_NAMES[number]) for number in sorted(int.from_bytes(each, "little") for each in encoded)]
+    return [
+        (number, _NODE_NAMES[number])
+        for number in sorted(int.from_bytes(raw_number, "little") for raw_number in encoded)
+    ]
 
 
 def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int, str]]) -> Sequence[PackedRecord]:
@@ -230,6 +238,7 @@ def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int,
     }
     if not differing:
         return records
+
     return [
         _with_node(record, differing[record[_NODE_SLICE]])
         if type(record) is bytes and record[_NODE_SLICE] in differing
@@ -241,6 +250,8 @@ def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int,
 def _with_node(record: bytes, node: str) -> PackedRecord:
     if (number := _NODE_NUMBERS.get(node)) is not None:
         return record[: _NODE_SLICE.start] + number.to_bytes(2, "little") + record[_NODE_SLICE.stop :]
+
+    # All node numbers are in use, so the record has to become a tuple.
     value, create, mod, version, lease, stamp = record_of(record)
     return value, create, mod, version, lease, (stamp.ms, stamp.counter, node, stamp.sequence), metadata(record)[4]
 
@@ -258,17 +269,19 @@ def totals(records: Sequence[Any]) -> Totals:
     # The first item of a tuple is its value, which equals no layout number.
     compact = [record for record in records if record[0] == _COMPACT_LAYOUT]
     size = sum(map(len, compact)) - _COMPACT_HEAD_BYTES * len(compact)
-    digest, leases = sum(chain.from_iterable(map(_unpack_compact_hash, compact))), 0
+    digest = sum(chain.from_iterable(map(_unpack_compact_hash, compact)))
+    leases = 0
+
     if len(compact) < len(records):
         for record in records:
             if record[0] == _FULL_LAYOUT:
-                summand, lease = _unpack_full_hash_and_lease(record)
+                record_hash, lease = _unpack_full_hash_and_lease(record)
                 size += len(record) - _FULL_HEAD_BYTES
             elif record[0] == _COMPACT_LAYOUT:
                 continue
             else:
-                value, _, _, _, lease, _, summand = record
+                value, _, _, _, lease, _, record_hash = record
                 size += len(value)
-            digest += summand
+            digest += record_hash
             leases |= lease
     return Totals(size, digest, bool(leases))

@@ -58,14 +58,17 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
         keys = islice(_victims_by_deadline(contents), _KEYS_EVICTED_AT_ONCE_MAX)
         contents.deadlines.evicted_total += len(expiry.delete_keys(contents, list(keys), stamp))
         return
+
     # An entry may evict as many more keys as it has written, so that eviction keeps up with any load.
     written = list(contents.databases.changed)
     budget = _KEYS_EVICTED_AT_ONCE_MAX + len(written)
     _record_changes(contents)
+
     for database, bytes_max, _ in contents.database_bounds():
         cache = contents.caches.get(database)
         if cache is None:
             continue
+
         if cache.scan_from is not None:
             _continue_scan(contents, cache, cache.scan_from, bytes_max)
         if oversized := _oversized_victims(contents, database, bytes_max, written):
@@ -90,7 +93,7 @@ def is_pending(contents: Contents) -> bool:
 
 def usage(contents: Contents) -> dict[int, DatabaseUsage]:
     """The usage of each database that has a bound."""
-    result = {}
+    usages = {}
     for database, bytes_max, policy in contents.database_bounds():
         size = unevictable = contents.database_bytes(database)
         if (cache := contents.caches.get(database)) is not None:
@@ -98,8 +101,8 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
                 unevictable = min(cache.spared_bytes, size, bytes_max - 1)  # it is not full yet (EV4)
         elif policy and any(contents.deadlines.evictable(database)):
             unevictable = 0  # not known below level 9
-        result[database] = DatabaseUsage(size, unevictable, bytes_max)
-    return result
+        usages[database] = DatabaseUsage(size, unevictable, bytes_max)
+    return usages
 
 
 # -- classification
@@ -110,11 +113,13 @@ def _record_changes(contents: Contents) -> None:
     # Markers first: otherwise a member that has just loaded a snapshot would use other prefixes than the rest.
     for name in changed:
         if name.startswith(PROTECTION_MARKER_PREFIX):
-            for each in contents.caches.values():
-                if each.overlaps(name.removeprefix(PROTECTION_MARKER_PREFIX)):
-                    each.rescan()
+            for affected_cache in contents.caches.values():
+                if affected_cache.overlaps(name.removeprefix(PROTECTION_MARKER_PREFIX)):
+                    affected_cache.rescan()
+
     for name in sorted(changed):
         if (cache := contents.caches.get(database_of(name))) is not None:
+            # A possible lock stops waiting for its pin once it has a deadline, or is gone (P3 of `pins`).
             if cache.unpinned_locks.get(name) is not None and (_has_deadline(contents, name) or not contents.has(name)):
                 pins.cancel_pending(contents, name)
                 pins.pin(contents, (name,))
@@ -132,38 +137,44 @@ def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: in
             pins.pin(contents, (name,))
         _classify(contents, cache, name, is_use=False)
     contents.databases.changed.clear()  # those pins
+
     if len(names) == _KEYS_SCANNED_AT_ONCE_MAX:
         cache.scan_from = successor(names[-1])
     else:
-        cache.scan_from, cache.is_upgrading = None, False
+        cache.scan_from = None
+        cache.is_upgrading = False
 
 
 def _classify(contents: Contents, cache: Cache, name: bytes, *, is_use: bool) -> None:
     exists = contents.has(name)
     if growth := exists - (name in cache):
         contents.databases.add_index_bytes(database_of(name), growth * INDEX_BYTES, is_upgrading=cache.is_upgrading)
-    used = cache.remove(name)
+
+    last_use = cache.remove(name)
     if not exists:
         return
+
     name = contents.interned(name)
     if _is_spared(contents, cache, name):
         cache.spare(name, _size(contents, name))
         return
     if is_use:
-        used = cache.clock = cache.clock + 1
-    cache.evictable.put(name, used)
+        last_use = cache.clock = cache.clock + 1
+    cache.evictable.put(name, last_use)
 
 
 def _is_spared(contents: Contents, cache: Cache, name: bytes) -> bool:
     """Rule EV2."""
     if cache.protected is None:
         cache.protected = tuple(filter(cache.overlaps, protected_prefixes(contents)))
+
     record = contents.records.get(name)
     lease = 0 if record is None else metadata(record)[3]
     if name.startswith(cache.protected) or (lease and not contents.leases.ends_with_last_key(lease)):
         return True
     if cache.policy == EVICT_ANY:
         return False
+
     # A string and a stream can share a name. They are evicted together, so each needs a time to live.
     if record is not None and not lease and contents.deadlines.strings.get(name) is None:
         return True
@@ -191,8 +202,10 @@ def _is_small(contents: Contents, name: bytes) -> bool:
 
 def _size(contents: Contents, name: bytes) -> int:
     """The share of `name` in the size of its database."""
-    deadlines = (contents.deadlines.strings.get(name) is not None) + (contents.deadlines.others.get(name) is not None)
-    size = INDEX_BYTES + DEADLINE_BYTES * deadlines
+    deadline_count = (contents.deadlines.strings.get(name) is not None) + (
+        contents.deadlines.others.get(name) is not None
+    )
+    size = INDEX_BYTES + DEADLINE_BYTES * deadline_count
     if (record := contents.records.get(name)) is not None:
         size += stored_bytes(name, record) + value_stamps.size_bytes(contents, name)
     other = contents.collections.get(name) or contents.streams.get(name)
@@ -218,7 +231,8 @@ def _oversized_victims(contents: Contents, database: int, bytes_max: int, writte
 
 def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[bytes]:
     """The keys that `database` has to evict (EV1, EV3)."""
-    cache, excess = contents.caches[database], contents.database_bytes(database) - bytes_max
+    cache = contents.caches[database]
+    excess = contents.database_bytes(database) - bytes_max
     for position, name in enumerate(cache.least_recently_used() if excess >= 0 else (), 1):
         size = _size(contents, name)
         if position == len(cache.evictable) and excess < size < bytes_max:
@@ -237,6 +251,7 @@ def _evict_keys(contents: Contents, cache: Cache, names: list[bytes], stamp: Raw
         if cache.scan_from is not None and _is_spared(contents, cache, name):  # the scan has not reached it yet
             _classify(contents, cache, name, is_use=False)
             continue
+
         is_string = contents.records.get(name) is not None
         keys.append((name, is_string))
         if is_string and contents.streams.get(name) is not None:

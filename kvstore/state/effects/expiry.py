@@ -30,6 +30,7 @@ def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
 
 def expire_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     """End a lease whose time has run out, and return the number of keys that this deletes."""
+    # The lease of a hand-out names its queue, which does not expire with it.
     name = None if lease in contents.collections.handouts else contents.collections.name_of(lease)
     _publish_expired(contents, contents.leases.keys(lease) + ([] if name is None else [name]))
     return steps.end_lease(contents, lease, stamp)
@@ -46,7 +47,8 @@ def _publish_expired(contents: Contents, names: Iterable[bytes]) -> None:
 
 def non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
     """(number of elements, size in bytes) of the collection or stream `name`."""
-    collection, stream = contents.collections.get(name), contents.streams.get(name)
+    collection = contents.collections.get(name)
+    stream = contents.streams.get(name)
     if collection is not None:
         return len(collection), collection.counted_size
     return (0, 0) if stream is None else (len(stream), stream.bytes)
@@ -57,16 +59,19 @@ def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: R
 
     All strings are deleted at one revision. Collections that would exceed the work limit are left for a later entry.
     """
-    others, elements = [], 0
+    non_strings = []
+    deleted_elements = 0
     for name, is_string in keys:
-        if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
-            elements += non_string_size(contents, name)[0]
+        if not is_string and deleted_elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
+            deleted_elements += non_string_size(contents, name)[0]
             steps.delete_non_string(contents, name, stamp[0])
-            others.append(name)
-    strings, revision = sorted(name for name, is_string in keys if is_string), contents.revision + 1
+            non_strings.append(name)
+
+    strings = sorted(name for name, is_string in keys if is_string)
+    revision = contents.revision + 1
     for key in strings:
         changes.expire(contents, revision, key, stamp)
-    return strings + others
+    return strings + non_strings
 
 
 def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert: bool) -> None:
@@ -77,6 +82,7 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
     deadlines = contents.deadlines
     if not deadlines.running:
         return
+
     for lease, remaining_ms in leases:
         name = _redis_key_of(contents, lease) if convert else None
         if name is not None:
@@ -93,12 +99,15 @@ def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
     cannot be distinguished from leases that an HTTP or etcd client may renew. Leases with several keys or with a stored
     deadline are excluded too.
     """
-    leases, collections = contents.leases, contents.collections
+    leases = contents.leases
+    collections = contents.collections
     if contents.deadlines.leases.get(lease) is not None or lease in collections.handouts:
         return None
+
     name = collections.name_of(lease)
     if name is not None:
         return None if leases.count(lease) else name
+
     if leases.count(lease) != 1:
         return None
     (key,) = leases.keys(lease)
@@ -109,11 +118,13 @@ def _convert_lease_to_deadline(contents: Contents, lease: int, name: bytes, dead
     if contents.collections.name_of(lease) is not None:
         contents.collections.expire(name, deadline=deadline)
         return
+
     # In place: a new revision would wake watches, abort transactions and supersede pending writes at level ONE.
     old = contents.records.get(name)
-    record, added = record_packer(record_stamp(old))(name, *record_of(old)[:4], 0)
+    record, new_hash = record_packer(record_stamp(old))(name, *record_of(old)[:4], 0)
     contents.records.put(name, record)
-    contents.digest = (contents.digest + added - metadata(old)[4]) & DIGEST_MASK
+    contents.digest = (contents.digest + new_hash - metadata(old)[4]) & DIGEST_MASK
+
     contents.leases.detach(lease, name)
     contents.leases.end(lease)
     contents.deadlines.strings.put(contents.records.interned(name), deadline)

@@ -19,8 +19,11 @@ def guard_of(contents: Contents, name: bytes) -> Guard:
 def holds(contents: Contents, guard: Guard) -> bool:
     """Whether the key of `guard` is unchanged since the guard was made."""
     if guard.revision == steps.PENDING_GUARD:
-        event, group = guard.mark[: len(FIRST_ID)], guard.mark[len(FIRST_ID) :]
-        return contents.streams.is_pending(guard.name, group, event) == guard.version
-    now = guard_of(contents, guard.name)
-    unchanged = guard.revision == now.revision and guard.mark == now.mark
+        # This guard is on a group's pending event: `mark` is its id and the group, `version` whether it was pending.
+        event_id = guard.mark[: len(FIRST_ID)]
+        group = guard.mark[len(FIRST_ID) :]
+        return contents.streams.is_pending(guard.name, group, event_id) == guard.version
+
+    current = guard_of(contents, guard.name)
+    unchanged = guard.revision == current.revision and guard.mark == current.mark
     return unchanged and contents.collections.changed_at(guard.name) <= guard.version

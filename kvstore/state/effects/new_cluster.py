@@ -36,10 +36,12 @@ def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> 
     settings.pop(FOUNDED_MS, None)
     settings.pop(RESTORED_MS, None)
     settings[BACKUP_REVISION] = contents.revision
+
     contents.history = History()
     contents.history.compacted = contents.revision
     if contents.feature_level < LINEAGE:  # the level may be held there, and then no leader commits its clock
         _skip_counters(contents, base=0)
+
     contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
     contents.auth.reset_for_new_cluster(without_auth=without_auth)
 

@@ -82,13 +82,16 @@ def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, ter
     """Apply the operations of a log entry, and return one result for each."""
     entry = new_tuple(EntryContext, (stamp, term))
     auth = contents.auth
-    results, pack = [], None
+    results = []
+    pack = None
+
     for op in ops:
         if auth.enabled or type(op) is Checked:
-            op, refused = _check_auth_revision(contents, entry, op)
-            if refused is not None:
-                results.append(refused)
+            op, refusal = _check_auth_revision(contents, entry, op)
+            if refusal is not None:
+                results.append(refusal)
                 continue
+
         token = op.token
         if type(op) is Put and (op.condition is None or op.condition == ANY_TYPE):  # noqa: SIM102
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
@@ -116,16 +119,17 @@ def _put_unconditional(
     key: bytes,
     value: bytes,
     condition: int | None,
-    idempotency_token: tuple[int, int, int] | None,
+    write_name: tuple[int, int, int] | None,
 ) -> OpResult:
     """Apply a put without a condition, or with ANY_TYPE. If its session has applied it before, return that result."""
     digest = 0
-    if idempotency_token is not None:
-        session, sequence, floor = idempotency_token
+    if write_name is not None:
+        session, sequence, floor = write_name
         digest = request_digest(OP_PUT, key, value, None)
         stored = contents.sessions.look_up_result(session, sequence, floor, digest, entry.stamp[0], contents.settings)
         if stored is not None:
             return stored
+
     old = contents.records.get(key)
     if old is None and condition == ANY_TYPE:
         steps.delete_non_string(contents, key, entry.stamp[0])
@@ -137,7 +141,8 @@ def _put_unconditional(
         if contents.caches:
             pins.cancel_pending(contents, key)
         result = new_tuple(OpResult, (APPLIED, revision, version, b""))
-    if idempotency_token is not None:
+
+    if write_name is not None:
         contents.sessions.store_result(session, sequence, digest, result)
     return result
 
@@ -148,42 +153,43 @@ def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tup
     Returns the unwrapped operation and a result. The result is None if the operation must be applied. Otherwise it is
     AUTH_OLD, or the stored result of a retry.
     """
-    at, op = (op.auth_revision, op.op) if type(op) is Checked else (0, op)
+    checked_revision, op = (op.auth_revision, op.op) if type(op) is Checked else (0, op)
     from_leader = type(op) is commands.SetSetting and op.name in (FEATURE_LEVEL, RESTORED_MS)
-    if at == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or from_leader:
+    if checked_revision == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or from_leader:
         return op, None
+
     stored = None if op.token is None else _stored_result(contents, entry, op_digest(op), op.token)
     return op, stored or OpResult(AUTH_OLD, contents.auth.revision, 0)
 
 
 def _stored_result(
-    contents: Contents, entry: EntryContext, digest: int, idempotency_token: IdempotencyToken
+    contents: Contents, entry: EntryContext, digest: int, write_name: IdempotencyToken
 ) -> OpResult | None:
-    if isinstance(idempotency_token, bytes):
-        return contents.idempotency_keys.look_up_result(idempotency_token, digest, contents.settings)
-    return contents.sessions.look_up_result(*idempotency_token, digest, entry.stamp[0], contents.settings)
+    if isinstance(write_name, bytes):
+        return contents.idempotency_keys.look_up_result(write_name, digest, contents.settings)
+    return contents.sessions.look_up_result(*write_name, digest, entry.stamp[0], contents.settings)
 
 
-def _apply_exactly_once(
-    contents: Contents, entry: EntryContext, op: PlainOp, idempotency_token: IdempotencyToken
-) -> OpResult:
+def _apply_exactly_once(contents: Contents, entry: EntryContext, op: PlainOp, write_name: IdempotencyToken) -> OpResult:
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
     now_ms = entry.stamp[0]
-    stored = _stored_result(contents, entry, digest, idempotency_token)
+    stored = _stored_result(contents, entry, digest, write_name)
     if stored is not None:
         return stored
+
     result = EFFECTS[type(op)].apply(contents, entry, KEPT_ANSWER_BYTES_MAX, op)
     if result.status in (FULL, STREAM_FULL):
         return result  # nothing was done: there may be room when it is sent again
+
     # These kinds are applied even if their results are too large to store. A retry is then answered with EXPIRED.
     is_unbounded = type(op) in (commands.AtomicBatch, commands.Consume)
     too_large = is_unbounded and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
     stored = OpResult(EXPIRED, 0, 0) if too_large else result
-    if isinstance(idempotency_token, bytes):
-        contents.idempotency_keys.store_result(idempotency_token, digest, stored, now_ms)
+    if isinstance(write_name, bytes):
+        contents.idempotency_keys.store_result(write_name, digest, stored, now_ms)
     else:
-        session, sequence, _ = idempotency_token
+        session, sequence, _ = write_name
         contents.sessions.store_result(session, sequence, digest, stored)
     return result
 
@@ -192,21 +198,26 @@ def _apply_exactly_once(
 
 
 def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.PutLeased) -> OpResult:
-    key, value, condition = op.key, op.value, op.condition
+    key = op.key
+    value = op.value
+    condition = op.condition
     if condition == ANY_TYPE:
         return _put_unconditional(contents, entry, record_packer(entry.stamp), key, value, condition, None)
+
     lease = NO_LEASE if type(op) is Put else op.lease
     old = contents.records.get(key)
     if condition is not None and not _condition_holds(condition, old):
         return _precondition_failed(old)
     if contents.collections.get(key) is not None:
         return _WRONG_TYPE
+
     if lease > 0:
         if lease not in contents.leases:
             return OpResult(LEASE_NOT_FOUND, 0, 0)
         attached = contents.leases.count(lease)
         if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[3] != lease):
             return OpResult(TOO_LARGE, 0, attached)
+
     revision = contents.revision + 1
     pack = record_packer(entry.stamp)
     version = changes.write(contents, revision, key, value, old, pack, lease, sets_value=_accepts_any_value(condition))
@@ -219,10 +230,13 @@ def _put_ttl(contents: Contents, entry: EntryContext, _: str, op: commands.PutTt
         return _precondition_failed(old)
     if contents.collections.get(op.key) is not None:
         return _WRONG_TYPE
-    freed = old is not None and contents.leases.ends_with_next_detach(metadata(old)[3])
-    if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
+
+    frees_lease = old is not None and contents.leases.ends_with_next_detach(metadata(old)[3])
+    if len(contents.leases) - frees_lease >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
-    lease, revision = contents.leases.grant(op.ttl_ms, own=True), contents.revision + 1
+
+    lease = contents.leases.grant(op.ttl_ms, own=True)
+    revision = contents.revision + 1
     pack = record_packer(entry.stamp)
     sets_value = _accepts_any_value(op.condition)
     version = changes.write(contents, revision, op.key, op.value, old, pack, lease, sets_value=sets_value)
@@ -233,6 +247,7 @@ def _delete(contents: Contents, entry: EntryContext, _: str, op: commands.Delete
     old = contents.records.get(op.key)
     if op.condition is not None and not _condition_holds(op.condition, old):
         return _precondition_failed(old)
+
     contents.mark_deleted(op.key, entry.stamp)
     if old is None:
         return OpResult(NOT_FOUND, contents.revision, 0)
@@ -244,6 +259,7 @@ def _delete_range(contents: Contents, entry: EntryContext, _: str, op: commands.
     count = contents.records.count(op.start, op.end)
     if count > contents.settings[CHANGES_MAX]:
         return OpResult(TOO_LARGE, 0, count)
+
     contents.mark_deleted((op.start, op.end), entry.stamp)
     revision = contents.revision + 1
     for key in list(contents.records.keys(op.start, op.end)):
@@ -255,8 +271,8 @@ def _delete_keys(contents: Contents, entry: EntryContext, _: str, op: commands.D
     return range_deletes.delete_part(contents, entry.stamp, op)
 
 
-def _transact(contents: Contents, entry: EntryContext, answer_bytes: str, op: commands.Txn) -> OpResult:
-    return transactions.transact(contents, op, entry.stamp, record_packer(entry.stamp), contents.settings[answer_bytes])
+def _transact(contents: Contents, entry: EntryContext, bound_name: str, op: commands.Txn) -> OpResult:
+    return transactions.transact(contents, op, entry.stamp, record_packer(entry.stamp), contents.settings[bound_name])
 
 
 def _transact_large(contents: Contents, entry: EntryContext, _: str, op: commands.LargeTxn) -> OpResult:
@@ -285,8 +301,8 @@ def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.
 def _revoke_lease(contents: Contents, entry: EntryContext, _: str, op: commands.Revoke) -> OpResult:
     if op.lease not in contents.leases:
         return OpResult(LEASE_NOT_FOUND, 0, 0)
-    ended = steps.end_lease(contents, op.lease, entry.stamp)
-    return OpResult(APPLIED, contents.revision, ended)
+    deleted_count = steps.end_lease(contents, op.lease, entry.stamp)
+    return OpResult(APPLIED, contents.revision, deleted_count)
 
 
 def _expire_leases(contents: Contents, entry: EntryContext, _: str, op: commands.ExpireLeases) -> OpResult:
@@ -448,32 +464,38 @@ def apply_hints(
     contents: Contents, origin: Origin, hints: Sequence[HintedWrite], entry_stamp: RawStamp
 ) -> list[OpResult]:
     """Apply the hints (writes already acknowledged at level ONE) of a log entry, and return one result for each."""
-    known = contents.origins.admit(origin, contents.settings)
-    if isinstance(known, OpResult):
-        return [known] * len(hints)
-    results = [_DUPLICATE] * min(known, len(hints))
+    duplicate_count = contents.origins.admit(origin, contents.settings)
+    if isinstance(duplicate_count, OpResult):
+        return [duplicate_count] * len(hints)
+    results = [_DUPLICATE] * min(duplicate_count, len(hints))
+
     # Not counted from the entry's own stamp: batch after batch would push log time ahead of every clock.
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
-    node, now_ms, bound_ms = origin.node, entry_stamp[0], bound[0]
-    for sequence, hint in enumerate(hints[known:], origin.first_sequence + known):
+    node = origin.node
+    now_ms = entry_stamp[0]
+    bound_ms = bound[0]
+
+    for sequence, hint in enumerate(hints[duplicate_count:], origin.first_sequence + duplicate_count):
         stamp = (hint.ms, hint.counter, node, sequence)
         if hint.ms >= bound_ms:
             # Hints that are capped to the same time are ordered by their sequence.
             stamp = min(stamp, (*bound, node, sequence))
         results.append(_apply_hint(contents, hint, stamp, now_ms))
-    contents.origins.record(node, results[known:], contents.settings)
+
+    contents.origins.record(node, results[duplicate_count:], contents.settings)
     return results
 
 
 def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: int) -> OpResult:
-    key, idempotency_token = hint.key, hint.idempotency_key
+    key = hint.key
+    idempotency_key = hint.idempotency_key
     digest = 0
-    if idempotency_token is not None:
+    if idempotency_key is not None:
         digest = hint_digest(hint)
-        stored = contents.idempotency_keys.look_up_result(idempotency_token, digest, contents.settings, bounded=False)
+        stored = contents.idempotency_keys.look_up_result(idempotency_key, digest, contents.settings, bounded=False)
         if stored is not None:
             if stored.status != IDEMPOTENCY_CONFLICT:
-                hint_order.apply_copy(contents, hint, idempotency_token, stamp)
+                hint_order.apply_copy(contents, hint, idempotency_key, stamp)
             return stored
 
     old = contents.records.get(key)
@@ -481,7 +503,7 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
     last_written = hint_order.last_written(contents, key, old)
     if stamp < last_written:
         result = _SUPERSEDED
-        if idempotency_token is None:
+        if idempotency_key is None:
             contents.idempotency_keys.hint_stamps.raise_floor(key, stamp)
     elif type(hint) is HintedPut:
         version = changes.write(contents, revision, key, hint.value, old, record_packer(stamp), sets_value=True)
@@ -493,9 +515,9 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
 
     if stamp > contents.last_stamp:
         contents.last_stamp = stamp
-    if idempotency_token is not None:
-        contents.idempotency_keys.store_result(idempotency_token, digest, result, now_ms, hint=True)
+    if idempotency_key is not None:
+        contents.idempotency_keys.store_result(idempotency_key, digest, result, now_ms, hint=True)
         if contents.feature_level >= HINT_STAMPS:
             replaced = LOWEST_STAMP if result is _SUPERSEDED else last_written
-            contents.idempotency_keys.hint_stamps.add(idempotency_token, key, stamp, replaced)
+            contents.idempotency_keys.hint_stamps.add(idempotency_key, key, stamp, replaced)
     return result

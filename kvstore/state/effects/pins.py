@@ -61,17 +61,21 @@ def pin(contents: Contents, names: Iterable[bytes]) -> None:
     """Pin those of `names` that exist."""
     if contents.feature_level < EVICTION_BY_USE:
         return
+
     for name in names:
         database = database_of(name)
         if not database or has_pin(contents, name) or not contents.has(name):
             continue
+
         index = contents.deadlines.others if contents.records.get(name) is None else contents.deadlines.strings
         if (deadline := index.get(name)) is not None:
             index.put(contents.interned(name), with_pin(deadline))
             contents.databases.note_change(name)
         elif (cache := contents.caches.get(database)) is not None:
-            locks, before = cache.unpinned_locks, cache.index_bytes
+            locks = cache.unpinned_locks
+            old_index_bytes = cache.index_bytes
+            # Ordered by age: the revision counts the changes of strings, and the version those of collections.
             locks.put(contents.interned(name), contents.revision + contents.collections.version)
             if len(locks) > _UNPINNED_LOCKS_MAX:
                 locks.pop(locks.first()[1])
-            contents.databases.add_index_bytes(database, cache.index_bytes - before)
+            contents.databases.add_index_bytes(database, cache.index_bytes - old_index_bytes)

@@ -14,10 +14,10 @@ from kvstore.state.effects import steps
 def next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
     """The keys that `op` deletes, and the number of those that remain in its range. The first may have any size."""
     names: list[bytes] = []
-    room = op.bytes_max
+    bytes_left = op.bytes_max
     for name in islice(contents.names(op.start, op.end), op.keys_max):
-        room -= _memory_bytes(contents, name)
-        if names and room < 0:
+        bytes_left -= _memory_bytes(contents, name)
+        if names and bytes_left < 0:
             break
         names.append(name)
     return names, _count(contents, op) - len(names)
@@ -25,12 +25,12 @@ def next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
 
 def delete_part(contents: Contents, stamp: RawStamp, op: DeleteKeys) -> OpResult:
     """Apply OP_DELETE_KEYS."""
-    names, left = next_part(contents, op)
+    names, remaining_count = next_part(contents, op)
     result = steps.apply_batch(contents, stamp, (), [Delete((name,)) for name in names])
     if result.status != APPLIED:
         return result
     contents.mark_deleted((op.start, op.end), stamp)
-    return OpResult(APPLIED, result.revision, len(names), b"%d" % left)
+    return OpResult(APPLIED, result.revision, len(names), b"%d" % remaining_count)
 
 
 def estimate_changes(contents: Contents, op: DeleteKeys) -> int:

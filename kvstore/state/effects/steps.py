@@ -93,6 +93,7 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
     refusal = _capacity_refusal(contents, stamp[0], to_apply)
     if refusal is not None:
         return refusal
+
     executor = _BatchExecutor(contents, stamp, {guard.name for guard in guards})
     if guards:
         executor.possible_locks = pins.pinned_by_guards(contents, guards)
@@ -116,6 +117,7 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
     """Whether the steps are too much work for one atomic batch (AB6)."""
     if len(to_apply) < 2:
         return False
+
     budget = work.Budget()
     estimator = Estimator(contents)
     for step in to_apply:
@@ -130,9 +132,10 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
 def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
     """The result that refuses the whole batch if its new leases or events would exceed a bound, else None."""
     if not contents.deadlines.running:  # each time to live takes a lease
-        leases = sum(steps.ttl_ms_of(step) > 0 for step in to_apply)
-        if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
+        new_leases = sum(steps.ttl_ms_of(step) > 0 for step in to_apply)
+        if new_leases and len(contents.leases) + new_leases > contents.settings[LEASES_MAX]:
             return bound_reached(LEASES_MAX)
+
     events = _new_events(contents, to_apply)
     if not events:
         return None
@@ -203,15 +206,15 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     The strings attached to the lease are deleted, and so is a collection or stream that expires with it. If the lease
     holds popped elements that await delivery, they are put back into their queue (C3).
     """
-    keys = changes.end_lease(contents, lease, stamp)
+    deleted_count = changes.end_lease(contents, lease, stamp)
     name = contents.collections.name_of(lease)
     if name is None:
-        return keys
+        return deleted_count
     if lease in contents.collections.handouts:
         _BatchExecutor(contents, stamp).return_handouts(steps.Return((), (lease,)))
-        return keys
+        return deleted_count
     delete_non_string(contents, name, stamp[0])
-    return keys + 1
+    return deleted_count + 1
 
 
 class _BatchExecutor:
@@ -236,11 +239,13 @@ class _BatchExecutor:
         """Write all collected string changes at one revision, in key order (AB4)."""
         if not self._strings:
             return
+
         contents = self._contents
         for key, string in self._strings.items():
             if string is not None and string.lease:
                 # First, so that a key's own lease does not end while RENAME moves it.
                 contents.leases.attach(string.lease, key)
+
         revision = contents.revision + 1
         pack = record_packer(self._stamp)
         deadlines = self._deadlines.strings
@@ -338,6 +343,7 @@ class _BatchExecutor:
         self._collections.delete(name)
         if step.ttl_ms != steps.KEEP_TTL or type(step) is steps.Replace:  # otherwise it is an edit
             self._overwritten.add(name)
+
         if step.ttl_ms == steps.KEEP_TTL:
             old = self._string(name) or _PendingString(b"")
             self._strings[name] = structs.replace(old, value=step.value)
@@ -354,6 +360,7 @@ class _BatchExecutor:
         (name,) = step.names
         if self._kind(name) in (None, STRING):
             return self.put(step)
+
         deadline = self._deadlines.others.get(name)
         self.put(step)
         delete_non_string(self._contents, name, self._stamp[0])
@@ -368,6 +375,7 @@ class _BatchExecutor:
             raise _StepError(steps.WRONG_KIND)
         if kind is None and step.only_if_present:
             return None
+
         old = self._string(name) or _PendingString(b"0")
         value = _parse_and_increment(old.value, step.amount, steps.NOT_A_COUNTER)
         self._strings[name] = structs.replace(old, value=b"%d" % value)
@@ -398,12 +406,14 @@ class _BatchExecutor:
         (name,) = step.names
         if self._kind(name) is None:
             return 0
+
         string = self._string(name)
         has_ttl = self._collections.has_ttl(name) if string is None else string.has_ttl
         if step.condition == steps.IF_PERSISTENT and has_ttl:
             return 0
         if step.condition == steps.IF_VOLATILE and not has_ttl:
             return 0
+
         if string is None:
             self._expire_non_string(name, step.ttl_ms)
             return 1
@@ -432,6 +442,7 @@ class _BatchExecutor:
             return 0
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
+
         if step.only_if_absent or source in self.possible_locks or pins.awaits_deadline(self._contents, source):
             self.possible_locks.add(target)
         string = self._string(source)
@@ -448,6 +459,7 @@ class _BatchExecutor:
         delete_non_string(self._contents, target, self._stamp[0])  # a stream may have shared its name with a string
         self._leave_deadline_to_handouts(source)
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
+
         if kind == EVENTS:
             self._contents.streams.rename(self._contents.stream_context(self._stamp[0]), source, target)
             collections.expire(target, collections.detach_stream_lease(source), deadline)
@@ -479,6 +491,7 @@ class _BatchExecutor:
         target = self._get_or_create(name, List)
         if not step.elements or (step.only_if_present and not len(target)):
             return len(target)
+
         _check_capacity(target, len(step.elements))
         target.push(step.elements, left=bool(step.left))
         self._store(name, target, filled=True)
@@ -493,6 +506,7 @@ class _BatchExecutor:
             elements = self._pop(source, min(step.count, len(source)), left=bool(step.left))
             if not elements:
                 return name, elements, NO_LEASE
+
             lease = NO_LEASE
             if step.hold_ms:
                 # Not bounded by `leases_max`: a full table of leases must not keep queues from draining.
@@ -528,6 +542,7 @@ class _BatchExecutor:
         handout = self._collections.handouts.get(lease)
         if handout is None:
             return False
+
         kind = self._kind(handout.name)
         deadline = self._deadlines.emptied.get(handout.name) if kind is None else None
         self._collections.take_handout(lease)
@@ -535,6 +550,7 @@ class _BatchExecutor:
             return False
         if deadline is not None and self._deadlines.has_passed(deadline):
             return False
+
         self._put_back(*handout)
         if deadline is not None:
             self._deadlines.restore(handout.name, deadline)
@@ -546,6 +562,7 @@ class _BatchExecutor:
             queue.push(elements[::-1], left=bool(left))
             self._store(name, queue, filled=True)
             return
+
         ranking = self._get_or_create(name, SortedSet)
         returned = zip(elements[::2], elements[1::2], strict=True)
         ranking.put_all({member: score for member, score in returned if member not in ranking.scores})
@@ -559,6 +576,7 @@ class _BatchExecutor:
         target = self._get_or_create(target_name, List)
         if target is not source:
             _check_capacity(target, 1)
+
         (element,) = self._pop(source, 1, left=bool(step.from_left))
         target.push((element,), left=bool(step.to_left))
         self._store(source_name, source)
@@ -585,6 +603,7 @@ class _BatchExecutor:
             raise _StepError(steps.NO_SUCH_KEY)
         if not -len(target) <= step.index < len(target):
             raise _StepError(steps.OUT_OF_RANGE)
+
         position = step.index % len(target)
         target.delete(position)
         target.insert(position, step.element)
@@ -599,6 +618,7 @@ class _BatchExecutor:
         position = next(target.positions(step.pivot, reverse=False), None)
         if position is None:
             return -1
+
         _check_capacity(target, 1)
         target.insert(position if step.before else position + 1, step.element)
         self._store(name, target, filled=True)
@@ -608,11 +628,11 @@ class _BatchExecutor:
         (name,) = step.names
         target = self._get_or_create(name, List)
         length = len(target)
-        kept = index_range(step.start, step.stop, length)
-        if len(kept) < length:
-            target.trim(kept)
+        remaining = index_range(step.start, step.stop, length)
+        if len(remaining) < length:
+            target.trim(remaining)
             self._store(name, target)
-        return length - len(kept)
+        return length - len(remaining)
 
     # -- hashes, sets and sorted sets
 
@@ -648,23 +668,25 @@ class _BatchExecutor:
         target = self._get_or_create(name, SortedSet)
         if step.flags & steps.ONLY_NEW and not len(target):
             self.possible_locks.add(name)
+
         planned: dict[bytes, float] = {}
         added = updated = 0
-        last = None
-        for member, given in zip(steps.members_of(step), steps.scores_of(step), strict=True):
-            old = planned.get(member, target.scores.get(member))
-            last = _new_score(old, given, step.flags)
-            if last is not None and last != old:
-                planned[member] = last
-                if old is None:
+        new_score = None
+        for member, operand in zip(steps.members_of(step), steps.scores_of(step), strict=True):
+            old_score = planned.get(member, target.scores.get(member))
+            new_score = _new_score(old_score, operand, step.flags)
+            if new_score is not None and new_score != old_score:
+                planned[member] = new_score
+                if old_score is None:
                     added += 1
                 else:
                     updated += 1
+
         _check_capacity(target, added)
         if planned:
             target.put_all(planned)
             self._store(name, target, filled=True)
-        return added, updated, last
+        return added, updated, new_score
 
     def remove(self, step: steps.Remove) -> int:
         (name,) = step.names
@@ -735,13 +757,14 @@ def _check_capacity(collection: Collection, added: int) -> None:
         raise _StepError(steps.COLLECTION_FULL)
 
 
-def _new_score(old: float | None, given: float, flags: int) -> float | None:
+def _new_score(old: float | None, operand: float, flags: int) -> float | None:
     """The score that a member gets; None if `flags` exclude it."""
     if old is None:
-        return None if flags & steps.ONLY_EXISTING else given
+        return None if flags & steps.ONLY_EXISTING else operand
     if flags & steps.ONLY_NEW:
         return None
-    new = old + given if flags & steps.INCREMENT else given
+
+    new = old + operand if flags & steps.INCREMENT else operand
     if math.isnan(new):
         raise _StepError(steps.NOT_A_NUMBER)
     if flags & steps.ONLY_GREATER and new <= old:

@@ -68,11 +68,11 @@ class _Plan:
 
         The result of a put is the key's new version, which is not known yet. The key stands in for it as a placeholder.
         """
-        succeeded = all(_holds(self._contents, each) for each in transaction.comparisons)
+        succeeded = all(_holds(self._contents, comparison) for comparison in transaction.comparisons)
         if succeeded:
-            for each in transaction.comparisons:
-                if each.relation == EQUAL and each.target in _TARGETS_THAT_FIX_THE_VALUE:
-                    self.expected.add(each.key)
+            for comparison in transaction.comparisons:
+                if comparison.relation == EQUAL and comparison.target in _TARGETS_THAT_FIX_THE_VALUE:
+                    self.expected.add(comparison.key)
         return [succeeded, [self._step(step) for step in (transaction.then if succeeded else transaction.otherwise)]]
 
     def _step(self, step: Step) -> Any:
@@ -102,7 +102,8 @@ class _Plan:
         assert_never(step)
 
     def _put(self, step: Put) -> None:
-        key, lease = step.key, step.lease
+        key = step.key
+        lease = step.lease
         self._check_type(key)
         self._count_changes(1)
         if lease > 0:
@@ -184,11 +185,13 @@ def transact(
         refusal = contents.streams.refusal(contents.stream_context(stamp[0]), plan.streams)
         if refusal is not None:
             return refusal
+
     revision = contents.revision + 1
     for key, put in plan.puts.items():
         if put.lease > 0:
             # Attach first, so that a key's own lease does not end while it moves to another key.
             contents.leases.attach(put.lease, key)
+
     versions: dict[bytes, int] = {}
     for key in sorted({*plan.puts, *plan.deletes}):
         old = contents.records.get(key)
@@ -201,60 +204,66 @@ def transact(
             changes.write_tombstone(contents, revision, key, old, stamp)
     for target in plan.delete_targets:
         contents.mark_deleted(target, stamp)
-    moment = contents.stream_context(stamp[0])
-    results = [contents.streams.change(moment, *step) for step in plan.streams]
-    answers = iter([result.detail or result.amount for result in results])
+
+    stream_context = contents.stream_context(stamp[0])
+    results = [contents.streams.change(stream_context, *step) for step in plan.streams]
+    stream_results = iter([result.detail or result.amount for result in results])
     return OpResult(
         APPLIED,
         contents.revision,
         int(chosen[0]),
-        pack_results(_complete_results(chosen, transaction, versions, answers)),
+        pack_results(_complete_results(chosen, transaction, versions, stream_results)),
     )
 
 
 def _complete_results(
-    chosen: list[Any], transaction: Transaction, versions: dict[bytes, int], streams: Iterator[Any]
+    chosen: list[Any], transaction: Transaction, versions: dict[bytes, int], stream_results: Iterator[Any]
 ) -> list[Any]:
     """Complete the planned results in `chosen`.
 
     Their placeholders are replaced by the new versions of the keys that were put and by the results of the stream
     steps.
     """
-    succeeded, answers = chosen
+    succeeded, planned_results = chosen
     steps = transaction.then if succeeded else transaction.otherwise
-    return [succeeded, list(_fill_in_results(answers, steps, versions, streams))]
+    return [succeeded, list(_fill_in_results(planned_results, steps, versions, stream_results))]
 
 
 def _fill_in_results(
-    answers: list[Any], steps: Sequence[Step], versions: dict[bytes, int], streams: Iterator[Any]
+    planned_results: list[Any], steps: Sequence[Step], versions: dict[bytes, int], stream_results: Iterator[Any]
 ) -> Iterator[Any]:
-    for answer, step in zip(answers, steps, strict=True):
+    for planned, step in zip(planned_results, steps, strict=True):
         if isinstance(step, Put):
-            yield versions[answer]
+            yield versions[planned]
         elif isinstance(step, Nested):
-            yield _complete_results(answer, step, versions, streams)
+            yield _complete_results(planned, step, versions, stream_results)
         elif isinstance(step, ChangeStream):
-            yield next(streams)
+            yield next(stream_results)
         else:
-            yield answer
+            yield planned
 
 
 def _holds(contents: Contents, comparison: Comparison) -> bool:
     """Evaluate a comparison on the state before the transaction (T1)."""
-    target, key, relation, to = comparison.target, comparison.key, comparison.relation, comparison.to
+    target = comparison.target
+    key = comparison.key
+    relation = comparison.relation
+    operand = comparison.to
     record = contents.records.get(key)
     if target == TARGET_EXISTS:
-        return ((record is not None) == bool(to)) == (relation == EQUAL)
+        return ((record is not None) == bool(operand)) == (relation == EQUAL)
+
     if target == TARGET_VALUE:
         if record is None:
             return False
-        present: Any = record_of(record).value
+        actual: Any = record_of(record).value
     elif target == TARGET_CHANGE:
-        present = changes.changed_at(contents, key, record)
+        actual = changes.changed_at(contents, key, record)
     else:
-        present = 0 if record is None else metadata(record)[_METADATA_POSITIONS[target]]
+        actual = 0 if record is None else metadata(record)[_METADATA_POSITIONS[target]]
+
     if relation == EQUAL:
-        return bool(present == to)
+        return bool(actual == operand)
     if relation == NOT_EQUAL:
-        return bool(present != to)
-    return bool(present < to) if relation == LESS else relation == GREATER and bool(present > to)
+        return bool(actual != operand)
+    return bool(actual < operand) if relation == LESS else relation == GREATER and bool(actual > operand)

@@ -73,12 +73,14 @@ class _SizeBounds:
     def __init__(self, kind: int, stored: Collection | Stream | None) -> None:
         self.stored = stored
         self.length = self.removable = 0 if stored is None else len(stored)
+
         self.removal_work = _SORTED_CHANGE_COST if kind == SORTED_SET else CHANGE_COST
         if isinstance(stored, Stream):
             self.length += sum(len(group.pending) + len(group.consumers) for group in stored.groups.values())
             self.removal_work += VISIT_COST * len(stored.groups)
         elif stored is not None:
             self.removal_work += stored.size // len(stored) // _HASHED_BYTES_PER_UNIT
+
         self.charged = range(0)
         self.renamed = False
 
@@ -101,10 +103,11 @@ class _SizeBounds:
             return self.remove(self.removable)
         if not positions:
             return 0
-        before = self.charged
-        known = before or positions
-        self.charged = range(min(known.start, positions.start), max(known.stop, positions.stop))
-        return self.remove(len(self.charged) - len(before))
+
+        already_charged = self.charged
+        to_extend = already_charged or positions
+        self.charged = range(min(to_extend.start, positions.start), max(to_extend.stop, positions.stop))
+        return self.remove(len(self.charged) - len(already_charged))
 
     def search(self, element: bytes) -> int:
         return self.length * (COMPARE_COST + len(element) // COMPARED_BYTES_PER_UNIT)
@@ -112,8 +115,10 @@ class _SizeBounds:
     def include(self, other: "_SizeBounds") -> None:
         """Widen these bounds to cover `other`, the source of a RENAME to this key. The rename may succeed or fail."""
         if other.length:
-            self.length, self.removable = max(self.length, other.length), max(self.removable, other.removable)
-            self.removal_work, self.renamed = max(self.removal_work, other.removal_work), True
+            self.length = max(self.length, other.length)
+            self.removable = max(self.removable, other.removable)
+            self.removal_work = max(self.removal_work, other.removal_work)
+            self.renamed = True
 
 
 class Estimator:
@@ -151,7 +156,8 @@ class Estimator:
     def list_remove(self, step: steps.ListRemove) -> int:
         """The list is searched; twice if the matches have to be counted."""
         target = self._size_bounds(LIST, step.name)
-        count, element = abs(step.count) or target.length, step.element
+        count = abs(step.count) or target.length
+        element = step.element
         if count > _UNCOUNTED_MATCHES_MAX and not target.renamed:
             count = min(count, target.stored.elements.count(element)) if isinstance(target.stored, List) else 0
             return 2 * target.search(element) + target.remove(count)
@@ -210,14 +216,14 @@ class Estimator:
         return _consume_work(self._size_bounds(EVENTS, step.name), step.action)
 
     def _size_bounds(self, kind: int, name: bytes) -> _SizeBounds:
-        extent = self._sizes.get((kind, name))
-        if extent is None:
+        bounds = self._sizes.get((kind, name))
+        if bounds is None:
             collection = self._contents.collections.get(name)
-            own = collection if collection is not None and collection.kind == kind else None
-            stored = self._contents.streams.get(name) if kind == EVENTS else own
-            extent = self._sizes[kind, name] = _SizeBounds(kind, stored)
-            extent.add(self._added.pop((kind, name), 0))
-        return extent
+            same_kind = collection if collection is not None and collection.kind == kind else None
+            stored = self._contents.streams.get(name) if kind == EVENTS else same_kind
+            bounds = self._sizes[kind, name] = _SizeBounds(kind, stored)
+            bounds.add(self._added.pop((kind, name), 0))
+        return bounds
 
     def _write(self, kind: int, name: bytes, count: int) -> int:
         """The work does not depend on the collection's size, so its bounds are left to a step that needs them."""
@@ -239,7 +245,9 @@ class Estimator:
     def _rename(self, source: bytes, target: bytes) -> int:
         for kind in (LIST, HASH, SET, SORTED_SET, EVENTS):
             self._size_bounds(kind, target).include(self._size_bounds(kind, source))
-        stream, renamed = self._size_bounds(EVENTS, source), self._size_bounds(EVENTS, target)
+
+        stream = self._size_bounds(EVENTS, source)
+        renamed = self._size_bounds(EVENTS, target)
         if isinstance(stream.stored, Stream) and len(stream.stored):  # a stream is hashed again under its new name
             per_event = CHANGE_COST + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
             renamed.removal_work = max(renamed.removal_work, per_event)
