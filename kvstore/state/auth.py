@@ -134,9 +134,12 @@ class Auth:
 
     def permissions(self, role: str) -> list[Permission]:
         """The permissions of `role`, sorted by range; empty if there is no such role."""
-        rows = sorted(
-            self.roles.get(role, {}).items(), key=lambda row: (row[0][0], row[0][1] is None, row[0][1] or b"")
-        )
+
+        def by_range(row: tuple[KeyRange, int]) -> tuple[bytes, bool, bytes]:
+            (start, end), _ = row
+            return start, end is None, end or b""
+
+        rows = sorted(self.roles.get(role, {}).items(), key=by_range)
         return [(verbs, start, end) for (start, end), verbs in rows]
 
     # -- applied
@@ -189,7 +192,8 @@ class Auth:
 
     def _clear_caches(self) -> None:
         self._rights = {}
-        self._digest = self._memory_bytes = None
+        self._digest = None
+        self._memory_bytes = None
 
     def _enable(self, secret: bytes, record: bytes) -> bool:
         if self.enabled:
@@ -201,7 +205,7 @@ class Auth:
         elif ROOT not in self.users or not self.users[ROOT].password:
             raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: auth could never be disabled again")
         self.enabled = True
-        return self._add_signing_key(secret, 1)
+        return self._add_signing_key(secret, alone=True)
 
     def _disable(self) -> bool:
         changed = self.enabled
@@ -300,12 +304,14 @@ class Auth:
         return True
 
     def _user(self, user: str) -> User:
+        """The account of `user`. Raises _Refused if there is none."""
         account = self.users.get(user)
         if account is None:
             raise _Refused(AUTH_NOT_FOUND, f"there is no user {user}")
         return account
 
     def _role(self, role: str) -> dict[KeyRange, int]:
+        """The verbs that `role` has on each range. Raises _Refused if there is no such role."""
         ranges = self.roles.get(role)
         if ranges is None:
             raise _Refused(AUTH_NOT_FOUND, f"there is no role {role}")

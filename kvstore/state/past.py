@@ -57,10 +57,17 @@ class PastOverrides(dict[bytes, Record | None]):
         """Account for a change of `key` from `before` to `after`. Changes must be passed in revision order."""
         if key not in self:
             self[key] = None if before is None else record_of(before)
-        if (before is None) != (after is None):
-            existed = self[key] is not None
-            differing = self.removed if existed else self.created
-            (differing.remove if existed == (after is not None) else differing.add)(key)
+
+        exists_now = after is not None
+        if exists_now == (before is not None):
+            return  # neither a creation nor a deletion
+
+        existed_then = self[key] is not None
+        differing = self.removed if existed_then else self.created
+        if exists_now == existed_then:
+            differing.remove(key)
+        else:
+            differing.add(key)
 
     def key_count_difference(self, start: bytes, end: bytes | None) -> int:
         """The number of keys in the range at the past revision, minus the number now."""

@@ -10,8 +10,11 @@ _DATABASE_BY_PREFIX: Final = {prefix: number for number, prefix in enumerate(DAT
 
 
 def database_of(name: bytes) -> int:
-    """The number of the Redis database that the key `name` belongs to."""
-    return _DATABASE_BY_PREFIX.get(name[: name.find(b":", 7, 9) + 1], 0) if name[:4] == b"__db" else 0
+    """The number of the Redis database that the key `name` belongs to: 3 for `__db3__:x`, and 0 for `x`."""
+    if name[:4] != b"__db":
+        return 0
+    # The number has one or two digits, so the colon that ends the prefix is at position 7 or 8.
+    return _DATABASE_BY_PREFIX.get(name[: name.find(b":", 7, 9) + 1], 0)
 
 
 class DatabaseSizes:
@@ -54,7 +57,7 @@ class DatabaseSizes:
             self.note_change(name)
 
     def add_index_bytes(self, database: int, size: int, *, is_upgrading: bool = False) -> None:
-        """Add to the overhead for the order of eviction. After an upgrade that is built gradually, and is exempt."""
+        """Add the growth of the eviction index to the overhead. What an upgrade builds of that index is uncounted."""
         self.overhead[database] += size
         if is_upgrading and size > 0:
             self.uncounted[database] = self.uncounted.get(database, 0) + size

@@ -24,7 +24,12 @@ from kvstore.model.primitives import Stamp
 DIGEST_MASK: Final = (1 << 64) - 1
 
 RawStamp = tuple[int, int, str, int]
-"""A stamp as a plain tuple, which the garbage collector stops tracking; that matters with a million records."""
+"""(ms, counter, node, sequence)
+
+A stamp as a plain tuple, which the garbage collector stops tracking; that matters with a million records.
+"""
+
+STAMP_MS: Final = 0  # the position of the milliseconds in a RawStamp
 
 LOWEST_STAMP: Final[RawStamp] = (0, 0, "", 0)
 

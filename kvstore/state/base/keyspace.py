@@ -60,7 +60,7 @@ class FrozenIteration(Generic[V]):
         if key < self._cursor or key not in self._values:
             return
         if self._saved.setdefault(key, self._values[key]) is _ABSENT:
-            del self._saved[key]
+            del self._saved[key]  # it was created after the iteration began
         elif key not in self._removed:
             self._removed.add(key)
 
@@ -113,14 +113,12 @@ def _no_op() -> None:
     pass
 
 
-# A sorted map from keys to values: a dict for lookups, a sorted list of keys for ranges.
-#
-# Counting uses bisection, and paging is lazy. At most one `FrozenIteration` is open at a time;
-# every change goes through `put` and `remove`, which save the values that it has not visited yet.
-
-
 class Keyspace(Generic[V]):
-    """A sorted map from keys to values. With `by_age` it also keeps the order of insertion, for `oldest`."""
+    """A sorted map from keys to values: a dict for lookups, and a sorted list of keys for ranges.
+
+    With `by_age` it also keeps the order of insertion, for `oldest`. At most one `FrozenIteration` is open at a time;
+    every change goes through `put` and `remove`, which save the values that it has not visited yet.
+    """
 
     __slots__ = ("_iteration", "_keys", "_values", "get")
 
@@ -212,7 +210,9 @@ class Keyspace(Generic[V]):
             first, last = sorted((chunk[0], chunk[-1]))
             included = list(filterfalse(is_excluded, keys[first : last + 1][::step]))
             yield from included
-            positions = positions[len(chunk) if included else _run_length(keys, positions, excluded) :]
+
+            visited_count = len(chunk) if included else _run_length(keys, positions, excluded)
+            positions = positions[visited_count:]
 
     def iterate_frozen(self) -> FrozenIteration[V]:
         """Start an iteration over the map as it is now. Close it when done: until then, changes save the old values."""
@@ -242,9 +242,12 @@ def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList
     """
     # Within the run, each key's positions in the two lists differ by the same offset.
     offset = subset.bisect_left(keys[positions[0]]) - positions[0]
-    return bisect_left(
-        positions, True, key=lambda at: not (0 <= at + offset < len(subset) and subset[at + offset] == keys[at])
-    )
+
+    def is_beyond_run(position: int) -> bool:
+        in_subset = position + offset
+        return not (0 <= in_subset < len(subset) and subset[in_subset] == keys[position])
+
+    return bisect_left(positions, True, key=is_beyond_run)
 
 
 def span(start: bytes, end: bytes | None, *, after: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:

@@ -33,6 +33,15 @@ RawTombstone = tuple[RawStamp, int, int, int]
 it serves only reads of the past, and is not hashed.
 """
 
+TOMBSTONE_REVISION: Final = 1  # the position of the revision in a RawTombstone
+
+# The positions in the result of `metadata`.
+METADATA_CREATE_REVISION: Final = 0
+METADATA_MOD_REVISION: Final = 1
+METADATA_VERSION: Final = 2
+METADATA_LEASE: Final = 3
+METADATA_HASH: Final = 4
+
 PackedRecord = object
 """A record in its stored form; opaque outside this module."""
 
@@ -97,10 +106,13 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
     """
     stamp_hasher = hasher_for_stamp(stamp)
     ms, counter, node, sequence = stamp
-    value_bytes_max, compact_head, full_head = -1, b"", b""
     node_number = _NODE_NUMBERS.get(node)
     if node_number is None:
         node_number = _assign_node_number(node)
+
+    value_bytes_max = -1  # if the stamp fits no layout, every record stays a tuple
+    compact_head = b""
+    full_head = b""
     if node_number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
         value_bytes_max = PACKED_VALUE_BYTES_MAX
         clock = ms << _COUNTER_BITS | counter
@@ -141,9 +153,12 @@ def metadata(record: PackedRecord) -> tuple[int, int, int, int, int]:
 def record_stamp(record: PackedRecord) -> RawStamp:
     """The stamp of a record."""
     if isinstance(record, bytes):
-        _, node, clock, sequence = _unpack_stamp(record)
-        return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence if record[0] else 0
-    return cast(RawRecord, record)[5]
+        layout, node, clock, sequence = _unpack_stamp(record)
+        if layout == _COMPACT_LAYOUT:
+            return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0
+        return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence
+    *_, stamp, _ = cast(RawRecord, record)
+    return stamp
 
 
 def value_bytes(record: PackedRecord) -> int:
@@ -187,7 +202,8 @@ def record_without_stamp(record: PackedRecord) -> Record:
 def matches_hash(key: bytes, record: PackedRecord) -> bool:
     """Whether `key` and its record still have the hash that was stored with them."""
     value, create, mod, version, lease, stamp = record_of(record)
-    return record_packer(stamp)(key, value, create, mod, version, lease)[1] == metadata(record)[4]
+    _, fresh_hash = record_packer(stamp)(key, value, create, mod, version, lease)
+    return fresh_hash == metadata(record)[METADATA_HASH]
 
 
 # Many records at once, for snapshots. These functions dominate a restart, so they avoid a Python call for each record.
@@ -253,7 +269,15 @@ def _with_node(record: bytes, node: str) -> PackedRecord:
 
     # All node numbers are in use, so the record has to become a tuple.
     value, create, mod, version, lease, stamp = record_of(record)
-    return value, create, mod, version, lease, (stamp.ms, stamp.counter, node, stamp.sequence), metadata(record)[4]
+    return (
+        value,
+        create,
+        mod,
+        version,
+        lease,
+        (stamp.ms, stamp.counter, node, stamp.sequence),
+        metadata(record)[METADATA_HASH],
+    )
 
 
 class Totals(NamedTuple):

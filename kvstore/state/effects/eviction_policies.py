@@ -24,7 +24,7 @@ from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.settings import EVICT_ANY
 from kvstore.state.base.databases import database_of
 from kvstore.state.base.digest import RawStamp
-from kvstore.state.base.records import metadata, stored_bytes, value_bytes
+from kvstore.state.base.records import METADATA_LEASE, metadata, stored_bytes, value_bytes
 from kvstore.state.contents import Contents
 from kvstore.state.effects import expiry, pins, value_stamps
 from kvstore.state.lifetimes.cache import INDEX_BYTES, Cache
@@ -95,7 +95,8 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
     """The usage of each database that has a bound."""
     usages = {}
     for database, bytes_max, policy in contents.database_bounds():
-        size = unevictable = contents.database_bytes(database)
+        size = contents.database_bytes(database)
+        unevictable = size
         if (cache := contents.caches.get(database)) is not None:
             if len(cache.evictable) or cache.scan_from is not None:
                 unevictable = min(cache.spared_bytes, size, bytes_max - 1)  # it is not full yet (EV4)
@@ -109,6 +110,7 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
 
 
 def _record_changes(contents: Contents) -> None:
+    """Classify the keys that have changed since the last call, and count each change as a use."""
     changed = contents.databases.changed
     # Markers first: otherwise a member that has just loaded a snapshot would use other prefixes than the rest.
     for name in changed:
@@ -128,6 +130,7 @@ def _record_changes(contents: Contents) -> None:
 
 
 def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: int) -> None:
+    """Classify the next keys of `cache`, from `start` on (EV5)."""
     names = list(islice(contents.names(start, prefix_end(cache.prefix)), _KEYS_SCANNED_AT_ONCE_MAX))
     for name in names:
         # Level 8 did not pin the locks of scripts, so any small key may be one. Pinning all would make a cache of small
@@ -136,7 +139,7 @@ def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: in
         if cache.is_upgrading and has_room and _has_deadline(contents, name) and _is_small(contents, name):
             pins.pin(contents, (name,))
         _classify(contents, cache, name, is_use=False)
-    contents.databases.changed.clear()  # those pins
+    contents.databases.changed.clear()  # pinning has noted changes, which must not count as uses
 
     if len(names) == _KEYS_SCANNED_AT_ONCE_MAX:
         cache.scan_from = successor(names[-1])
@@ -146,8 +149,10 @@ def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: in
 
 
 def _classify(contents: Contents, cache: Cache, name: bytes, *, is_use: bool) -> None:
+    """File the key `name` in `cache` as spared or evictable, or remove it if the key is gone."""
     exists = contents.has(name)
-    if growth := exists - (name in cache):
+    if exists != (name in cache):
+        growth = 1 if exists else -1
         contents.databases.add_index_bytes(database_of(name), growth * INDEX_BYTES, is_upgrading=cache.is_upgrading)
 
     last_use = cache.remove(name)
@@ -159,17 +164,18 @@ def _classify(contents: Contents, cache: Cache, name: bytes, *, is_use: bool) ->
         cache.spare(name, _size(contents, name))
         return
     if is_use:
-        last_use = cache.clock = cache.clock + 1
+        cache.clock += 1
+        last_use = cache.clock
     cache.evictable.put(name, last_use)
 
 
 def _is_spared(contents: Contents, cache: Cache, name: bytes) -> bool:
-    """Rule EV2."""
+    """Whether the key `name` must not be evicted (EV2)."""
     if cache.protected is None:
         cache.protected = tuple(filter(cache.overlaps, protected_prefixes(contents)))
 
     record = contents.records.get(name)
-    lease = 0 if record is None else metadata(record)[3]
+    lease = 0 if record is None else metadata(record)[METADATA_LEASE]
     if name.startswith(cache.protected) or (lease and not contents.leases.ends_with_last_key(lease)):
         return True
     if cache.policy == EVICT_ANY:
@@ -233,10 +239,13 @@ def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[byte
     """The keys that `database` has to evict (EV1, EV3)."""
     cache = contents.caches[database]
     excess = contents.database_bytes(database) - bytes_max
-    for position, name in enumerate(cache.least_recently_used() if excess >= 0 else (), 1):
+    if excess < 0:
+        return
+
+    for position, name in enumerate(cache.least_recently_used(), start=1):
         size = _size(contents, name)
         if position == len(cache.evictable) and excess < size < bytes_max:
-            return
+            return  # the most recently used key stays (EV3)
         if cache.scan_from is not None and cache.evictable.get(name) and excess < bytes_max:
             return  # the scan may find older keys, and is awaited up to twice the bound
         yield name
@@ -263,11 +272,15 @@ def _victims_by_deadline(contents: Contents) -> Iterator[tuple[bytes, bool]]:
     """Below level 9: (name, whether it is a string) of the keys that the databases have to evict."""
     for database, bytes_max, policy in contents.database_bounds():
         excess = contents.database_bytes(database) - bytes_max
-        for _, name, is_string in contents.deadlines.evictable(database) if policy and excess >= 0 else ():
+        if not policy or excess < 0:
+            continue
+
+        for _, name, is_string in contents.deadlines.evictable(database):
             yield name, is_string
             if is_string:
-                excess -= DEADLINE_BYTES + stored_bytes(name, contents.records.get(name))
+                size = stored_bytes(name, contents.records.get(name))
             else:
-                excess -= DEADLINE_BYTES + expiry.non_string_size(contents, name)[1]
+                _, size = expiry.non_string_size(contents, name)
+            excess -= DEADLINE_BYTES + size
             if excess < 0:
                 break

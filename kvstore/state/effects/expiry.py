@@ -1,14 +1,15 @@
 """The operations on deadlines (`expiry_deadlines`): expiry of keys, and checkpoints of leases."""
 
 from collections.abc import Iterable, Sequence
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Final
 
 from kvstore import limits
+from kvstore.model.commands import NO_LEASE
 from kvstore.model.primitives import DATABASE_PREFIXES, database_prefix
 from kvstore.state.base.databases import database_of
-from kvstore.state.base.digest import DIGEST_MASK, RawStamp
-from kvstore.state.base.records import metadata, record_of, record_packer, record_stamp
+from kvstore.state.base.digest import DIGEST_MASK, STAMP_MS, RawStamp
+from kvstore.state.base.records import METADATA_HASH, metadata, record_of, record_packer, record_stamp
 from kvstore.state.contents import Contents
 from kvstore.state.effects import changes, pins, steps
 
@@ -21,8 +22,13 @@ _ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000
 def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
     """Delete up to `count_max` keys whose deadline has passed. Returns how many were deleted."""
     deadlines = contents.deadlines
-    due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
-    expired = delete_keys(contents, [key[1:] for key in islice(due, count_max)], stamp)
+    due = []
+    for deadline_ms, name, is_string in islice(deadlines.ascending(), count_max):
+        if deadline_ms >= deadlines.clock_ms:
+            break
+        due.append((name, is_string))
+
+    expired = delete_keys(contents, due, stamp)
     deadlines.expired_total += len(expired)
     _publish_expired(contents, expired)
     return len(expired)
@@ -63,8 +69,9 @@ def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: R
     deleted_elements = 0
     for name, is_string in keys:
         if not is_string and deleted_elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
-            deleted_elements += non_string_size(contents, name)[0]
-            steps.delete_non_string(contents, name, stamp[0])
+            length, _ = non_string_size(contents, name)
+            deleted_elements += length
+            steps.delete_non_string(contents, name, stamp[STAMP_MS])
             non_strings.append(name)
 
     strings = sorted(name for name, is_string in keys if is_string)
@@ -121,9 +128,10 @@ def _convert_lease_to_deadline(contents: Contents, lease: int, name: bytes, dead
 
     # In place: a new revision would wake watches, abort transactions and supersede pending writes at level ONE.
     old = contents.records.get(name)
-    record, new_hash = record_packer(record_stamp(old))(name, *record_of(old)[:4], 0)
+    value, create_revision, mod_revision, version, _, _ = record_of(old)
+    record, new_hash = record_packer(record_stamp(old))(name, value, create_revision, mod_revision, version, NO_LEASE)
     contents.records.put(name, record)
-    contents.digest = (contents.digest + new_hash - metadata(old)[4]) & DIGEST_MASK
+    contents.digest = (contents.digest + new_hash - metadata(old)[METADATA_HASH]) & DIGEST_MASK
 
     contents.leases.detach(lease, name)
     contents.leases.end(lease)

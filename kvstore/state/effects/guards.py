@@ -11,9 +11,8 @@ def guard_of(contents: Contents, name: bytes) -> Guard:
     """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
     stream = contents.streams.get(name)
     mark = b"" if stream is None else b"%b%d" % (stream.last_id, len(stream))
-    return Guard(
-        name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
-    )
+    revision = changes.changed_at(contents, name, contents.records.get(name))
+    return Guard(name, revision, contents.collections.version, mark)
 
 
 def holds(contents: Contents, guard: Guard) -> bool:

@@ -66,6 +66,7 @@ def _skip_counters(contents: Contents, base: int) -> None:
     def skipped(counter: int) -> int:
         return base if base > counter else counter + REVISIONS_SKIPPED
 
-    contents.revision = contents.history.compacted = skipped(contents.revision)
+    contents.revision = skipped(contents.revision)
+    contents.history.compacted = contents.revision
     contents.leases.next_id = skipped(contents.leases.next_id)
     contents.sessions.next_number = skipped(contents.sessions.next_number)

@@ -57,8 +57,15 @@ from kvstore.model.settings import (
     LEASES_MAX,
     SESSIONS_MAX,
 )
-from kvstore.state.base.digest import LOWEST_STAMP, RawStamp
-from kvstore.state.base.records import PackedRecord, RecordPacker, metadata, record_packer
+from kvstore.state.base.digest import LOWEST_STAMP, STAMP_MS, RawStamp
+from kvstore.state.base.records import (
+    METADATA_LEASE,
+    METADATA_MOD_REVISION,
+    PackedRecord,
+    RecordPacker,
+    metadata,
+    record_packer,
+)
 from kvstore.state.contents import Contents
 from kvstore.state.effects import changes, expiry, hint_order, pins, range_deletes, steps, transactions, work
 from kvstore.state.effects.new_cluster import complete_restore, record_founding
@@ -126,13 +133,15 @@ def _put_unconditional(
     if write_name is not None:
         session, sequence, floor = write_name
         digest = request_digest(OP_PUT, key, value, None)
-        stored = contents.sessions.look_up_result(session, sequence, floor, digest, entry.stamp[0], contents.settings)
+        stored = contents.sessions.look_up_result(
+            session, sequence, floor, digest, entry.stamp[STAMP_MS], contents.settings
+        )
         if stored is not None:
             return stored
 
     old = contents.records.get(key)
     if old is None and condition == ANY_TYPE:
-        steps.delete_non_string(contents, key, entry.stamp[0])
+        steps.delete_non_string(contents, key, entry.stamp[STAMP_MS])
     if old is None and contents.collections.get(key) is not None:
         result = _WRONG_TYPE
     else:
@@ -153,7 +162,12 @@ def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tup
     Returns the unwrapped operation and a result. The result is None if the operation must be applied. Otherwise it is
     AUTH_OLD, or the stored result of a retry.
     """
-    checked_revision, op = (op.auth_revision, op.op) if type(op) is Checked else (0, op)
+    if type(op) is Checked:
+        checked_revision = op.auth_revision
+        op = op.op
+    else:
+        checked_revision = 0
+
     from_leader = type(op) is commands.SetSetting and op.name in (FEATURE_LEVEL, RESTORED_MS)
     if checked_revision == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or from_leader:
         return op, None
@@ -167,13 +181,13 @@ def _stored_result(
 ) -> OpResult | None:
     if isinstance(write_name, bytes):
         return contents.idempotency_keys.look_up_result(write_name, digest, contents.settings)
-    return contents.sessions.look_up_result(*write_name, digest, entry.stamp[0], contents.settings)
+    return contents.sessions.look_up_result(*write_name, digest, entry.stamp[STAMP_MS], contents.settings)
 
 
 def _apply_exactly_once(contents: Contents, entry: EntryContext, op: PlainOp, write_name: IdempotencyToken) -> OpResult:
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
-    now_ms = entry.stamp[0]
+    now_ms = entry.stamp[STAMP_MS]
     stored = _stored_result(contents, entry, digest, write_name)
     if stored is not None:
         return stored
@@ -215,7 +229,7 @@ def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.Put
         if lease not in contents.leases:
             return OpResult(LEASE_NOT_FOUND, 0, 0)
         attached = contents.leases.count(lease)
-        if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[3] != lease):
+        if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[METADATA_LEASE] != lease):
             return OpResult(TOO_LARGE, 0, attached)
 
     revision = contents.revision + 1
@@ -231,7 +245,7 @@ def _put_ttl(contents: Contents, entry: EntryContext, _: str, op: commands.PutTt
     if contents.collections.get(op.key) is not None:
         return _WRONG_TYPE
 
-    frees_lease = old is not None and contents.leases.ends_with_next_detach(metadata(old)[3])
+    frees_lease = old is not None and contents.leases.ends_with_next_detach(metadata(old)[METADATA_LEASE])
     if len(contents.leases) - frees_lease >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
 
@@ -280,7 +294,7 @@ def _transact_large(contents: Contents, entry: EntryContext, _: str, op: command
 
 
 def _change_stream(contents: Contents, entry: EntryContext, _: str, op: commands.ChangeStream) -> OpResult:
-    return steps.change_stream(contents, entry.stamp[0], op.stream, op.action)
+    return steps.change_stream(contents, entry.stamp[STAMP_MS], op.stream, op.action)
 
 
 def _atomic_batch(contents: Contents, entry: EntryContext, _: str, op: commands.AtomicBatch) -> OpResult:
@@ -288,7 +302,7 @@ def _atomic_batch(contents: Contents, entry: EntryContext, _: str, op: commands.
 
 
 def _consume_events(contents: Contents, entry: EntryContext, _: str, op: commands.Consume) -> OpResult:
-    return contents.streams.consume(contents.stream_context(entry.stamp[0]), op.stream, op.action)
+    return contents.streams.consume(contents.stream_context(entry.stamp[STAMP_MS]), op.stream, op.action)
 
 
 def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.Grant | commands.GrantTo) -> OpResult:
@@ -336,11 +350,11 @@ def _change_setting(contents: Contents, entry: EntryContext, _: str, op: command
     if op.name == RESTORED_MS:
         complete_restore(contents, op.value)
     elif op.name == FEATURE_LEVEL:
-        record_founding(contents, op.value, entry.stamp[0])
+        record_founding(contents, op.value, entry.stamp[STAMP_MS])
         contents.raise_feature_level(op.value)
     else:
         contents.change_setting(op.name, op.value)
-    contents.expires_ms = 0
+    contents.expires_ms = 0  # the setting may make something expire sooner
     return OpResult(APPLIED, contents.revision, 0)
 
 
@@ -359,7 +373,7 @@ def _open_session(
     contents: Contents, entry: EntryContext, _: str, op: commands.OpenSession | commands.OpenSessionOf
 ) -> OpResult:
     user = op.user if type(op) is commands.OpenSessionOf else ""
-    number = contents.sessions.open(entry.stamp[0], contents.settings, user)
+    number = contents.sessions.open(entry.stamp[STAMP_MS], contents.settings, user)
     return bound_reached(SESSIONS_MAX) if number is None else OpResult(APPLIED, number, 0)
 
 
@@ -440,7 +454,7 @@ def estimate_changes(contents: Contents, op: Op) -> int:
 def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
     if condition == MUST_BE_ABSENT:
         return old is None
-    return old is not None and (condition == MUST_EXIST or metadata(old)[1] == condition)
+    return old is not None and (condition == MUST_EXIST or metadata(old)[METADATA_MOD_REVISION] == condition)
 
 
 def _accepts_any_value(condition: int | None) -> bool:
@@ -466,13 +480,13 @@ def apply_hints(
     """Apply the hints (writes already acknowledged at level ONE) of a log entry, and return one result for each."""
     duplicate_count = contents.origins.admit(origin, contents.settings)
     if isinstance(duplicate_count, OpResult):
-        return [duplicate_count] * len(hints)
+        return [duplicate_count] * len(hints)  # the batch is refused with this result
     results = [_DUPLICATE] * min(duplicate_count, len(hints))
 
     # Not counted from the entry's own stamp: batch after batch would push log time ahead of every clock.
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
     node = origin.node
-    now_ms = entry_stamp[0]
+    now_ms = entry_stamp[STAMP_MS]
     bound_ms = bound[0]
 
     for sequence, hint in enumerate(hints[duplicate_count:], origin.first_sequence + duplicate_count):

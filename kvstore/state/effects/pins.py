@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.steps import Guard
 from kvstore.state.base.databases import database_of
-from kvstore.state.base.records import metadata
+from kvstore.state.base.records import METADATA_LEASE, metadata
 from kvstore.state.contents import Contents
 from kvstore.state.lifetimes.cache import INDEX_BYTES
 from kvstore.state.lifetimes.expiry_deadlines import is_pinned, with_pin
@@ -44,7 +44,7 @@ def cancel_pending(contents: Contents, name: bytes) -> None:
 def may_be_lock(contents: Contents, name: bytes) -> bool:
     """Whether the key `name` has a pin, or else a lease, which does not record whether its put had a condition."""
     record = contents.records.get(name)
-    return has_pin(contents, name) or (record is not None and metadata(record)[3] != 0)
+    return has_pin(contents, name) or (record is not None and metadata(record)[METADATA_LEASE] != 0)
 
 
 def pinned_by_guards(contents: Contents, guards: Iterable[Guard]) -> set[bytes]:
@@ -77,5 +77,6 @@ def pin(contents: Contents, names: Iterable[bytes]) -> None:
             # Ordered by age: the revision counts the changes of strings, and the version those of collections.
             locks.put(contents.interned(name), contents.revision + contents.collections.version)
             if len(locks) > _UNPINNED_LOCKS_MAX:
-                locks.pop(locks.first()[1])
+                _, oldest = locks.first()
+                locks.pop(oldest)
             contents.databases.add_index_bytes(database, cache.index_bytes - old_index_bytes)

@@ -12,7 +12,7 @@ from kvstore.state.effects import steps
 
 
 def next_part(contents: Contents, op: DeleteKeys) -> tuple[list[bytes], int]:
-    """The keys that `op` deletes, and the number of those that remain in its range. The first may have any size."""
+    """The keys that `op` deletes, and the number of those that remain in its range. The first key may have any size."""
     names: list[bytes] = []
     bytes_left = op.bytes_max
     for name in islice(contents.names(op.start, op.end), op.keys_max):

@@ -25,8 +25,8 @@ from kvstore.model.features import (
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
-from kvstore.state.base.digest import RawStamp
-from kvstore.state.base.records import record_of, record_packer
+from kvstore.state.base.digest import STAMP_MS, RawStamp
+from kvstore.state.base.records import PackedRecord, record_of, record_packer
 from kvstore.state.contents import Contents
 from kvstore.state.datatypes.collection_store import Handout
 from kvstore.state.datatypes.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
@@ -90,7 +90,7 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
         return OpResult(APPLIED, contents.revision, 0)
     if _exceeds_budget(contents, to_apply):
         return OpResult(TOO_LARGE, 0, len(to_apply))
-    refusal = _capacity_refusal(contents, stamp[0], to_apply)
+    refusal = _capacity_refusal(contents, stamp[STAMP_MS], to_apply)
     if refusal is not None:
         return refusal
 
@@ -213,7 +213,7 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     if lease in contents.collections.handouts:
         _BatchExecutor(contents, stamp).return_handouts(steps.Return((), (lease,)))
         return deleted_count
-    delete_non_string(contents, name, stamp[0])
+    delete_non_string(contents, name, stamp[STAMP_MS])
     return deleted_count + 1
 
 
@@ -252,33 +252,32 @@ class _BatchExecutor:
         for key in sorted(self._strings):
             string = self._strings[key]
             old = contents.records.get(key)
-            is_overwritten = key in self._overwritten
-            if string is not None:
-                lease = contents.leases.grant(string.ttl_ms, own=True) if string.ttl_ms else string.lease
-                # Replacing a deadline costs less than removing it and adding another.
-                renews = string.deadline is not None and deadlines.get(key) is not None
-                changes.write(
-                    contents,
-                    revision,
-                    key,
-                    string.value,
-                    old,
-                    pack,
-                    lease,
-                    sets_value=is_overwritten,
-                    keeps_deadline=renews,
-                )
-                if string.deadline is not None:
-                    # The index shares the key object of an existing record, to save memory.
-                    stored_key = key if old is None or renews else contents.records.interned(key)
-                    deadlines.put(stored_key, string.deadline)
-            elif old is not None:
-                if is_overwritten or not self._has_feature(VALUE_STAMPS):
-                    changes.write_tombstone(contents, revision, key, old, self._stamp)
-                else:  # the source of a rename
-                    changes.expire(contents, revision, key, self._stamp)
+            if string is None:
+                self._delete_string(revision, key, old)
+                continue
+
+            lease = contents.leases.grant(string.ttl_ms, own=True) if string.ttl_ms else string.lease
+            # Replacing a deadline costs less than removing it and adding another.
+            renews = string.deadline is not None and deadlines.get(key) is not None
+            sets_value = key in self._overwritten
+            changes.write(
+                contents, revision, key, string.value, old, pack, lease, sets_value=sets_value, keeps_deadline=renews
+            )
+            if string.deadline is not None:
+                # The index shares the key object of an existing record, to save memory.
+                stored_key = key if old is None or renews else contents.records.interned(key)
+                deadlines.put(stored_key, string.deadline)
+
         self._strings.clear()
         self._overwritten.clear()
+
+    def _delete_string(self, revision: int, key: bytes, old: PackedRecord | None) -> None:
+        if old is None:
+            return  # the batch has created it too
+        if key in self._overwritten or not self._has_feature(VALUE_STAMPS):
+            changes.write_tombstone(self._contents, revision, key, old, self._stamp)
+        else:  # the source of a rename
+            changes.expire(self._contents, revision, key, self._stamp)
 
     def _string(self, name: bytes) -> _PendingString | None:
         """The string `name` after the steps so far; None if there is none."""
@@ -363,7 +362,7 @@ class _BatchExecutor:
 
         deadline = self._deadlines.others.get(name)
         self.put(step)
-        delete_non_string(self._contents, name, self._stamp[0])
+        delete_non_string(self._contents, name, self._stamp[STAMP_MS])
         if step.ttl_ms == steps.KEEP_TTL:
             self._strings[name] = _PendingString(step.value, deadline=deadline)
         return 1
@@ -394,7 +393,7 @@ class _BatchExecutor:
             self._strings[name] = None
             self._overwritten.add(name)
         else:
-            delete_non_string(self._contents, name, self._stamp[0])
+            delete_non_string(self._contents, name, self._stamp[STAMP_MS])
         pins.cancel_pending(self._contents, name)
         return int(kind is not None)
 
@@ -456,12 +455,14 @@ class _BatchExecutor:
 
     def _rename_non_string(self, source: bytes, target: bytes, kind: int) -> None:
         collections = self._collections
-        delete_non_string(self._contents, target, self._stamp[0])  # a stream may have shared its name with a string
+        delete_non_string(
+            self._contents, target, self._stamp[STAMP_MS]
+        )  # a stream may have shared its name with a string
         self._leave_deadline_to_handouts(source)
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
 
         if kind == EVENTS:
-            self._contents.streams.rename(self._contents.stream_context(self._stamp[0]), source, target)
+            self._contents.streams.rename(self._contents.stream_context(self._stamp[STAMP_MS]), source, target)
             collections.expire(target, collections.detach_stream_lease(source), deadline)
             collections.touch(source)
         else:
@@ -670,7 +671,8 @@ class _BatchExecutor:
             self.possible_locks.add(name)
 
         planned: dict[bytes, float] = {}
-        added = updated = 0
+        added = 0
+        updated = 0
         new_score = None
         for member, operand in zip(steps.members_of(step), steps.scores_of(step), strict=True):
             old_score = planned.get(member, target.scores.get(member))
@@ -720,12 +722,12 @@ class _BatchExecutor:
         only_string = self._contents.streams.get(name) is None and self._kind(name) == STRING
         if only_string and self._has_feature(STREAM_STEPS_CHECK_TYPE):
             return OpResult(WRONG_TYPE, 0, 0)
-        return self._step_result(change_stream(self._contents, self._stamp[0], name, step.action))
+        return self._step_result(change_stream(self._contents, self._stamp[STAMP_MS], name, step.action))
 
     def consume(self, step: steps.Consume) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        context = self._contents.stream_context(self._stamp[0])
+        context = self._contents.stream_context(self._stamp[STAMP_MS])
         result = self._step_result(self._contents.streams.consume(context, step.name, step.action))
         self._result_bytes_left -= len(result.detail)
         return result

@@ -27,13 +27,28 @@ from kvstore.model.transactions import (
     pack_results,
 )
 from kvstore.model.txn_steps import ChangeStream, Comparison, Delete, DeleteRange, Get, Nested, Put, Range, Step
-from kvstore.state.base.digest import RawStamp
-from kvstore.state.base.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
+from kvstore.state.base.digest import STAMP_MS, RawStamp
+from kvstore.state.base.records import (
+    METADATA_CREATE_REVISION,
+    METADATA_LEASE,
+    METADATA_MOD_REVISION,
+    METADATA_VERSION,
+    PackedRecord,
+    RecordPacker,
+    metadata,
+    record_of,
+    value_bytes,
+)
 from kvstore.state.contents import Contents
 from kvstore.state.effects import changes, work
 from kvstore.state.ordering.delete_marks import Target
 
-_METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
+_METADATA_POSITIONS: Final = {
+    TARGET_CREATE_REVISION: METADATA_CREATE_REVISION,
+    TARGET_MOD_REVISION: METADATA_MOD_REVISION,
+    TARGET_VERSION: METADATA_VERSION,
+    TARGET_LEASE: METADATA_LEASE,
+}
 _TARGETS_THAT_FIX_THE_VALUE: Final = frozenset({TARGET_VALUE, TARGET_MOD_REVISION, TARGET_VERSION, TARGET_CHANGE})
 
 # The size charged for a result, excluding its keys and values.
@@ -73,7 +88,9 @@ class _Plan:
             for comparison in transaction.comparisons:
                 if comparison.relation == EQUAL and comparison.target in _TARGETS_THAT_FIX_THE_VALUE:
                     self.expected.add(comparison.key)
-        return [succeeded, [self._step(step) for step in (transaction.then if succeeded else transaction.otherwise)]]
+
+        branch = transaction.then if succeeded else transaction.otherwise
+        return [succeeded, [self._step(step) for step in branch]]
 
     def _step(self, step: Step) -> Any:
         self._reserve_bytes(_RESULT_OVERHEAD_BYTES)
@@ -125,6 +142,7 @@ class _Plan:
         return len(keys)
 
     def _range(self, start: bytes, end: bytes | None, limit: int, reverse: bool) -> list[Any]:
+        """Returns `[number of keys in the range, rows, whether the limit has left some out]`."""
         records = self._contents.records
         rows: list[Any] = []
         for key in records.keys(start, end, reverse=bool(reverse)):
@@ -182,7 +200,7 @@ def transact(
     except _Refused as error:
         return error.result
     if plan.streams:
-        refusal = contents.streams.refusal(contents.stream_context(stamp[0]), plan.streams)
+        refusal = contents.streams.refusal(contents.stream_context(stamp[STAMP_MS]), plan.streams)
         if refusal is not None:
             return refusal
 
@@ -205,15 +223,13 @@ def transact(
     for target in plan.delete_targets:
         contents.mark_deleted(target, stamp)
 
-    stream_context = contents.stream_context(stamp[0])
+    stream_context = contents.stream_context(stamp[STAMP_MS])
     results = [contents.streams.change(stream_context, *step) for step in plan.streams]
     stream_results = iter([result.detail or result.amount for result in results])
-    return OpResult(
-        APPLIED,
-        contents.revision,
-        int(chosen[0]),
-        pack_results(_complete_results(chosen, transaction, versions, stream_results)),
-    )
+
+    succeeded, _ = chosen
+    detail = pack_results(_complete_results(chosen, transaction, versions, stream_results))
+    return OpResult(APPLIED, contents.revision, int(succeeded), detail)
 
 
 def _complete_results(
@@ -251,7 +267,8 @@ def _holds(contents: Contents, comparison: Comparison) -> bool:
     operand = comparison.to
     record = contents.records.get(key)
     if target == TARGET_EXISTS:
-        return ((record is not None) == bool(operand)) == (relation == EQUAL)
+        matches = (record is not None) == bool(operand)
+        return matches if relation == EQUAL else not matches
 
     if target == TARGET_VALUE:
         if record is None:
@@ -266,4 +283,6 @@ def _holds(contents: Contents, comparison: Comparison) -> bool:
         return bool(actual == operand)
     if relation == NOT_EQUAL:
         return bool(actual != operand)
-    return bool(actual < operand) if relation == LESS else relation == GREATER and bool(actual > operand)
+    if relation == LESS:
+        return bool(actual < operand)
+    return relation == GREATER and bool(actual > operand)

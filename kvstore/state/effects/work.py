@@ -48,7 +48,8 @@ class Budget:
     __slots__ = ("_largest", "_total")
 
     def __init__(self) -> None:
-        self._total = self._largest = 0
+        self._total = 0
+        self._largest = 0
 
     def spend(self, work: int) -> None:
         """Add the work of one command."""
@@ -65,14 +66,16 @@ class Budget:
 class _SizeBounds:
     """Upper bounds on the size that a collection or stream has after the batch's steps estimated so far.
 
-    `stored` is the collection or stream as it is before the batch.
+    `stored` is the collection or stream as it is before the batch. `removable` counts the elements whose removal has
+    not been charged yet, and `removal_work` is the work for each. `add`, `remove` and `search` return their work.
     """
 
     __slots__ = ("charged", "length", "removable", "removal_work", "renamed", "stored")
 
     def __init__(self, kind: int, stored: Collection | Stream | None) -> None:
         self.stored = stored
-        self.length = self.removable = 0 if stored is None else len(stored)
+        self.length = 0 if stored is None else len(stored)
+        self.removable = self.length
 
         self.removal_work = _SORTED_CHANGE_COST if kind == SORTED_SET else CHANGE_COST
         if isinstance(stored, Stream):
@@ -81,8 +84,8 @@ class _SizeBounds:
         elif stored is not None:
             self.removal_work += stored.size // len(stored) // _HASHED_BYTES_PER_UNIT
 
-        self.charged = range(0)
-        self.renamed = False
+        self.charged = range(0)  # the positions in `stored` whose removal has been charged
+        self.renamed = False  # whether a rename may have replaced `stored`
 
     def add(self, count: int) -> int:
         self.length += count
@@ -208,11 +211,11 @@ class Estimator:
         return target.stored_removal_work(_ranks(target.stored, step))
 
     def stream(self, step: steps.ChangeStream) -> int:
-        """It depends on the action."""
+        """The events and pending entries that the action adds, removes or searches are charged."""
         return _stream_work(self._size_bounds(EVENTS, step.name), step.action)
 
     def consume(self, step: steps.Consume) -> int:
-        """It depends on the action."""
+        """Pending entries may be searched, and one is written for each delivered event."""
         return _consume_work(self._size_bounds(EVENTS, step.name), step.action)
 
     def _size_bounds(self, kind: int, name: bytes) -> _SizeBounds:
@@ -283,7 +286,9 @@ def _trim_work(target: _SizeBounds, trim: actions.TrimRule | None) -> int:
     if trim is None:
         return 0
     count = target.stored.count_to_trim(replace(trim, limit=0)) if isinstance(target.stored, Stream) else 0
-    return target.stored_removal_work(range(min(count, len(target.charged) + trim.limit) if trim.limit else count))
+    if trim.limit:  # it applies on top of what earlier steps have trimmed
+        count = min(count, len(target.charged) + trim.limit)
+    return target.stored_removal_work(range(count))
 
 
 def _consume_work(target: _SizeBounds, request: actions.Request) -> int:
