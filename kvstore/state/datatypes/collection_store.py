@@ -87,20 +87,24 @@ class Collections:
         self._leases = leases
         self._deadlines = deadlines.others
         self._emptied_deadlines = deadlines.emptied
+
         self._table: Keyspace[Collection] = Keyspace()
         self._deleted: OrderedDict[bytes, int] = OrderedDict()
         self._generation = 0
         self._expiring: dict[int, bytes] = {}
         self._stream_leases: dict[bytes, int] = {}
         self._handouts_of: dict[bytes, dict[int, None]] = {}
+
         self.handouts: dict[int, Handout] = {}
         self.handed_out = self._handouts_of.keys()
         """The names that have hand-outs."""
         self.handout_bytes = [0] * REDIS_DATABASES
         """The size of the hand-outs of each database."""
+
         self.get = self._table.get
         self.names = self._table.keys
         self.count = self._table.count
+
         self.version = self.floor = self.digest = self.bytes = 0
         self.filled: dict[bytes, None] = {}
         self.published: list[tuple[bytes, bytes]] = []
@@ -147,6 +151,7 @@ class Collections:
             if self.get(name) is not None:
                 self._set_lease(name, self.detach(name).lease, 0)
             return
+
         self.version += 1
         collection.changed = self.version
         self._register_and_update_totals(name, collection)
@@ -160,6 +165,7 @@ class Collections:
             shrink(self._deleted)
             if collection.lease:
                 self._expiring[collection.lease] = name
+
         content = collection.content_digest() & DIGEST_MASK
         digest = _digest(name, collection.kind, collection.changed, collection.lease, len(collection), content)
         size = _NAME_OVERHEAD_BYTES + len(name) + collection.size
@@ -170,7 +176,9 @@ class Collections:
             size - collection.counted_size,
             overhead - collection.counted_overhead,
         )
-        collection.counted_digest, collection.counted_size, collection.counted_overhead = digest, size, overhead
+        collection.counted_digest = digest
+        collection.counted_size = size
+        collection.counted_overhead = overhead
 
     def _add_to_totals(self, name: bytes, digest: int, size: int = 0, overhead: int = 0) -> None:
         self.digest = (self.digest + digest) & DIGEST_MASK
@@ -225,12 +233,14 @@ class Collections:
             self._deadlines.pop(name)
         else:
             self._deadlines.put(name, deadline)
+
         collection = self.get(name)
         if collection is None:
             self._set_lease(name, self.detach_stream_lease(name), lease)
             self._add_stream_lease(name, lease)
             self.touch(name)
             return
+
         collection = self.writable(collection, name)
         self._set_lease(name, collection.lease, lease)
         collection.lease = lease
@@ -322,9 +332,9 @@ class Collections:
         The rows are read lazily through the copy-on-write iteration, which the caller must close.
         """
         self._generation += 1
-        walk = self._table.iterate_frozen()
-        return walk, _snapshot_rows(
-            walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy()
+        iteration = self._table.iterate_frozen()
+        return iteration, _snapshot_rows(
+            iteration, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy()
         )
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
@@ -340,16 +350,19 @@ class Collections:
 
 
 def _snapshot_rows(
-    walk: FrozenIteration[Collection],
+    iteration: FrozenIteration[Collection],
     deleted: list[tuple[bytes, int]],
     handouts: list[tuple[int, Handout]],
     stream_leases: dict[bytes, int],
 ) -> Iterator[tuple[Any, ...]]:
-    while not walk.done:
-        for name, collection in walk.chunk(_SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1):
+    while not iteration.done:
+        for name, collection in iteration.chunk(
+            _SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1
+        ):
             yield (_COLLECTION_ROW, name, collection.kind, collection.changed, collection.lease)
             yield from _element_rows(collection)
-    walk.close()
+    iteration.close()
+
     for name, version in deleted:
         yield (_DELETED_NAME_ROW, name, version)
     for lease, handout in handouts:
@@ -364,9 +377,11 @@ def _element_rows(collection: Collection) -> Iterator[tuple[int, bytes]]:
     for part in collection.flat():
         parts.append(part)
         size += len(part) if type(part) is bytes else 0
+        # Members alternate with their values or scores, and a row must not split such a pair.
         if len(parts) % 2 == 0 and (len(parts) >= _ROW_PARTS_MAX or size >= _ROW_BYTES_MAX):
             yield (_ELEMENTS_ROW, msgpack.packb(parts))
-            parts, size = [], 0
+            parts = []
+            size = 0
     if parts:
         yield (_ELEMENTS_ROW, msgpack.packb(parts))
 
@@ -384,14 +399,17 @@ class _Loader:
         if kind == _ELEMENTS_ROW and self._collection is not None:
             self._collection.load(msgpack.unpackb(parts[0]))
             return
+
         self.finish()
         collections = self._collections
         if kind == _COLLECTION_ROW:
             name, collection_kind, changed, lease = parts
             _check_row(type(name) is bytes and name > self._name and self._is_version(changed))
             _check_row(lease == 0 or self._is_unused_lease(lease))
-            self._name, self._collection = name, collections._new_collection(collection_kind)
-            self._collection.changed, self._collection.lease = changed, lease
+            self._name = name
+            self._collection = collections._new_collection(collection_kind)
+            self._collection.changed = changed
+            self._collection.lease = lease
         elif kind == _DELETED_NAME_ROW:
             name, version = parts
             _check_row(type(name) is bytes and self._is_version(version))

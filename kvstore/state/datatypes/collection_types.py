@@ -35,18 +35,18 @@ def _require_bytes(values: Sequence[Any]) -> Sequence[bytes]:
 
 
 def _hash_pair(first: bytes, second: bytes) -> int:
-    state = _new_hash()
-    state.update(b"%d:%b%b" % (len(first), first, second))
-    return int.from_bytes(state.digest(), "little")
+    hasher = _new_hash()
+    hasher.update(b"%d:%b%b" % (len(first), first, second))
+    return int.from_bytes(hasher.digest(), "little")
 
 
 def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
     """`sum(map(_hash_pair, firsts, seconds))`, in half the time."""
     digests = []
     for first, second in zip(firsts, seconds, strict=False):
-        state = _new_hash()
-        state.update(b"%d:%b%b" % (len(first), first, second))
-        digests.append(state.digest())
+        hasher = _new_hash()
+        hasher.update(b"%d:%b%b" % (len(first), first, second))
+        digests.append(hasher.digest())
     return sum(unpack(f"<{len(digests)}Q", b"".join(digests)))
 
 
@@ -74,12 +74,13 @@ def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *
 
     `elements` are in list order. `neighbour` is the element that was at that end before, None if the list was empty.
     """
-    long = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
-    beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
+    long_elements = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
+    beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long_elements else list(elements)
     if neighbour is not None:
         beginnings.insert(len(beginnings) if left else 0, neighbour[:_HASHED_PREFIX_BYTES])
+
     checksum = _hash_sum(beginnings, islice(beginnings, 1, None))
-    for element in long:
+    for element in long_elements:
         checksum += _hash_pair(b"", element)
     return checksum
 
@@ -254,6 +255,7 @@ class List(Collection):
             self.size = self.checksum = 0
             self.load(elements)
             return
+
         self.pop(len(self) - kept.stop, left=False)
         self.pop(kept.start, left=True)
 
@@ -272,18 +274,19 @@ class List(Collection):
             for position in reversed(positions):
                 self.delete(position)
             return
+
         old = list(self.elements)
-        kept: deque[bytes] = deque()
+        remaining: deque[bytes] = deque()
         start = 0
         for position in positions:
-            kept.extend(old[start:position])
+            remaining.extend(old[start:position])
             start = position + 1
-            left = kept[-1] if kept else None
+            left = remaining[-1] if remaining else None
             right = old[start] if start < len(old) else None
             self.checksum -= _element_checksum(left, old[position], right)
             self.size -= len(old[position]) + self._ELEMENT_BYTES
-        kept.extend(old[start:])
-        self.elements = kept
+        remaining.extend(old[start:])
+        self.elements = remaining
 
     def _checksum_at(self, position: int) -> int:
         elements = self.elements
@@ -389,8 +392,8 @@ class Hash(Scannable):
 
     def discard_all(self, members: Iterable[bytes]) -> int:
         """Remove fields. Returns how many of them existed."""
-        own = self.fields
-        removed = {field: own.pop(field) for field in members if field in own}
+        fields = self.fields
+        removed = {field: fields.pop(field) for field in members if field in fields}
         self.checksum -= _hash_sum(removed, removed.values())
         self.size -= self._ELEMENT_BYTES * len(removed) + sum(map(len, removed)) + sum(map(len, removed.values()))
         self._on_removed(list(removed))
@@ -445,21 +448,23 @@ class SortedSet(Scannable):
 
     def put_all(self, scores: Mapping[bytes, float]) -> None:
         """Set the scores of members."""
-        own = self.scores
-        replaced = {member: own[member] for member in scores if member in own}
-        own.update(scores)
+        stored = self.scores
+        replaced = {member: stored[member] for member in scores if member in stored}
+        stored.update(scores)
         added = [member for member in scores if member not in replaced]
+
         # A member that moves keeps its stored object; otherwise `scores` and `order` would each hold a copy.
         moved = self._remove_from_order(replaced) if replaced else ()
         for member in chain(moved, added):
             self.order.add((scores[member], member))
+
         self._update_size_and_checksum(list(scores), scores.values(), 1)
         self._on_added(added)
 
     def discard_all(self, members: Iterable[bytes]) -> int:
         """Remove members. Returns how many of them existed."""
-        own = self.scores
-        removed = {member: own.pop(member) for member in members if member in own}
+        stored = self.scores
+        removed = {member: stored.pop(member) for member in members if member in stored}
         self._remove_from_order(removed)
         self._on_removed(list(removed))
         return len(removed)
@@ -474,6 +479,7 @@ class SortedSet(Scannable):
         if 2 * len(ranks) > len(self):
             self._rebuild_without(ranks)
             return
+
         entries = self.slice(ranks)
         members = [member for _, member in entries]
         del self.order[ranks.start : ranks.stop]
@@ -484,9 +490,10 @@ class SortedSet(Scannable):
 
     def _rebuild_without(self, ranks: range) -> None:
         """Remove most of the members. Recomputing the checksum from those that remain is cheaper then."""
-        kept = self.order[: ranks.start] + self.order[ranks.stop :]
+        remaining = self.order[: ranks.start] + self.order[ranks.stop :]
         del self.order[ranks.start : ranks.stop]
-        self.scores = {member: score for score, member in kept}
+        self.scores = {member: score for score, member in remaining}
+
         self.size = self.checksum = 0
         self._index = None
         members = list(self.scores)

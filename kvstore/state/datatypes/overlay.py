@@ -25,19 +25,21 @@ _READ_AHEAD: Final = 64
 
 def overlay(base: Collection) -> Collection:
     """Create, in constant time, a writable view of `base` whose changes do not affect `base`."""
-    made = type(base)()
+    view = type(base)()
     for name in Collection.__slots__:
-        setattr(made, name, getattr(base, name))
-    containers = cast(Any, made)
+        setattr(view, name, getattr(base, name))
+
+    containers = cast(Any, view)
     if isinstance(base, List):
         containers.elements = _DequeOverlay(base.elements)
     elif isinstance(base, Hash):
         containers.fields = _DictOverlay(base.fields)
         containers._index = _ScanIndexOverlay(base, containers.fields)
     elif isinstance(base, SortedSet):
-        containers.scores, containers.order = _DictOverlay(base.scores), _SortedListOverlay(base.order)
+        containers.scores = _DictOverlay(base.scores)
+        containers.order = _SortedListOverlay(base.order)
         containers._index = _ScanIndexOverlay(base, containers.scores)
-    return made
+    return view
 
 
 class _DictOverlay(MutableMapping[bytes, V], Generic[V]):
@@ -88,9 +90,9 @@ class _ScanIndexOverlay:
         """No-op, like `add`."""
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        end, page = self._base.scan(cursor, count)
-        added = (member for member in self._members.added if cursor <= crc32(member) < (end or 1 << 32))
-        return end, [*filterfalse(self._members.removed.__contains__, page), *added]
+        next_cursor, page = self._base.scan(cursor, count)
+        added = (member for member in self._members.added if cursor <= crc32(member) < (next_cursor or 1 << 32))
+        return next_cursor, [*filterfalse(self._members.removed.__contains__, page), *added]
 
 
 class _DequeOverlay:
@@ -148,6 +150,7 @@ class _DequeOverlay:
             self._grow_left(stop)
         else:
             self._grow_right(len(self) - start)
+
         if stop <= len(self._left):
             return self._left, start
         return self._right, start - len(self._left) - len(self._window)
@@ -170,7 +173,9 @@ class _DequeOverlay:
         return list(self).count(element)
 
     def clear(self) -> None:
-        self._left, self._window, self._right = deque(), range(0), deque()
+        self._left = deque()
+        self._window = range(0)
+        self._right = deque()
 
 
 class _SortedListOverlay:
@@ -209,8 +214,11 @@ class _SortedListOverlay:
         The merge starts at the last base entry whose rank is at most `rank`.
         """
         base = self._base
-        low, high = min(max(rank - len(self._added), 0), len(base)), min(rank + len(self._removed) + 1, len(base))
-        position = bisect_right(range(len(base)), rank, low, high, key=lambda at: self.bisect_left(base[at])) - 1
+        # An entry's rank here differs from its position in the base by at most the added or removed entries.
+        low = min(max(rank - len(self._added), 0), len(base))
+        high = min(rank + len(self._removed) + 1, len(base))
+        position = bisect_right(range(len(base)), rank, low, high, key=lambda index: self.bisect_left(base[index])) - 1
+
         first = None if position < 0 else base[position]
         entries = merge(filterfalse(self._removed.__contains__, base.irange(first)), self._added.irange(first))
         return islice(entries, rank if first is None else rank - self.bisect_left(first), None)
@@ -227,8 +235,11 @@ class _SortedListOverlay:
     def __delitem__(self, ranks: slice) -> None:
         chosen = range(len(self))[ranks]
         if 2 * len(chosen) > len(self):
-            kept = self[: chosen.start] + self[chosen.stop :]
-            self._base, self._removed, self._added = SortedList(kept), SortedList(), SortedList()
+            remaining = self[: chosen.start] + self[chosen.stop :]
+            self._base = SortedList(remaining)
+            self._removed = SortedList()
+            self._added = SortedList()
             return
+
         for entry in self[ranks]:
             self.take(entry)

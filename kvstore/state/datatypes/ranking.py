@@ -16,29 +16,36 @@ class Ranking(_ScoredMembers):
 
     def copy(self) -> Self:
         """An independent copy, without comparing the entries again."""
-        own: Any = self
+        internals: Any = self
         copied: Any = type(self)()
-        copied._lists, copied._maxes, copied._len = list(map(list.copy, own._lists)), own._maxes.copy(), own._len
+        copied._lists = list(map(list.copy, internals._lists))
+        copied._maxes = internals._maxes.copy()
+        copied._len = internals._len
         return copied  # type: ignore[no-any-return]
 
     def take(self, entry: tuple[float, bytes]) -> bytes:
         """Remove `entry`, which must be present, and return the stored object of its member."""
-        own: Any = self
-        part = bisect_left(own._maxes, entry)
-        position = bisect_left(own._lists[part], entry)
-        member: bytes = own._lists[part][position][1]
-        own._delete(part, position)
+        internals: Any = self
+        sublist = bisect_left(internals._maxes, entry)
+        position = bisect_left(internals._lists[sublist], entry)
+        member: bytes = internals._lists[sublist][position][1]
+        internals._delete(sublist, position)
         return member
 
     def __delitem__(self, ranks: int | slice) -> None:
-        own: Any = self
+        internals: Any = self
         chosen = range(len(self))[ranks]
-        if isinstance(chosen, int) or chosen.step != 1 or len(chosen) < own._load:
+        if isinstance(chosen, int) or chosen.step != 1 or len(chosen) < internals._load:
             super().__delitem__(ranks)
             return
-        (first, start), (last, end) = own._pos(chosen[0]), own._pos(chosen[-1])
-        kept = [part for part in (own._lists[first][:start], own._lists[last][end + 1 :]) if part]
-        own._lists[first : last + 1] = kept
-        own._maxes[first : last + 1] = [part[-1] for part in kept]
-        own._len -= len(chosen)
-        own._index.clear()
+
+        (first, start), (last, end) = internals._pos(chosen[0]), internals._pos(chosen[-1])
+
+        # Of the sublists from `first` to `last`, only the head of the first and the tail of the last remain.
+        remainders = [
+            sublist for sublist in (internals._lists[first][:start], internals._lists[last][end + 1 :]) if sublist
+        ]
+        internals._lists[first : last + 1] = remainders
+        internals._maxes[first : last + 1] = [sublist[-1] for sublist in remainders]
+        internals._len -= len(chosen)
+        internals._index.clear()

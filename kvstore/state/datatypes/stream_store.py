@@ -241,6 +241,7 @@ class Streams:
             return _NO_GROUP
         if request.consumer not in group.consumers and not _make_room_for_consumer(group, context):
             return _bound_reached("stream_consumers_max")
+
         match request:
             case actions.ReadNew():
                 self.appended.add(name)  # wakes the next consumer for any remaining events
@@ -253,16 +254,17 @@ class Streams:
                 result = _claim_idle_events(context, stream, group, request)
             case _:
                 assert_never(request)
+
         self._on_group_changed(name, group)
         return result
 
     def rename(self, context: StreamContext, source: bytes, target: bytes) -> None:
         """Move a stream to an unused name. The stream is rebuilt, because its hashes include its name."""
         copied = _copy_stream(target, self._streams[source])
-        add = self.loader()
+        add_row = self.loader()
         self._remove(context, source)
         for row in _flatten_rows([copied]):
-            add(row)
+            add_row(row)
         self.appended.add(target)
 
     def adopt(self, name: bytes, stream: Stream) -> None:
@@ -287,11 +289,12 @@ class Streams:
 
     def _refusal_of_events(self, context: StreamContext, added: Mapping[bytes, list[int]]) -> OpResult | None:
         """Like `refusal`, for new events. `added` has their sizes, by stream."""
-        new = sum(name not in self._streams for name in added)
-        if new and len(self._streams) + new > stream_bound(context.settings, "streams_max"):
+        new_streams = sum(name not in self._streams for name in added)
+        if new_streams and len(self._streams) + new_streams > stream_bound(context.settings, "streams_max"):
             return _bound_reached("streams_max")
         if self.bytes + sum(map(sum, added.values())) > stream_bound(context.settings, "streams_bytes_max"):
             return _bound_reached("streams_bytes_max")
+
         for name, sizes in added.items():
             stream = self._streams.get(name)
             if stream is None:
@@ -308,9 +311,10 @@ class Streams:
         stream = self._streams.get(name)
         if stream is None and action.must_exist:
             return OpResult(NOT_FOUND, 0, 0)
-        event = _next_id(FIRST_ID if stream is None else stream.last_id, action.id, context.now_ms)
-        if event is None:
+        new_id = _next_id(FIRST_ID if stream is None else stream.last_id, action.id, context.now_ms)
+        if new_id is None:
             return _ID_TOO_LOW
+
         size = len(action.event) + EVENT_BYTES
         if stream is not None and 0 < stream.bounds.bytes < size:
             return OpResult(TOO_LARGE, 0, size)
@@ -322,15 +326,16 @@ class Streams:
         stream = self._get_or_create(context, name)
         if stream is None:
             return _bound_reached("streams_max")
+
         if excess:
             self._drop(name, stream, excess)
-        self._add_bytes(name, stream.append(event, context.revision, action.event))
+        self._add_bytes(name, stream.append(new_id, context.revision, action.event))
         stream.added += 1
         self._changed.add(name)
         self.appended.add(name)
         if action.trim is not None:
             self._drop(name, stream, stream.count_to_trim(action.trim))
-        return OpResult(APPLIED, context.revision, 0, event)
+        return OpResult(APPLIED, context.revision, 0, new_id)
 
     def _get_or_create(self, context: StreamContext, name: bytes) -> Stream | None:
         """The stream of that name, created if it is absent; None if there are too many."""
@@ -375,6 +380,7 @@ class Streams:
         stream = self._streams.get(name)
         if stream is None:
             return OpResult(APPLIED, context.revision, 0)
+
         freed = stream.delete(action.ids)
         if freed:
             self._add_bytes(name, -sum(freed.values()))
@@ -387,11 +393,13 @@ class Streams:
         stream = self._streams.pop(name, None)
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
+
         self._add_bytes(name, -stream.bytes)
         self._databases.add_overhead(name, -stream.overhead_bytes)
         self._age_bounded.discard(name)
         self._changed.discard(name)
         self._digest = (self._digest - self._digests.pop(name, 0)) & DIGEST_MASK
+
         for table in (self._streams, self._age_bounded, self._changed, self._digests):
             shrink(table)
         self.appended.add(name)  # wakes its blocked readers
@@ -401,6 +409,7 @@ class Streams:
         stream = self._get_or_create(context, name)
         if stream is None:
             return _bound_reached("streams_max")
+
         stream.bounds = Bounds(action.events, action.size, action.ms, action.discard)
         if action.ms:
             self._age_bounded.add(name)
@@ -419,6 +428,7 @@ class Streams:
             return OpResult(GROUP_EXISTS, 0, 0)
         if _at_bound(stream.groups, context, "stream_groups_max"):
             return _bound_reached("stream_groups_max")
+
         stream.groups[action.group] = Group(name, action.group, action.after or stream.last_id, action.read)
         self._on_group_changed(name, stream.groups[action.group])
         return OpResult(APPLIED, context.revision, 0)
@@ -430,6 +440,7 @@ class Streams:
         group = stream.groups.get(action.group)
         if group is None:
             return _NO_GROUP
+
         group.last_id = action.after or stream.last_id
         group.read = action.read
         self.appended.add(name)
@@ -440,6 +451,7 @@ class Streams:
         stream = self._streams.get(name)
         if stream is None:
             return _NO_STREAM
+
         removed = stream.groups.pop(action.group, None)
         if removed is not None:
             shrink(stream.groups)
@@ -468,6 +480,7 @@ class Streams:
             return OpResult(APPLIED, context.revision, 0)
         if not _make_room_for_consumer(group, context):
             return _bound_reached("stream_consumers_max")
+
         group.consumer(action.consumer, context.now_ms)
         self._on_group_changed(name, group)
         return OpResult(APPLIED, context.revision, 1)
@@ -561,6 +574,7 @@ class _Loader:
     def _add_stream(self, name: bytes, last_id: bytes, deleted_id: bytes, added: int, bounds: Any) -> None:
         _check_row(type(name) is bytes and name > self._name)
         _check_row(_is_id(last_id) and _is_id(deleted_id) and added >= 0)
+
         self._name = name
         self._stream = stream = self._streams._create(name)
         stream.last_id = last_id
@@ -649,6 +663,7 @@ def _make_room_for_consumer(group: Group, context: StreamContext) -> bool:
         return True
     if context.settings.get(FEATURE_LEVEL, 1) < CONSUMER_EVICTION:
         return False
+
     idle = sorted((consumer.seen_ms, name) for name, consumer in group.consumers.items() if not consumer.pending)
     for _, name in idle[:_CONSUMERS_EVICTED_AT_ONCE_MAX]:
         group.delete_consumer(name)
@@ -666,6 +681,7 @@ def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
     """
     if len(wanted) == _ID_BYTES:
         return wanted if wanted > last_id else None
+
     ms = int.from_bytes(wanted, "big") if wanted else now_ms
     last_ms, sequence = id_parts(last_id)
     if ms > last_ms:
@@ -686,9 +702,11 @@ def _consume_new(context: StreamContext, stream: Stream, group: Group, request: 
     room = stream_bound(context.settings, "stream_pending_max") - len(group.pending)
     if room <= 0 and not request.no_ack:
         return _bound_reached("stream_pending_max")
+
     start = id_after(group.last_id)
     count = request.count if request.no_ack else min(request.count, room)
     events = list(stream.packed_events(start, count, request.bytes_max)) if start is not None else []
+
     for event, _, _ in events:
         if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
@@ -697,6 +715,7 @@ def _consume_new(context: StreamContext, stream: Stream, group: Group, request: 
         group.last_id = event
         if not request.no_ack:
             group.assign(event, request.consumer, context.now_ms, 1)
+
     if events:
         consumer.active_ms = context.now_ms
     return OpResult(APPLIED, context.revision, len(events), pack_delivered(events))
@@ -722,11 +741,13 @@ def _claim_events(context: StreamContext, stream: Stream, group: Group, request:
     group.last_id = max(group.last_id, options.last_id)
     delivered_ms = options.delivered_ms if options.delivered_ms >= 0 else context.now_ms - options.idle_ms
     delivered_ms = min(max(delivered_ms, 0), context.now_ms)
+
     delivery = _Delivery(stream, request.bytes_max, ids_only=options.ids_only)
     for event in request.ids:
         if event not in stream:  # it was deleted or trimmed
             group.unassign(event)
             continue
+
         if event in group.pending:
             _, last_delivered_ms, times = group.pending[event]
             if context.now_ms - last_delivered_ms < request.idle_ms:
@@ -735,12 +756,14 @@ def _claim_events(context: StreamContext, stream: Stream, group: Group, request:
             times = 1
         else:
             continue
+
         if options.times >= 0:
             times = options.times
         elif not options.ids_only:  # as in Redis, JUSTID does not count as a delivery
             times += 1
         if not delivery.add(event, times):
             break
+
         consumer = group.consumer(request.consumer, context.now_ms)
         group.assign(event, request.consumer, delivered_ms, times)
         consumer.active_ms = context.now_ms
@@ -754,9 +777,11 @@ def _claim_idle_events(context: StreamContext, stream: Stream, group: Group, req
     scanned_max = _SCANNED_PER_CLAIM_MAX * request.count
     # A copy, because the loop changes the group. It has one more event, at which the next scan begins.
     candidates = list(islice(group.pending.irange(request.start), scanned_max + 1))
+
     for scanned, event in enumerate(candidates):
         if scanned == scanned_max or len(delivery.events) + len(removed) == request.count:
             return delivery.result(context, event, removed)
+
         _, delivered_ms, times = group.pending[event]
         if event not in stream:
             group.unassign(event)
@@ -786,6 +811,7 @@ class _Delivery:
         if self._ids_only:
             self.add_id(event, times)
             return True
+
         ((_, revision, packed),) = self._stream.packed_events(event, 1, 0)
         self._room -= len(packed)
         if self._room < 0 and self.events:

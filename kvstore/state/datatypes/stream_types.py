@@ -144,13 +144,14 @@ class Group:
 
     def unassign(self, event: EventId) -> bool:
         """Remove `event` from the pending list. False if it was not pending."""
-        had: PendingEntry | None = self.pending.pop(event, None)
-        if had is None:
+        entry: PendingEntry | None = self.pending.pop(event, None)
+        if entry is None:
             return False
-        self.consumers[had[0]].pending.remove(event)
+
+        self.consumers[entry[0]].pending.remove(event)
         shrink(self.pending)
         self.memory_bytes -= PENDING_EVENT_BYTES
-        self.digest = (self.digest - self._hash(event, had)) & DIGEST_MASK
+        self.digest = (self.digest - self._hash(event, entry)) & DIGEST_MASK
         return True
 
     def cap_times_at(self, now_ms: int) -> None:
@@ -158,8 +159,10 @@ class Group:
         for event, (consumer, ms, times) in list(self.pending.items()):
             if ms > now_ms:
                 self.assign(event, consumer, now_ms, times)
-        for each in self.consumers.values():
-            each.seen_ms, each.active_ms = min(each.seen_ms, now_ms), min(each.active_ms, now_ms)
+
+        for member in self.consumers.values():
+            member.seen_ms = min(member.seen_ms, now_ms)
+            member.active_ms = min(member.active_ms, now_ms)
 
     def needs(self, event: EventId) -> bool:
         """Whether the group has yet to acknowledge `event`."""
@@ -171,9 +174,9 @@ class Group:
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
     def _hash(self, event: EventId, pending: PendingEntry) -> int:
-        state = self._hashes.copy()
-        state.update(b"%b%d %d " % (event, pending[1], pending[2]) + pending[0])
-        return int.from_bytes(state.digest(), "big")
+        hasher = self._hashes.copy()
+        hasher.update(b"%b%d %d " % (event, pending[1], pending[2]) + pending[0])
+        return int.from_bytes(hasher.digest(), "big")
 
 
 class Stream:
@@ -227,7 +230,8 @@ class Stream:
     def without_groups(self) -> "Stream":
         """A copy of everything but the groups."""
         copied = copy(self)
-        copied._events, copied.groups = self._events.copy(), {}
+        copied._events = self._events.copy()
+        copied.groups = {}
         return copied
 
     @property
@@ -237,8 +241,8 @@ class Stream:
 
     def get(self, event: EventId) -> Event | None:
         """The event with this id, or None."""
-        place = self._position_of(event)
-        return None if place is None else event_of(self._events[place])
+        position = self._position_of(event)
+        return None if position is None else event_of(self._events[position])
 
     def at(self, index: int) -> Event:
         """The event at position `index`, counted from the oldest."""
@@ -281,7 +285,9 @@ class Stream:
             return self.added
         if event > self.last_id:
             return UNKNOWN
+
         first = self.first_id
+        # Counting back from the stream's length is exact only if no event was deleted from its middle.
         if self.deleted_id == FIRST_ID or self.deleted_id < first:
             if event < first:
                 return self.added - len(self)
@@ -300,10 +306,11 @@ class Stream:
 
     def append(self, event: EventId, revision: int, packed: bytes) -> int:
         """Append an event whose id is above all others. Returns its accounted size in bytes."""
-        state = self._hashes.copy()
-        state.update(event + revision.to_bytes(8, "big"))
-        state.update(packed)
-        digest = state.digest()
+        hasher = self._hashes.copy()
+        hasher.update(event + revision.to_bytes(8, "big"))
+        hasher.update(packed)
+        digest = hasher.digest()
+
         self._events.append(b"".join((event, digest, revision.to_bytes(8, "big"), packed)))
         self.digest = (self.digest + int.from_bytes(digest, "big")) & DIGEST_MASK
         self.last_id = event
@@ -317,6 +324,7 @@ class Stream:
         freed = 0
         for record in self._events[self._first : end]:
             freed += self._subtract_from_totals(record)
+
         self._events[self._first : end] = [b""] * count
         self._first = end
         self._free_slots()
@@ -330,12 +338,13 @@ class Stream:
 
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
         """Remove the events with the given ids. Returns {id: bytes freed} for the events that existed."""
-        places = {event: place for event in events if (place := self._position_of(event)) is not None}
-        freed = {event: self._subtract_from_totals(self._events[place]) for event, place in places.items()}
-        if places:
-            self.deleted_id, ordered = max(self.deleted_id, *places), sorted(places.values())
+        positions = {event: position for event in events if (position := self._position_of(event)) is not None}
+        freed = {event: self._subtract_from_totals(self._events[position]) for event, position in positions.items()}
+        if positions:
+            self.deleted_id = max(self.deleted_id, *positions)
+            ordered = sorted(positions.values())
             # One assignment, because each moves all later events.
-            between = (self._events[place + 1 : following] for place, following in pairwise(ordered))
+            between = (self._events[position + 1 : following] for position, following in pairwise(ordered))
             self._events[ordered[0] : ordered[-1] + 1] = list(chain.from_iterable(between))
             self._free_slots()
         return freed
@@ -352,29 +361,30 @@ class Stream:
         None if they cannot fit, for example because a consumer group has yet to acknowledge one of the old events.
         """
         bounds = self.bounds
-        over = len(self) + count - bounds.events if bounds.events else 0
-        over_bytes = self.bytes + size - bounds.bytes if bounds.bytes else 0
-        if over <= 0 and over_bytes <= 0:
+        excess_events = len(self) + count - bounds.events if bounds.events else 0
+        excess_bytes = self.bytes + size - bounds.bytes if bounds.bytes else 0
+        if excess_events <= 0 and excess_bytes <= 0:
             return 0
-        needed = self._lowest_needed_id()
+
+        lowest_needed_id = self._lowest_needed_id()
         dropped = 0
         for record in map(self._events.__getitem__, range(self._first, len(self._events))):
-            if dropped >= over and over_bytes <= 0:
+            if dropped >= excess_events and excess_bytes <= 0:
                 break
-            if record >= needed:
+            if record >= lowest_needed_id:
                 return None
             dropped += 1
-            over_bytes -= len(record) - _HEAD_BYTES + EVENT_BYTES
-        return dropped if dropped >= over and over_bytes <= 0 else None
+            excess_bytes -= len(record) - _HEAD_BYTES + EVENT_BYTES
+        return dropped if dropped >= excess_events and excess_bytes <= 0 else None
 
     def expired_count(self, now_ms: int) -> int:
         """How many events at the start of the stream are past its age limit and are needed by no consumer group."""
         if not self.bounds.ms or not len(self):
             return 0
-        oldest = event_id(max(now_ms - self.bounds.ms, 0), 0)
-        if self._events[self._first] >= oldest:
+        cutoff_id = event_id(max(now_ms - self.bounds.ms, 0), 0)
+        if self._events[self._first] >= cutoff_id:
             return 0
-        return self._position_from(min(oldest, self._lowest_needed_id())) - self._first
+        return self._position_from(min(cutoff_id, self._lowest_needed_id())) - self._first
 
     def count_to_trim(self, trim: stream_actions.TrimRule) -> int:
         """The number of oldest events that `trim` removes."""
@@ -419,26 +429,27 @@ class Stream:
         return len(self._events) if following is None else self._position_from(following)
 
     def _position_of(self, event: EventId) -> int | None:
-        place = self._position_from(event)
-        return place if place < len(self._events) and self._events[place][_ID_SLICE] == event else None
+        position = self._position_from(event)
+        return position if position < len(self._events) and self._events[position][_ID_SLICE] == event else None
 
     def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
     ) -> Iterator[bytes]:
         """Like `range`, but yields the stored records, which `event_of` decodes."""
-        places = range(self._position_from(start), self._position_after(end))
-        first = True
-        for place in islice(reversed(places) if reverse else places, limit):
-            record = self._events[place]
+        positions = range(self._position_from(start), self._position_after(end))
+        is_first = True
+        for position in islice(reversed(positions) if reverse else positions, limit):
+            record = self._events[position]
             bytes_max -= len(record)
-            if bytes_max < 0 and not first:
+            if bytes_max < 0 and not is_first:
                 return
-            first = False
+            is_first = False
             yield record
 
     def copy_records(self, start: EventId, end: EventId, limit: int, *, reverse: bool = False) -> list[bytes]:
         """Like `records` without a bound on bytes, and much faster for many events."""
-        begin, stop = self._position_from(start), self._position_after(end)
+        begin = self._position_from(start)
+        stop = self._position_after(end)
         if reverse:
             return self._events[max(begin, stop - limit) : stop][::-1]
         return self._events[begin : min(stop, begin + limit)]
@@ -472,7 +483,7 @@ def event_of(record: bytes) -> Event:
 
 def seeded_hasher(*names: bytes) -> blake2b:
     """A BLAKE2b object that has already hashed `names`. Callers copy it for each item that they hash."""
-    state = blake2b(digest_size=8)
+    hasher = blake2b(digest_size=8)
     for name in names:
-        state.update(b"%d:" % len(name) + name)
-    return state
+        hasher.update(b"%d:" % len(name) + name)
+    return hasher

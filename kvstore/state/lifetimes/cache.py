@@ -40,10 +40,12 @@ class Cache:
         self.prefix = database_prefix(database)
         self.policy = policy
         self.is_upgrading = is_upgrading
+
         self.clock = self.spared_bytes = 0
         self.evictable: DeadlineIndex[bytes] = DeadlineIndex(b"evictable")
         self.spared: DeadlineIndex[bytes] = DeadlineIndex(b"spared")
         self.unpinned_locks: DeadlineIndex[bytes] = DeadlineIndex(b"unpinned")
+
         self.scan_from: bytes | None = self.prefix
         self.protected: tuple[bytes, ...] | None = None
         """The protected prefixes that overlap the database. Computed on demand, and not in snapshots."""
@@ -63,7 +65,8 @@ class Cache:
 
     def rescan(self) -> None:
         """Have all keys classified again."""
-        self.scan_from, self.protected = self.prefix, None
+        self.scan_from = self.prefix
+        self.protected = None
 
     def overlaps(self, prefix: bytes) -> bool:
         """Whether a key of this database can begin with `prefix`."""
@@ -106,10 +109,12 @@ class Cache:
         policy, is_upgrading, clock, scan_from = header
         if not (0 < database < limits.REDIS_DATABASES and policy in (EVICT_VOLATILE, EVICT_ANY) and _is_value(clock)):
             raise ValueError("a malformed cache")
+
         cache = cls(database, policy, is_upgrading=bool(is_upgrading))
         if scan_from is not None and not (type(scan_from) is bytes and scan_from.startswith(cache.prefix)):
             raise ValueError("a malformed position in a cache")
-        cache.clock, cache.scan_from = clock, scan_from
+        cache.clock = clock
+        cache.scan_from = scan_from
         return cache
 
     def rows(self) -> Iterator[tuple[int, int, bytes]]:

@@ -50,14 +50,17 @@ class DeadlineIndex(Generic[N]):
         self.counts[deadline >> DATABASE_SHIFT] += 1
         self._deadlines[name] = deadline
         self.digest = (self.digest + self._hash(name, deadline)) & DIGEST_MASK
+
         if not self._chunks:
             self._chunks.append((array("q"), []))
             self._last.append((deadline, name))
         if (deadline, name) >= self._last[-1]:  # the usual case, and the only one while a snapshot is loaded
-            chunk, position = len(self._chunks) - 1, len(self._chunks[-1][1])
+            chunk = len(self._chunks) - 1
+            position = len(self._chunks[-1][1])
             self._last[chunk] = (deadline, name)
         else:
             chunk, position = self._locate(name, deadline)
+
         deadlines, names = self._chunks[chunk]
         deadlines.insert(position, deadline)
         names.insert(position, name)
@@ -78,10 +81,12 @@ class DeadlineIndex(Generic[N]):
         """Take an entry out of the order, the counts and the digest. Returns the stored object that equals `name`."""
         self.counts[deadline >> DATABASE_SHIFT] -= 1
         self.digest = (self.digest - self._hash(name, deadline)) & DIGEST_MASK
+
         chunk, position = self._locate(name, deadline)
         deadlines, names = self._chunks[chunk]
         del deadlines[position]
         stored_name = names.pop(position)
+
         if deadlines.__sizeof__() > 2 * names.__sizeof__():  # unlike a list, an array keeps its room
             self._chunks[chunk] = (deadlines[:], names)
         if not names:
@@ -111,7 +116,8 @@ class DeadlineIndex(Generic[N]):
         """Every `stride`th of the deadlines in [start, end)."""
         skip = stride // 2
         for deadlines, _ in self._chunks[bisect_left(self._last, (start,)) : bisect_left(self._last, (end,)) + 1]:
-            first, stop = bisect_left(deadlines, start) + skip, bisect_left(deadlines, end)
+            first = bisect_left(deadlines, start) + skip
+            stop = bisect_left(deadlines, end)
             yield from deadlines[first:stop:stride]
             skip = (first - stop) % stride
 

@@ -112,10 +112,12 @@ class Deadlines:
         self._subtract_downtime_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
         self._ended: dict[int, _EndedEpoch] = {}
+
         self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
         self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
         self.emptied: DeadlineIndex[bytes] = DeadlineIndex(b"emptied")
         self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
+
         self.earliest_ms = 0
         self.credits = self.expired_total = self.evicted_total = 0
 
@@ -146,11 +148,13 @@ class Deadlines:
 
     def advance(self, reading: ClockReading, term: int, log_ms: int, drift_ms_max: int) -> None:
         """Advance the expiry clock to `reading`, which comes from a log entry of `term` with the log time `log_ms`."""
-        self.running, self.clock_term = True, term
+        self.running = True
+        self.clock_term = term
         self.clock_ms = max(self.clock_ms, min(reading.ms, _MS_MAX))
         if reading.resumed and term != self.resumed_term:
             self.resumed_term = term
             self._end_epoch()
+
         self._offset_ms = log_ms - self.clock_ms
         if 0 < self._subtract_downtime_at_ms <= self.clock_ms:
             # Each of the two wall clocks may be off by the allowed drift.
@@ -225,9 +229,10 @@ class Deadlines:
         return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED_BIT)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
+        # Stored deadlines are in the order of time only within a group: one database, pin and epoch.
         indexes = (self.strings, self.others)
         return merge(
-            *(self._keys_in_group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS))
+            *(self._keys_in_group(index, group) for index in indexes for group in index.groups(start, end, _MS_BITS))
         )
 
     def _keys_in_group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[ExpiringKey]:
@@ -243,7 +248,7 @@ class Deadlines:
 
     def header(self) -> list[Any]:
         """The fields for a snapshot's header: the expiry clock, its past downtimes, and the number of deadlines."""
-        ended = tuple((epoch, *each) for epoch, each in self._ended.items())
+        ended = tuple((epoch, *ended_epoch) for epoch, ended_epoch in self._ended.items())
         clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms]
         return [*clock, self._epoch, ended, self.first_lease, len(self)]
 
@@ -252,6 +257,7 @@ class Deadlines:
         self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms = header[:4]
         self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
+
         counts = (
             self.clock_ms,
             self.resumed_term,
@@ -259,7 +265,11 @@ class Deadlines:
             self._epoch,
             *(n for e in ended for n in e[:2]),
         )
-        offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
+        offsets = (
+            self._offset_ms,
+            self.first_lease,
+            *(ended_epoch.base_ms or 0 for ended_epoch in self._ended.values()),
+        )
         if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
             raise ValueError("a malformed expiry clock")
         if max([self._epoch, *self._ended]) > _EPOCH_MAX or self._epoch in self._ended:

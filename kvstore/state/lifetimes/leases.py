@@ -90,6 +90,7 @@ class Leases:
         self.next_id += 1
         self.size_bytes += self.memory_bytes_of(lease)
         self._ttls[lease] = ttl_ms
+
         if own:
             self._own.add(lease)
         if owner is not None:
@@ -141,11 +142,13 @@ class Leases:
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         lease, ttl_ms, *extra = row
-        own, has_owner = extra == [1], len(extra) == 1 and is_name(extra[0])
+        own = extra == [1]
+        has_owner = len(extra) == 1 and is_name(extra[0])
         if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or (extra and not own and not has_owner):
             raise ValueError("a lease is malformed")
         if not next(reversed(self._ttls), 0) < lease < self.next_id:
             raise ValueError("a lease is out of order, or its id was never issued")
+
         self.size_bytes += self.memory_bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:

@@ -70,6 +70,7 @@ class History:
             # A tombstone of this revision has already been dropped.
             self.set_aside.append((revision, key, after, before, prior))
             return
+
         self._changes.append((revision, key, after, before, prior))
         # Only the old record counts: the new one is live data until it is replaced.
         size = _CHANGE_OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
@@ -95,9 +96,11 @@ class History:
         if revision > self.revision_before_entry:
             begin = bisect_right(self._changes, self.revision_before_entry, lo=self._first, key=_revision_of_change)
             self.set_aside += self._changes[begin:end]
+
         self._bytes -= sum(self._sizes[self._first : end])
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end
+
         # Trim in batches, because each trim moves all remaining changes.
         if 8 * end > len(self._changes):
             del self._changes[:end], self._sizes[:end]
@@ -124,26 +127,29 @@ class History:
         binary search skips writes at level ONE, because their stamps can be out of order.
         """
         changes = self._changes
-        low, high = self._first, len(changes)
+        low = self._first
+        high = len(changes)
         while low < high:
-            middle = place = (low + high) // 2
-            while place < high and ((stamp := stamp_of_change(changes[place])) is None or stamp[3]):
-                place += 1
-            if place < high and stamp is not None and stamp[0] <= ms:
-                low = place + 1
+            middle = position = (low + high) // 2
+            while position < high and ((stamp := stamp_of_change(changes[position])) is None or stamp[3]):
+                position += 1
+            if position < high and stamp is not None and stamp[0] <= ms:
+                low = position + 1
             else:
                 high = middle
-        for place in range(low, len(changes)):
-            if (stamp := stamp_of_change(changes[place])) is not None:
+
+        # The changes that the search has skipped may be early enough too.
+        for position in range(low, len(changes)):
+            if (stamp := stamp_of_change(changes[position])) is not None:
                 if stamp[0] > ms:
                     break
-                low = place + 1
+                low = position + 1
         return None if low == self._first else changes[low - 1][0]
 
     def at(self, key: bytes, revision: int) -> RawChange:
         """The change of `key` at `revision`, which must exist."""
-        place = bisect_left(self._changes, (revision, key), lo=self._first)
-        change = self._changes[place]
+        position = bisect_left(self._changes, (revision, key), lo=self._first)
+        change = self._changes[position]
         assert change[:2] == (revision, key)
         return change
 

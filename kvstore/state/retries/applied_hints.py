@@ -77,15 +77,15 @@ class _ResultRuns:
         self.revisions.append(revision)
 
     def find(self, sequence: int) -> OpResult | None:
-        place = bisect_right(self.starts, sequence) - 1
-        if place < 0:
+        run = bisect_right(self.starts, sequence) - 1
+        if run < 0:
             return None  # its run has been dropped
-        offset = sequence - self.starts[place]
-        if offset >= self.counts[place]:
+        offset = sequence - self.starts[run]
+        if offset >= self.counts[run]:
             return None
 
-        status = self.statuses[place]
-        revision = self.revisions[place] + offset if status == APPLIED else 0
+        status = self.statuses[run]
+        revision = self.revisions[run] + offset if status == APPLIED else 0
         return OpResult(status, revision, 0)
 
     def count_superseded(self, first_sequence: int) -> int:
@@ -138,9 +138,9 @@ class _NodeHintResults:
 
             if status not in _HINT_RESULT_STATUSES:
                 status = IDEMPOTENCY_CONFLICT  # O6
-            before = len(runs.starts)
+            old_run_count = len(runs.starts)
             runs.add(self.mark, status, revision)
-            self.count += len(runs.starts) - before
+            self.count += len(runs.starts) - old_run_count
             self._trim(runs_max)
             next_revision = revision + 1 if status == APPLIED and runs.starts else None
 
@@ -195,8 +195,8 @@ class AppliedHints:
 
     def hint_progress(self, node: str) -> tuple[int, int]:
         """(current epoch, sequence number of the last applied hint) of `node`; (0, 0) if it has none."""
-        known = self._nodes.get(node)
-        return (0, 0) if known is None else (known.epoch, known.mark)
+        progress = self._nodes.get(node)
+        return (0, 0) if progress is None else (progress.epoch, progress.mark)
 
     def admit(self, origin: Origin, settings: Mapping[str, int]) -> OpResult | int:
         """Check the position of a batch of hints (writes at level ONE) against the hints already applied (O2, O3).
@@ -204,41 +204,41 @@ class AppliedHints:
         Returns the number of duplicates at the start of the batch. If the batch leaves a gap or is from the wrong
         epoch, returns the `OpResult` that rejects the whole batch.
         """
-        known = self._nodes.get(origin.node)
-        if known is None or known.epoch != origin.epoch:
-            current_epoch = 0 if known is None else known.epoch
+        progress = self._nodes.get(origin.node)
+        if progress is None or progress.epoch != origin.epoch:
+            current_epoch = 0 if progress is None else progress.epoch
             if origin.previous_epoch != current_epoch:
                 return OpResult(WRONG_EPOCH, 0, 0)  # it may be a delayed batch that was applied before (O3)
             if origin.first_sequence > 1:
                 return OpResult(GAP, 0, 0)
-            known = self._begin_epoch(origin, settings)
+            progress = self._begin_epoch(origin, settings)
         self._nodes.move_to_end(origin.node)
 
-        duplicates = known.mark + 1 - origin.first_sequence
+        duplicates = progress.mark + 1 - origin.first_sequence
         if duplicates < 0:
-            return OpResult(GAP, known.mark, 0)  # the sender resends from the mark (O2)
+            return OpResult(GAP, progress.mark, 0)  # the sender resends from the mark (O2)
         return duplicates
 
     def _begin_epoch(self, origin: Origin, settings: Mapping[str, int]) -> _NodeHintResults:
-        known = self._nodes.get(origin.node)
-        if known is None:
+        progress = self._nodes.get(origin.node)
+        if progress is None:
             while len(self._nodes) >= settings[ORIGINS_MAX]:
                 self._nodes.popitem(last=False)  # O5
-            known = _NodeHintResults(origin.epoch, 0)
-            self._nodes[origin.node] = known
-        elif not known.runs[known.epoch].starts:
+            progress = _NodeHintResults(origin.epoch, 0)
+            self._nodes[origin.node] = progress
+        elif not progress.runs[progress.epoch].starts:
             # A snapshot does not show an epoch without results, so it must not push out another one here either.
-            known.drop(known.epoch)
+            progress.drop(progress.epoch)
 
         # An epoch that reappears becomes the newest.
-        known.drop(origin.epoch)
-        known.epoch = origin.epoch
-        known.mark = 0
-        known.runs[origin.epoch] = _ResultRuns()
+        progress.drop(origin.epoch)
+        progress.epoch = origin.epoch
+        progress.mark = 0
+        progress.runs[origin.epoch] = _ResultRuns()
 
-        while len(known.runs) > _HINT_EPOCHS_KEPT:
-            known.drop(next(iter(known.runs)))
-        return known
+        while len(progress.runs) > _HINT_EPOCHS_KEPT:
+            progress.drop(next(iter(progress.runs)))
+        return progress
 
     def record(self, node: str, results: Iterable[OpResult], settings: Mapping[str, int]) -> None:
         """Record the results of the next hints of `node`."""
@@ -246,17 +246,17 @@ class AppliedHints:
 
     def node_of_epoch(self, epoch: int) -> str | None:
         """The node that has drawn `epoch` (O1); None if that epoch is not stored."""
-        return next((node for node, known in self._nodes.items() if epoch in known.runs), None)
+        return next((node for node, progress in self._nodes.items() if epoch in progress.runs), None)
 
     def last_sequence(self, node: str, epoch: int) -> int | None:
         """The sequence number of the last hint of `node` applied in `epoch`; None if that epoch is not stored."""
-        known = self._nodes.get(node)
-        if known is None:
+        progress = self._nodes.get(node)
+        if progress is None:
             return None
-        if known.epoch == epoch:
-            return known.mark
+        if progress.epoch == epoch:
+            return progress.mark
 
-        runs = known.runs.get(epoch)
+        runs = progress.runs.get(epoch)
         if runs is None or not runs.starts:
             return None
         return runs.starts[-1] + runs.counts[-1] - 1
@@ -267,13 +267,13 @@ class AppliedHints:
         The hints of earlier epochs were applied, but their results have expired. If a later epoch is not stored, its
         hints were never applied.
         """
-        known = self._nodes.get(node)
-        return 0 if known is None else next(iter(known.runs))
+        progress = self._nodes.get(node)
+        return 0 if progress is None else next(iter(progress.runs))
 
     def result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
         """The result of a hint; None if it is not applied yet, or has expired (O4)."""
-        known = self._nodes.get(node)
-        runs = None if known is None else known.runs.get(epoch)
+        progress = self._nodes.get(node)
+        runs = None if progress is None else progress.runs.get(epoch)
         return None if runs is None else runs.find(sequence)
 
     def count_superseded(self, node: str, first_epoch: int, first_sequence: int) -> int:

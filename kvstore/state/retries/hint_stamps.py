@@ -58,9 +58,9 @@ class HintStamps:
 
     def lower(self, name: bytes, stamp: RawStamp) -> None:
         """Record that the hint `name` has a copy with `stamp`."""
-        key_hash, known = self._by_name[name]
-        if stamp < known:
-            self._by_key[key_hash].remove(known)
+        key_hash, old_stamp = self._by_name[name]
+        if stamp < old_stamp:
+            self._by_key[key_hash].remove(old_stamp)
             self._insert(key_hash, stamp)
             self._by_name[name] = key_hash, stamp
 

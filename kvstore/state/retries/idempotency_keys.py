@@ -107,19 +107,19 @@ class IdempotencyKeys:
         return self._results[self._order[self._first]][_STORED_AT]
 
     def _drop_stored_until(self, until_ms: int) -> None:
-        for place in range(self._first, len(self._order)):
-            key = self._order[place]
-            kept = self._results[key]
-            if kept[_STORED_AT] > until_ms:
+        for position in range(self._first, len(self._order)):
+            key = self._order[position]
+            stored = self._results[key]
+            if stored[_STORED_AT] > until_ms:
                 return
 
             del self._results[key]
-            self._order[place] = b""  # frees the key before the list is shortened
-            self._first = place + 1
+            self._order[position] = b""  # frees the key before the list is shortened
+            self._first = position + 1
 
             self._key_bytes -= _key_bytes(key)
-            self._bytes -= len(kept[_DETAIL])
-            if kept[_IS_HINT]:
+            self._bytes -= len(stored[_DETAIL])
+            if stored[_IS_HINT]:
                 self.hint_count -= 1
                 if key in self.hint_stamps:
                     self.hint_stamps.expire(key)
@@ -131,7 +131,9 @@ class IdempotencyKeys:
 
     def shift(self, by_ms: int) -> None:
         """Add `by_ms` to all timestamps after log time has jumped by that much, so that every key keeps its age."""
-        self._results = {key: (max(kept[_STORED_AT] + by_ms, 0), *kept[1:]) for key, kept in self._results.items()}
+        self._results = {
+            key: (max(stored[_STORED_AT] + by_ms, 0), *stored[1:]) for key, stored in self._results.items()
+        }
 
     def look_up_result(
         self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True
@@ -140,9 +142,9 @@ class IdempotencyKeys:
 
         None means that the write is new: the caller must execute it and then call `store_result`.
         """
-        kept = self._find(key)
-        if kept is not None:
-            return OpResult(*kept[_STATUS:_IS_HINT]) if kept[_DIGEST] == digest else _CONFLICT  # I2
+        stored = self._find(key)
+        if stored is not None:
+            return OpResult(*stored[_STATUS:_IS_HINT]) if stored[_DIGEST] == digest else _CONFLICT  # I2
         if not bounded:
             return None  # a write at level ONE can no longer be refused (I4)
 
@@ -155,10 +157,10 @@ class IdempotencyKeys:
 
     def kept_result(self, key: bytes, digest: int) -> OpResult | None:
         """The stored result of this very write, if there is one."""
-        kept = self._find(key)
-        if kept is None or kept[_DIGEST] != digest:
+        stored = self._find(key)
+        if stored is None or stored[_DIGEST] != digest:
             return None
-        return OpResult(*kept[_STATUS:_IS_HINT])
+        return OpResult(*stored[_STATUS:_IS_HINT])
 
     def is_full(self, now_ms: int, settings: Mapping[str, int]) -> bool:
         """Whether new keys are refused at some level (I3, I4), and none has expired by `now_ms`."""
@@ -177,12 +179,12 @@ class IdempotencyKeys:
     def _find(self, key: bytes) -> StoredResult | None:
         return self._results.get(self.stored_key(key))
 
-    def _add(self, key: bytes, kept: StoredResult) -> None:
-        self._results[key] = kept
+    def _add(self, key: bytes, stored: StoredResult) -> None:
+        self._results[key] = stored
         self._order.append(key)
         self._key_bytes += _key_bytes(key)
-        self._bytes += len(kept[_DETAIL])
-        self.hint_count += kept[_IS_HINT]
+        self._bytes += len(stored[_DETAIL])
+        self.hint_count += stored[_IS_HINT]
         if key[:1] == _SCOPE_MARK:
             self._scoped_keys[unscoped_key(key)] = key
 
@@ -213,11 +215,11 @@ class IdempotencyKeys:
 
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
-        key, *kept = row
+        key, *fields = row
         if not is_idempotency_key(key) or key in self._results:
             raise ValueError("an idempotency key is malformed or occurs twice")
 
-        ms, digest, status, revision, version, detail, hint, *optional = kept
+        ms, digest, status, revision, version, detail, hint, *optional = fields
         numbers = (ms, digest, status, revision, version, hint)
         are_valid = all(type(number) is int and number >= 0 for number in numbers)
         if not are_valid or hint > 1 or type(detail) is not bytes:

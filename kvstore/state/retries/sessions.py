@@ -174,9 +174,9 @@ class Sessions:
 
         if sequence < session.floor:
             return _EXPIRED  # a delayed copy of a write that its client no longer waits for (S3)
-        kept = session.answers.get(sequence)
-        if kept is not None:
-            return OpResult(*kept[_STATUS:]) if kept[_DIGEST] == digest else _CONFLICT  # S4
+        answer = session.answers.get(sequence)
+        if answer is not None:
+            return OpResult(*answer[_STATUS:]) if answer[_DIGEST] == digest else _CONFLICT  # S4
 
         # The write is new. It may be executed only if its answer can be kept (S5).
         if 2 * self.answers >= settings[ANSWERS_MAX] or 2 * self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
@@ -191,10 +191,10 @@ class Sessions:
         session = self._sessions.get(number)
         if session is None:
             return None
-        kept = session.answers.get(sequence)
-        if kept is None or kept[_DIGEST] != digest:
+        answer = session.answers.get(sequence)
+        if answer is None or answer[_DIGEST] != digest:
             return None
-        return OpResult(*kept[_STATUS:])
+        return OpResult(*answer[_STATUS:])
 
     def store_result(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
         """Store the result of an executed write, for its retries."""
@@ -208,17 +208,17 @@ class Sessions:
         if len(answers) == 1 and session.floor in answers:
             removed = [answers.pop(session.floor)]  # the usual case: a client with one write at a time
         elif floor - session.floor <= len(answers):
-            removed = [answers.pop(each) for each in range(session.floor, floor) if each in answers]
+            removed = [answers.pop(sequence) for sequence in range(session.floor, floor) if sequence in answers]
             shrink(answers)
         else:
             # The client chooses the floor, so counting up to it could take arbitrarily long.
-            removed = [kept for each, kept in answers.items() if each < floor]
-            session.answers = {each: kept for each, kept in answers.items() if each >= floor}
+            removed = [answer for sequence, answer in answers.items() if sequence < floor]
+            session.answers = {sequence: answer for sequence, answer in answers.items() if sequence >= floor}
 
         session.floor = floor
         self.answers -= len(removed)
-        for kept in removed:
-            self.bytes -= len(kept[_DETAIL])
+        for answer in removed:
+            self.bytes -= len(answer[_DETAIL])
 
     # -- bounds
 
@@ -316,11 +316,11 @@ class Sessions:
         large session continue in further rows, because together they can exceed the size of a frame.
         """
         copied = [
-            (number, each.used_ms, each.floor, _answers_with_user_entry(each.answers, each.user))
-            for number, each in self._sessions.items()
+            (number, session.used_ms, session.floor, _answers_with_user_entry(session.answers, session.user))
+            for number, session in self._sessions.items()
         ]
         return (
-            (number, used_ms, floor, [(sequence, *kept) for sequence, kept in part.items()])
+            (number, used_ms, floor, [(sequence, *answer) for sequence, answer in part.items()])
             for number, used_ms, floor, answers in copied
             for part in (_split_by_bytes(answers) if split else [answers])
         )
@@ -372,13 +372,13 @@ def _split_by_bytes(answers: Mapping[int, RawAnswer]) -> Iterator[dict[int, RawA
     """Divide `answers` among one or more snapshot rows."""
     part: dict[int, RawAnswer] = {}
     size = 0
-    for sequence, kept in answers.items():
-        if part and size + len(kept[_DETAIL]) > _ROW_DETAIL_BYTES_MAX:
+    for sequence, answer in answers.items():
+        if part and size + len(answer[_DETAIL]) > _ROW_DETAIL_BYTES_MAX:
             yield part
             part = {}
             size = 0
-        part[sequence] = kept
-        size += len(kept[_DETAIL])
+        part[sequence] = answer
+        size += len(answer[_DETAIL])
     yield part
 
 
@@ -391,7 +391,7 @@ def _answers_with_user_entry(answers: Mapping[int, RawAnswer], user: str) -> dic
 
 
 def _detail_bytes(answers: Mapping[int, RawAnswer]) -> int:
-    return sum(len(kept[_DETAIL]) for kept in answers.values())
+    return sum(len(answer[_DETAIL]) for answer in answers.values())
 
 
 def _check_numbers(*numbers: Any) -> None:

@@ -156,6 +156,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
     """
     if contents.records.has_open_iteration or contents.tombstones.has_open_iteration:
         raise SnapshotActive("another snapshot is open; finish or close it first")
+
     frames = _frames(contents)
     # Run to the first yield: an unstarted generator captures no state, and does not clean up when closed.
     next(frames)
@@ -230,17 +231,18 @@ def _copied_sections(contents: Contents) -> list[tuple[int, Iterable[Any], int]]
 def _row_frames(frame_type: int, rows: Iterable[Any], rows_max: int) -> Iterator[bytes]:
     """Encode `rows` as frames that are bounded in rows and in bytes."""
     packer = msgpack.Packer()
-    start = packer.pack_array_header(2) + packer.pack(frame_type)
+    frame_head = packer.pack_array_header(2) + packer.pack(frame_type)
 
     def frame_of(chunk: list[bytes]) -> bytes:
-        return b"".join((start, packer.pack_array_header(len(chunk)), *chunk))
+        return b"".join((frame_head, packer.pack_array_header(len(chunk)), *chunk))
 
     chunk: list[bytes] = []
     size = _FRAME_OVERHEAD_BYTES
     for row in map(packer.pack, rows):
         if chunk and (len(chunk) == rows_max or size + len(row) > SNAPSHOT_FRAME_BYTES_MAX):
             yield frame_of(chunk)
-            chunk, size = [], _FRAME_OVERHEAD_BYTES
+            chunk = []
+            size = _FRAME_OVERHEAD_BYTES
         chunk.append(row)
         size += len(row)
     if chunk:
@@ -280,7 +282,8 @@ def _header(contents: Contents) -> dict[str, Any]:
 def _optional_header_fields(contents: Contents) -> dict[str, Any]:
     """Those of _OPTIONAL_FIELDS that the state needs."""
     fields: dict[str, Any] = {}
-    auth, streams = contents.auth, contents.streams
+    auth = contents.auth
+    streams = contents.streams
     if auth.revision:
         fields["auth"] = {
             "enabled": auth.enabled,
@@ -419,6 +422,7 @@ class SnapshotLoader:
         is_header = frame_type == _HEADER
         if is_header != is_first or frame_type < self._last_type:
             raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
+
         self._advance_to(frame_type)
         if is_header:
             self._add_header(payload)
@@ -455,23 +459,29 @@ class SnapshotLoader:
 
         Raises CorruptSnapshot if their counts or their digest differ from those in the snapshot's header.
         """
-        header, contents = self._header, self._contents
+        header = self._header
+        contents = self._contents
         if header is None:
             raise CorruptSnapshot("no header")
+
         self._advance_to(max(self._add_row))
+
         auth_header = header.get("auth")
         if auth_header is not None:
             try:
                 contents.auth.finish_loading(enabled=auth_header["enabled"], revision=auth_header["revision"])
             except ValueError as error:
                 raise CorruptSnapshot(f"auth: {error}") from error
+
         contents.digest = (contents.digest + self._digest) & DIGEST_MASK
         if self._missing_leases:
             raise CorruptSnapshot(f"a key is attached to lease {min(self._missing_leases)}, which does not exist")
         for database, cache in contents.caches.items():
             contents.databases.add_index_bytes(database, cache.index_bytes)
+
         self._restore_history()
         _compare_with_header(contents, header)
+
         contents.configure_caches()  # last, so that loading a key does not count as using it
         self._add_row.clear()  # a reference cycle, which would keep the loader's memory
         return contents
@@ -494,7 +504,8 @@ class SnapshotLoader:
 
     def _add_deadline(self, row: Any) -> None:
         kind, deadline, name = row
-        contents, deadlines = self._contents, self._contents.deadlines
+        contents = self._contents
+        deadlines = self._contents.deadlines
         if kind == _STRING_DEADLINE:
             deadlines.load(deadlines.strings, self._keys.get(name) or contents.records.interned(name), deadline)
         elif kind == _OTHER_KEY_DEADLINE:
@@ -535,23 +546,27 @@ class SnapshotLoader:
         expected_format = _format(header["settings"], has_deadlines="deadlines" in header)
         if header["format"] != expected_format or header.keys() - _OPTIONAL_FIELDS != self._expected:
             raise CorruptSnapshot(f"format {header['format']!r} with {sorted(header)} is not known to this build")
+
         for name in ("index", "term", "revision", "digest", "sessions_next", "leases_next", "compaction_revision"):
             _check(type(header[name]) is int and header[name] >= 0, name)
         if (auth_header := header.get("auth")) is not None:
             _check(type(auth_header) is dict and type(auth_header.get("enabled")) is bool, "auth")
             _check(type(auth_header.get("revision")) is int and auth_header["revision"] > 0, "auth")
+
         settings = header["settings"]
         for name, value in settings.items():
             _check(type(name) is str and type(value) is int, "settings")
         # Every setting that this build reads is a bound or a duration, and applying needs it to be positive.
         for name in self._contents.settings:
             _check(name in settings and settings[name] > 0, "settings")
+
         _check(header["sessions_next"] > 0, "settings")
         _check(header["leases_next"] > 0, "counters")
         _check(header["compaction_revision"] <= header["revision"], "counters")
 
     def _add_header(self, header: dict[str, Any]) -> None:
         self._check_header(header)
+
         contents = self._contents
         contents.index = header["index"]
         contents.term = header["term"]
@@ -559,15 +574,18 @@ class SnapshotLoader:
         contents.last_stamp = self._parse_stamp(header["last_stamp"])
         contents.stamp_floor = self._parse_stamp(header["stamp_floor"])
         contents.settings = dict(header["settings"])
+
         if "clock_steps" in header:
             contents.clock_steps = ClockSteps.from_row(header["clock_steps"])
         if "deadlines" in header:
             contents.deadlines.load_header(header["deadlines"])
         contents.databases.load_uncounted(header.get("uncounted", ()))
         contents.caches = {each[0]: Cache.from_header(*each) for each in header.get("caches", ())}
+
         contents.sessions.next_number = header["sessions_next"]
         contents.leases.next_id = header["leases_next"]
         contents.history.compacted = header["compaction_revision"]
+
         version, floor = header.get("collections", (0, 0))[:2]
         _check(type(version) is type(floor) is int and 0 <= floor <= version, "collections")
         contents.collections.version = version
@@ -598,9 +616,11 @@ class SnapshotLoader:
         total = totals(records)
         self._last_key = keys[-1]
         contents.records.load(zip(keys, records, strict=True))
+
         size = KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys)) + total.value_bytes
         contents.records_bytes += contents.databases.add(keys[0], size)
         self._digest = (self._digest + total.digest) & DIGEST_MASK
+
         if total.has_lease:
             for key, record in zip(keys, records, strict=True):
                 if lease := metadata(record)[3]:
@@ -609,11 +629,13 @@ class SnapshotLoader:
     def _add_records(self, rows: Sequence[Any]) -> None:
         """Validate, hash and load rows of records. For speed, `_check_order` and `_parse_record` are inlined."""
         contents = self._contents
-        revision, last_key = contents.revision, self._last_key
+        revision = contents.revision
+        last_key = self._last_key
         records: dict[bytes, PackedRecord] = {}
         size = digests = 0
         add_to_database = contents.databases.add
         pack = record_packer(self._last_stamp)
+
         for key, value, create, mod, version, lease, stamp in rows:
             if type(key) is not bytes or (last_key is not None and key <= last_key):
                 raise CorruptSnapshot("bad order of keys")
@@ -621,6 +643,7 @@ class SnapshotLoader:
                 raise CorruptSnapshot("bad record")
             if not (0 < create <= mod <= revision and version > 0 and lease >= 0):
                 raise CorruptSnapshot("bad revisions")
+
             if stamp != self._last_stamp:  # neighbours that were written together share it
                 pack = record_packer(self._parse_stamp(stamp))
             records[key], digest = pack(key, value, create, mod, version, lease)
@@ -629,6 +652,7 @@ class SnapshotLoader:
             size += add_to_database(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
             digests += digest
             last_key = key
+
         self._last_key = last_key
         contents.records.load(records.items())
         contents.records_bytes += size
@@ -641,6 +665,7 @@ class SnapshotLoader:
             _check(type(expired_ms) is int and expired_ms >= 0, "time of expiry")
             _check(type(revision) is int and 0 < revision <= self._contents.revision, "revision")
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
+
             stamp = self._parse_stamp(raw_stamp)
             digest = tombstone_hasher(stamp)(key, revision)
             self._keep_tombstone(key, (stamp, revision, digest, expired_ms))
@@ -657,11 +682,14 @@ class SnapshotLoader:
         revision, key, prior, before = row
         _check(type(revision) is type(prior) is int and type(key) is bytes, "change")
         _check(self._is_next_change(revision, key) and 0 <= prior < revision, "order of changes")
+
         record = None
         if before is not None:
             # As a tuple, and without its hash: it is superseded, and soon forgotten.
             record = (*self._parse_record(before), 0)
             _check(record[2] == prior, "the record before a change")
+
+        # The changes of a key form a chain: each names the revision of the one before it.
         _check(self._outdated.pop(key, prior) == prior, "change between two of a key")
         if revision != _last_revision(self._contents, key):
             self._outdated[key] = revision
@@ -691,15 +719,16 @@ class SnapshotLoader:
     def _restore_history(self) -> None:
         """Rebuild the history. Each change's new record is found by walking back from the current state."""
         contents = self._contents
-        last = self._last_change[0] if self._last_change else contents.history.compacted
-        _check(last == contents.revision, "history: its end is not the present")
+        last_revision = self._last_change[0] if self._last_change else contents.history.compacted
+        _check(last_revision == contents.revision, "history: its end is not the present")
         _check(not self._outdated, "last change of a key")
+
         # For each key, the record that its next change has replaced.
-        following: dict[bytes, PackedRecord | None] = {}
+        replaced_next: dict[bytes, PackedRecord | None] = {}
         restored: list[RawChange] = []
         for revision, key, prior, before in reversed(self._changes):
-            after = following[key] if key in following else contents.records.get(key)
-            following[key] = before
+            after = replaced_next[key] if key in replaced_next else contents.records.get(key)
+            replaced_next[key] = before
             restored.append((revision, key, after, before, prior))
         for change in reversed(restored):
             contents.history.append(*change)

@@ -58,14 +58,18 @@ class SnapshotVerifier(SnapshotLoader):
         contents = Contents()
         contents.records = _record_summary()
         contents.value_stamps = _record_summary()
-        contents.tombstones = _TombstoneSummary(lambda each: each[1], lambda revision: (ZERO_STAMP, revision, 0, 0))
+        contents.tombstones = _TombstoneSummary(
+            lambda tombstone: tombstone[1], lambda revision: (ZERO_STAMP, revision, 0, 0)
+        )
         contents.history = self._history = _HistorySummary()
         contents.sessions = _SessionSummary()
         contents.idempotency_keys = _IdempotencyKeySummary()
+
         deadlines = contents.deadlines
         deadlines.strings = _DeadlineSummary(deadlines.strings)
         deadlines.others = _DeadlineSummary(deadlines.others)
         deadlines.leases = _DeadlineSummary(deadlines.leases)
+
         contents.leases = _LeaseSummary(deadlines)
         contents.streams = _StreamSummary(contents.databases)
         contents.collections = _CollectionSummary(contents.leases, deadlines, contents.databases)
@@ -134,6 +138,7 @@ def _find_key(
     position = bisect_right(first_keys, key)
     if not position:
         return None
+
     block = blocks[position - 1]
     wanted = _KEY_HASH.pack(hash(key))
     offset = block.find(wanted)
@@ -173,8 +178,8 @@ class _SessionSummary(Sessions):
 class _IdempotencyKeySummary(IdempotencyKeys):
     """Keeps the keys and their times, without the results."""
 
-    def _add(self, key: bytes, kept: StoredResult) -> None:
-        self._results[key] = (kept[0], 0, 0, 0, 0, b"", 0)
+    def _add(self, key: bytes, stored: StoredResult) -> None:
+        self._results[key] = (stored[0], 0, 0, 0, 0, b"", 0)
         self._order = [key]  # the next row must not be older
 
     def _add_hint_stamp(self, key: bytes, row: HintStampRow) -> None:

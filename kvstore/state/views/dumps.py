@@ -82,21 +82,27 @@ def page(
     """
     if cursor.part:
         return _continue_large_key(_cached_copy(machine, cursor, copies, now_ms), cursor, limit)
+
     parts: list[KeyPart] = []
-    room_elements, room_bytes = limit, limits.DUMP_BYTES_MAX
+    room_elements = limit
+    room_bytes = limits.DUMP_BYTES_MAX
     for position in positions(machine, cursor.position, end):
         info = key_info_at(machine, position, now_ms)
         if parts and (info.length if position.table != STRING else 1) > room_elements:
             return parts, Cursor(position)
+
         copy = _copy_key(machine, position, info)
         room_bytes -= len(info.key)
         part, count, size = _read_part(copy, Cursor(position), room_elements, room_bytes)
         if parts and (part.more or size > room_bytes or room_elements <= 0):
             return parts, Cursor(position)
+
+        # The key is too large even for a page of its own.
         if part.more:
             version = _version(machine, position)
             copies[position, version] = copy
             return [part], Cursor(position, version, 1, count)
+
         parts.append(part)
         room_elements -= max(count, 1)
         room_bytes -= size
@@ -136,17 +142,20 @@ def _read_part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple
         count, size = count + 1, size + added
         if element is not _SKIPPED_ELEMENT:
             elements.append(element)
-    info, more = copy.info, cursor.offset + count < sum(section.length for section in copy.sections)
-    return KeyPart(info.key, info.type, elements, info.ttl_ms, cursor.part, more, info.lease), count, size
+
+    info = copy.info
+    has_more = cursor.offset + count < sum(section.length for section in copy.sections)
+    return KeyPart(info.key, info.type, elements, info.ttl_ms, cursor.part, has_more, info.lease), count, size
 
 
 def _version(machine: Machine, position: Position) -> int:
     """The version of a collection or stream. It is the same on all nodes, and changes when the key does."""
     if position.table == COLLECTION:
         return machine.collections.changed_at(position.name)
+
     stream = machine.streams.get(position.name)
     assert stream is not None
-    groups = sorted((name, each.last_id, each.digest, len(each.consumers)) for name, each in stream.groups.items())
+    groups = sorted((name, group.last_id, group.digest, len(group.consumers)) for name, group in stream.groups.items())
     state = repr((stream.digest, stream.last_id, stream.bounds, groups)).encode()
     return int.from_bytes(blake2b(state, digest_size=8).digest(), "big")
 
@@ -159,10 +168,12 @@ def _copy_key(machine: Machine, position: Position, info: KeyInfo) -> Copy:
         record = machine.get(position.name)
         assert record is not None
         return Copy(info, [_section_of([record.value])])
+
     if position.table == COLLECTION:
         collection = machine.collections.get(position.name)
         assert collection is not None
         return Copy(info, [_collection_section(collection)])
+
     stream = machine.streams.get(position.name)
     assert stream is not None
     return Copy(info, _stream_sections(stream))
@@ -178,6 +189,7 @@ def _collection_section(collection: Collection) -> _ElementSequence:
     if isinstance(collection, SortedSet):
         order = list(collection.order)
         return _ElementSequence(len(order), lambda index: order[index][::-1])
+
     assert isinstance(collection, Hash)
     fields = list(collection.fields)
     if isinstance(collection, Set):
@@ -206,7 +218,8 @@ def _dump_event(stream: Stream, index: int) -> StreamEvent:
 
 def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_ElementSequence]:
     read = stream.count(FIRST_ID, group.last_id) if len(stream) and group.last_id < stream.last_id else UNKNOWN
-    consumers, events = sorted(group.consumers), list(group.pending)
+    consumers = sorted(group.consumers)
+    events = list(group.pending)
     deliveries = list(map(group.pending.__getitem__, events))
 
     def pending(index: int) -> StreamPending | None:

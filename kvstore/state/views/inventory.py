@@ -64,21 +64,25 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
     if table == STRING:
         record = machine.get(name)
         assert record is not None
-        kind, length, lease = "string", len(record.value), record.lease
+        kind = "string"
+        length = len(record.value)
+        lease = record.lease
         size = KEY_OVERHEAD_BYTES + len(name) + length + machine.value_stamp_bytes(name)
     elif table == COLLECTION:
         collection = machine.collections.get(name)
         assert collection is not None
-        kind, length, size, lease = (
-            _COLLECTION_TYPE_NAMES[collection.kind],
-            len(collection),
-            collection.memory_bytes,
-            collection.lease,
-        )
+        kind = _COLLECTION_TYPE_NAMES[collection.kind]
+        length = len(collection)
+        size = collection.memory_bytes
+        lease = collection.lease
     else:
         stream = machine.streams.get(name)
         assert stream is not None
-        kind, length, size, lease = "stream", len(stream), stream.memory_bytes, machine.collections.lease_of(name)
+        kind = "stream"
+        length = len(stream)
+        size = stream.memory_bytes
+        lease = machine.collections.lease_of(name)
+
     if lease:
         ttl_ms = machine.lease_remaining_ms(lease, now_ms)
         size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)
