@@ -89,11 +89,11 @@ class Collections:
         self._emptied_deadlines = deadlines.emptied
 
         self._table: Keyspace[Collection] = Keyspace()
-        self._deleted: OrderedDict[bytes, int] = OrderedDict()
-        self._generation = 0
-        self._expiring: dict[int, bytes] = {}
+        self._deleted: OrderedDict[bytes, int] = OrderedDict()  # name -> version, oldest first (C2)
+        self._generation = 0  # the number of snapshots begun (C4)
+        self._expiring: dict[int, bytes] = {}  # lease -> the name that expires with it
         self._stream_leases: dict[bytes, int] = {}
-        self._handouts_of: dict[bytes, dict[int, None]] = {}
+        self._handouts_of: dict[bytes, dict[int, None]] = {}  # name -> the leases of its hand-outs
 
         self.handouts: dict[int, Handout] = {}
         self.handed_out = self._handouts_of.keys()
@@ -105,7 +105,10 @@ class Collections:
         self.names = self._table.keys
         self.count = self._table.count
 
-        self.version = self.floor = self.digest = self.bytes = 0
+        self.version = 0
+        self.floor = 0
+        self.digest = 0
+        self.bytes = 0
         self.filled: dict[bytes, None] = {}
         self.published: list[tuple[bytes, bytes]] = []
 
@@ -159,7 +162,9 @@ class Collections:
     def _register_and_update_totals(self, name: bytes, collection: Collection) -> None:
         if self.get(name) is None:
             collection.generation = self._generation
-            collection.counted_digest = collection.counted_size = collection.counted_overhead = 0
+            collection.counted_digest = 0
+            collection.counted_size = 0
+            collection.counted_overhead = 0
             self._table.put(name, collection)
             self._deleted.pop(name, None)
             shrink(self._deleted)
@@ -211,7 +216,7 @@ class Collections:
         self._deleted.pop(name, None)
         self._deleted[name] = self.version
         if len(self._deleted) > _DELETED_NAMES_MAX:
-            self.floor = self._deleted.popitem(last=False)[1]
+            _, self.floor = self._deleted.popitem(last=False)
 
     # -- times to live
 
@@ -306,17 +311,20 @@ class Collections:
     def take_handout(self, lease: int) -> Handout | None:
         """End `lease`, and remove and return the popped elements that it holds; None if it holds none."""
         handout = self.handouts.pop(lease, None)
-        if handout is not None:
-            siblings = self._handouts_of[handout.name]
-            del siblings[lease]
-            self.handout_bytes[database_of(handout.name)] -= handout.size
-            if not siblings:
-                del self._handouts_of[handout.name]
-                self._emptied_deadlines.pop(handout.name)
-            self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size, -handout.overhead_bytes)
-            for table in (self.handouts, self._handouts_of, siblings):
-                shrink(table)
-            self._end_lease(lease)
+        if handout is None:
+            return None
+
+        siblings = self._handouts_of[handout.name]
+        del siblings[lease]
+        if not siblings:
+            del self._handouts_of[handout.name]
+            self._emptied_deadlines.pop(handout.name)
+
+        self.handout_bytes[database_of(handout.name)] -= handout.size
+        self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size, -handout.overhead_bytes)
+        for table in (self.handouts, self._handouts_of, siblings):
+            shrink(table)
+        self._end_lease(lease)
         return handout
 
     # -- snapshots
@@ -366,7 +374,7 @@ def _snapshot_rows(
     for name, version in deleted:
         yield (_DELETED_NAME_ROW, name, version)
     for lease, handout in handouts:
-        yield (_HANDOUT_ROW, lease, *handout[:3], msgpack.packb(handout.elements))
+        yield (_HANDOUT_ROW, lease, handout.name, handout.kind, handout.left, msgpack.packb(handout.elements))
     for name, lease in sorted(stream_leases.items()):
         yield (_STREAM_LEASE_ROW, name, lease)
 
@@ -418,7 +426,7 @@ class _Loader:
             lease, name, collection_kind, left, packed = parts
             _check_row(self._is_unused_lease(lease) and type(name) is bytes and collection_kind in (LIST, SORTED_SET))
             elements = msgpack.unpackb(packed, use_list=False)
-            TYPES[collection_kind]().load(elements)
+            TYPES[collection_kind]().load(elements)  # only to validate them
             collections.add_handout(lease, Handout(name, collection_kind, left, elements))
         else:
             name, lease = parts

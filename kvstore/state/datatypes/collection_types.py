@@ -123,9 +123,15 @@ class Collection:
     _ELEMENT_OVERHEAD_BYTES: ClassVar[int] = 0
 
     def __init__(self) -> None:
-        self.size = self.checksum = 0
-        self.lease = self.changed = self.generation = 0
-        self.counted_digest = self.counted_size = self.counted_overhead = 0
+        self.size = 0
+        self.checksum = 0
+
+        self.lease = 0
+        self.changed = 0
+        self.generation = 0
+        self.counted_digest = 0
+        self.counted_size = 0
+        self.counted_overhead = 0
 
     def __len__(self) -> int:
         raise NotImplementedError
@@ -252,7 +258,8 @@ class List(Collection):
         if 2 * len(kept) < len(self):  # hashing the kept elements is cheaper than hashing the removed ones
             elements = self.slice(kept)
             self.elements.clear()
-            self.size = self.checksum = 0
+            self.size = 0
+            self.checksum = 0
             self.load(elements)
             return
 
@@ -494,7 +501,8 @@ class SortedSet(Scannable):
         del self.order[ranks.start : ranks.stop]
         self.scores = {member: score for score, member in remaining}
 
-        self.size = self.checksum = 0
+        self.size = 0
+        self.checksum = 0
         self._index = None
         members = list(self.scores)
         self._update_size_and_checksum(members, self.scores.values(), 1)

@@ -16,6 +16,7 @@ from zlib import crc32
 from sortedcontainers import SortedList
 
 from kvstore.state.datatypes.collection_types import Collection, Hash, List, Scannable, SortedSet
+from kvstore.state.datatypes.scan_index import CRC_END
 
 V = TypeVar("V")
 ScoredMember = tuple[float, bytes]
@@ -67,7 +68,10 @@ class _DictOverlay(MutableMapping[bytes, V], Generic[V]):
         return self._updated.get(key, self._base[key]) if self._is_inherited(key) else self.added[key]
 
     def __setitem__(self, key: bytes, value: V) -> None:
-        (self._updated if self._is_inherited(key) else self.added)[key] = value
+        if self._is_inherited(key):
+            self._updated[key] = value
+        else:
+            self.added[key] = value
 
     def __delitem__(self, key: bytes) -> None:
         if self._is_inherited(key):
@@ -91,7 +95,8 @@ class _ScanIndexOverlay:
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
         next_cursor, page = self._base.scan(cursor, count)
-        added = (member for member in self._members.added if cursor <= crc32(member) < (next_cursor or 1 << 32))
+        end_crc = next_cursor or CRC_END  # the cursor is 0 after the last page
+        added = (member for member in self._members.added if cursor <= crc32(member) < end_crc)
         return next_cursor, [*filterfalse(self._members.removed.__contains__, page), *added]
 
 
@@ -106,7 +111,8 @@ class _DequeOverlay:
     def __init__(self, base: deque[bytes]) -> None:
         self._base = base
         self._window = range(len(base))
-        self._forward, self._backward = iter(base), reversed(base)  # at the ends of the window
+        self._forward = iter(base)  # at the start of the window
+        self._backward = reversed(base)  # at its end
         self._left: deque[bytes] = deque()
         self._right: deque[bytes] = deque()
 
@@ -134,7 +140,8 @@ class _DequeOverlay:
         return chain(reversed(self._right), window, reversed(self._left))
 
     def __getitem__(self, position: int) -> bytes:
-        position = range(len(self))[position] - len(self._left)
+        position = range(len(self))[position]  # resolves a negative position, and raises IndexError
+        position -= len(self._left)
         if position < 0:
             return self._left[position]
         if position < len(self._window):

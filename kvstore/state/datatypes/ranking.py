@@ -12,7 +12,11 @@ else:
 
 
 class Ranking(_ScoredMembers):
-    """The (score, member) pairs of a sorted set, in ascending order."""
+    """The (score, member) pairs of a sorted set, in ascending order.
+
+    It uses internals of `SortedList`: `_lists` has the sorted sublists of about `_load` entries, and `_maxes` the last
+    entry of each. `_pos` turns a rank into (sublist, offset), and caches what it needs for that in `_index`.
+    """
 
     def copy(self) -> Self:
         """An independent copy, without comparing the entries again."""
@@ -28,7 +32,8 @@ class Ranking(_ScoredMembers):
         internals: Any = self
         sublist = bisect_left(internals._maxes, entry)
         position = bisect_left(internals._lists[sublist], entry)
-        member: bytes = internals._lists[sublist][position][1]
+        member: bytes
+        _, member = internals._lists[sublist][position]
         internals._delete(sublist, position)
         return member
 
@@ -39,7 +44,8 @@ class Ranking(_ScoredMembers):
             super().__delitem__(ranks)
             return
 
-        (first, start), (last, end) = internals._pos(chosen[0]), internals._pos(chosen[-1])
+        first, start = internals._pos(chosen[0])
+        last, end = internals._pos(chosen[-1])
 
         # Of the sublists from `first` to `last`, only the head of the first and the tail of the last remain.
         remainders = [

@@ -576,7 +576,8 @@ class _Loader:
         _check_row(_is_id(last_id) and _is_id(deleted_id) and added >= 0)
 
         self._name = name
-        self._stream = stream = self._streams._create(name)
+        stream = self._streams._create(name)
+        self._stream = stream
         stream.last_id = last_id
         stream.deleted_id = deleted_id
         stream.added = added
@@ -596,7 +597,8 @@ class _Loader:
     def _add_group(self, name: bytes, last_id: bytes, read: int, missed: int) -> None:
         _check_row(type(name) is bytes and name not in self._stream.groups)
         _check_row(_is_id(last_id) and read >= UNKNOWN)
-        self._group = self._stream.groups[name] = Group(self._name, name, last_id, read, missed)
+        self._group = Group(self._name, name, last_id, read, missed)
+        self._stream.groups[name] = self._group
         self._streams._on_group_changed(self._name, self._group)
 
     def _add_consumer(self, name: bytes, seen_ms: int, active_ms: int) -> None:

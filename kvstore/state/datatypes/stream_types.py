@@ -23,6 +23,7 @@ from kvstore.state.base.digest import DIGEST_MASK
 from kvstore.util.shrinkage import shrink
 
 UNKNOWN: Final = -1
+_ABOVE_ALL_IDS: Final = LAST_ID + LAST_ID
 
 # An event is kept as one `bytes`: id, hash, revision, packed fields. So a list of them is in the order of their ids.
 _ID_SLICE: Final = slice(0, 16)
@@ -137,7 +138,7 @@ class Group:
         """
         self.unassign(event)
         consumer = self.consumers[to]
-        self.pending[event] = (consumer.name, ms, times)  # `to` is one more copy of the name
+        self.pending[event] = (consumer.name, ms, times)  # storing `to` would keep one more copy of the name
         consumer.pending.add(event)
         self.memory_bytes += PENDING_EVENT_BYTES
         self.digest = (self.digest + self._hash(event, (to, ms, times))) & DIGEST_MASK
@@ -148,7 +149,8 @@ class Group:
         if entry is None:
             return False
 
-        self.consumers[entry[0]].pending.remove(event)
+        consumer, _, _ = entry
+        self.consumers[consumer].pending.remove(event)
         shrink(self.pending)
         self.memory_bytes -= PENDING_EVENT_BYTES
         self.digest = (self.digest - self._hash(event, entry)) & DIGEST_MASK
@@ -174,8 +176,9 @@ class Group:
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
     def _hash(self, event: EventId, pending: PendingEntry) -> int:
+        consumer, ms, times = pending
         hasher = self._hashes.copy()
-        hasher.update(b"%b%d %d " % (event, pending[1], pending[2]) + pending[0])
+        hasher.update(b"%b%d %d " % (event, ms, times) + consumer)
         return int.from_bytes(hasher.digest(), "big")
 
 
@@ -392,7 +395,9 @@ class Stream:
             dropped = len(self) - trim.length
         else:
             dropped = self._position_from(trim.id) - self._first
-        return max(min(dropped, trim.limit) if trim.limit else dropped, 0)
+        if trim.limit:
+            dropped = min(dropped, trim.limit)
+        return max(dropped, 0)
 
     def record_missed_events(self, count: int) -> None:
         """Call this before dropping the `count` oldest events.
@@ -412,8 +417,8 @@ class Stream:
     def _lowest_needed_id(self) -> bytes:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""
         if self.bounds.discard or not self.groups:
-            return LAST_ID + LAST_ID
-        return min(group.lowest_needed_id or LAST_ID + LAST_ID for group in self.groups.values())
+            return _ABOVE_ALL_IDS
+        return min(group.lowest_needed_id or _ABOVE_ALL_IDS for group in self.groups.values())
 
     # -- positions
 

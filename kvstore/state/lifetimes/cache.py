@@ -13,6 +13,11 @@ INDEX_BYTES: Final = 96
 
 _VALUE_END: Final = 1 << DEADLINE_BITS
 
+# The kinds of snapshot rows.
+_EVICTABLE_ROW: Final = 0
+_SPARED_ROW: Final = 1
+_UNPINNED_LOCK_ROW: Final = 2
+
 
 class Cache:
     """The keys of one database, each either evictable or spared.
@@ -41,7 +46,8 @@ class Cache:
         self.policy = policy
         self.is_upgrading = is_upgrading
 
-        self.clock = self.spared_bytes = 0
+        self.clock = 0
+        self.spared_bytes = 0
         self.evictable: DeadlineIndex[bytes] = DeadlineIndex(b"evictable")
         self.spared: DeadlineIndex[bytes] = DeadlineIndex(b"spared")
         self.unpinned_locks: DeadlineIndex[bytes] = DeadlineIndex(b"unpinned")
@@ -90,8 +96,11 @@ class Cache:
 
     def is_cold(self, name: bytes) -> bool:
         """Whether `name` is evictable, and at least halfway from its last use to being the next victim."""
-        used = self.evictable.get(name)
-        return used is not None and used < self.clock and 2 * used <= self.evictable.first()[0] + self.clock
+        last_use = self.evictable.get(name)
+        if last_use is None or last_use >= self.clock:
+            return False
+        oldest_use, _ = self.evictable.first()
+        return 2 * last_use <= oldest_use + self.clock
 
     def least_recently_used(self) -> Iterator[bytes]:
         """The evictable keys in the order of their eviction. The iterator is invalid after any change."""
@@ -124,12 +133,15 @@ class Cache:
 
     def load(self, kind: Any, value: Any, name: bytes) -> None:
         """Load a row that `rows` produced. Raises ValueError if it is malformed."""
-        if kind not in (0, 1, 2) or not _is_value(value):
+        if kind not in (_EVICTABLE_ROW, _SPARED_ROW, _UNPINNED_LOCK_ROW) or not _is_value(value):
             raise ValueError("a malformed key of a cache")
-        if kind == 1:
+
+        if kind == _EVICTABLE_ROW:
+            self.evictable.put(name, value)
+        elif kind == _SPARED_ROW:
             self.spare(name, value)
         else:
-            (self.unpinned_locks if kind else self.evictable).put(name, value)
+            self.unpinned_locks.put(name, value)
 
 
 def _is_value(value: object) -> bool:

@@ -119,13 +119,15 @@ class DeadlineIndex(Generic[N]):
             first = bisect_left(deadlines, start) + skip
             stop = bisect_left(deadlines, end)
             yield from deadlines[first:stop:stride]
-            skip = (first - stop) % stride
+            skip = (first - stop) % stride  # the stride continues into the next chunk
 
     def groups(self, start: int, end: int, shift: int) -> Iterator[int]:
         """The distinct values of `deadline >> shift` among the deadlines from `start` up to `end`, ascending."""
         while (first := next(self.between(start, end), None)) is not None:
-            yield first[0] >> shift
-            start = ((first[0] >> shift) + 1) << shift
+            deadline, _ = first
+            group = deadline >> shift
+            yield group
+            start = (group + 1) << shift
 
     def copy_entries(self) -> Iterator[tuple[int, N]]:
         """Iterate over a copy of all (deadline, name) pairs, ascending. The copy takes 16 bytes for each pair."""

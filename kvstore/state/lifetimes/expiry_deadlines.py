@@ -58,7 +58,10 @@ def with_pin(deadline: int) -> int:
 
 def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
     """Convert a stored deadline, which encodes its key's database, for a key that is renamed to `name`."""
-    return None if deadline is None else database_of(name) << DATABASE_SHIFT | deadline % (1 << DATABASE_SHIFT)
+    if deadline is None:
+        return None
+    without_database = deadline % (1 << DATABASE_SHIFT)
+    return database_of(name) << DATABASE_SHIFT | without_database
 
 
 class _EndedEpoch(NamedTuple):
@@ -106,8 +109,10 @@ class Deadlines:
 
     def __init__(self) -> None:
         self.running = False
-        self.clock_ms = self.clock_term = 0
-        self.resumed_term = self.first_lease = 0
+        self.clock_ms = 0
+        self.clock_term = 0
+        self.resumed_term = 0
+        self.first_lease = 0
         self._offset_ms = 0  # log time minus the clock, at the last reading
         self._subtract_downtime_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
@@ -119,7 +124,9 @@ class Deadlines:
         self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
 
         self.earliest_ms = 0
-        self.credits = self.expired_total = self.evicted_total = 0
+        self.credits = 0
+        self.expired_total = 0
+        self.evicted_total = 0
 
     def __len__(self) -> int:
         return self.key_count + len(self.emptied) + len(self.leases)
@@ -161,25 +168,31 @@ class Deadlines:
             self._subtract_downtime(self._offset_ms - 2 * drift_ms_max)
 
     def _end_epoch(self) -> None:
+        """Begin a new epoch after a downtime (D4), and forget the epochs that have no deadlines left."""
         indexes = (self.strings, self.others, self.emptied, self.leases)
         in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _DEADLINE_END, _MS_BITS)}
         if len(in_use) > _EPOCH_MAX:
-            return
-        epochs = {**self._ended, self._epoch: _EndedEpoch(0, None)}
-        self._ended = {
-            epoch: _EndedEpoch(downtime_ms, self._offset_ms - downtime_ms if base_ms is None else base_ms)
-            for epoch, (downtime_ms, base_ms) in epochs.items()
-            if epoch in in_use
-        }
+            return  # no number is free for a new epoch
+
+        epochs = {**self._ended, self._epoch: _EndedEpoch(downtime_ms=0, base_ms=None)}
+        self._ended = {}
+        for epoch, (downtime_ms, base_ms) in epochs.items():
+            if epoch not in in_use:
+                continue
+            if base_ms is None:  # otherwise an earlier downtime is still pending, and its base covers both
+                base_ms = self._offset_ms - downtime_ms
+            self._ended[epoch] = _EndedEpoch(downtime_ms, base_ms)
+
         self._epoch = next(epoch for epoch in count() if epoch not in in_use)
         self._subtract_downtime_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
 
     def _subtract_downtime(self, offset_ms: int) -> None:
         for epoch, (downtime_ms, base_ms) in self._ended.items():
-            self._ended[epoch] = _EndedEpoch(
-                downtime_ms if base_ms is None else max(downtime_ms, offset_ms - base_ms), None
-            )
-        self._subtract_downtime_at_ms = self.earliest_ms = 0
+            if base_ms is not None:
+                self._ended[epoch] = _EndedEpoch(max(downtime_ms, offset_ms - base_ms), base_ms=None)
+
+        self._subtract_downtime_at_ms = 0
+        self.earliest_ms = 0
         self.credits += 1
 
     # -- deadlines
@@ -195,7 +208,10 @@ class Deadlines:
 
         They are counted from `now_ms` or from the expiry clock's last reading, whichever is later.
         """
-        return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
+        if deadline is None:
+            return None
+        now_ms = max(now_ms or 0, self.clock_ms)
+        return max(self._due_ms(deadline) - now_ms, 0)
 
     def mean_remaining_ms(self, database: int, now_ms: int) -> int:
         """The mean time to live of a database's keys with a deadline, estimated from a sample; 0 if there are none."""
@@ -258,13 +274,9 @@ class Deadlines:
         self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
 
-        counts = (
-            self.clock_ms,
-            self.resumed_term,
-            self._subtract_downtime_at_ms,
-            self._epoch,
-            *(n for e in ended for n in e[:2]),
-        )
+        counts = [self.clock_ms, self.resumed_term, self._subtract_downtime_at_ms, self._epoch]
+        for epoch, downtime_ms, _ in ended:
+            counts += (epoch, downtime_ms)
         offsets = (
             self._offset_ms,
             self.first_lease,
@@ -287,10 +299,13 @@ class Deadlines:
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError if it is malformed."""
-        is_valid = (
-            type(deadline) is int and for_renamed_key(deadline, name if isinstance(name, bytes) else b"") == deadline
-        )
-        epoch = deadline >> _MS_BITS & _EPOCH_MAX if is_valid else None
-        if not self.running or (epoch != self._epoch and epoch not in self._ended) or index.get(name) is not None:
+        key = name if isinstance(name, bytes) else b""  # a lease counts as in database 0
+        has_right_database = type(deadline) is int and for_renamed_key(deadline, key) == deadline
+        if not has_right_database:
+            raise ValueError("a malformed deadline")
+
+        epoch = deadline >> _MS_BITS & _EPOCH_MAX
+        has_known_epoch = epoch == self._epoch or epoch in self._ended
+        if not self.running or not has_known_epoch or index.get(name) is not None:
             raise ValueError("a malformed deadline")
         index.put(name, deadline)

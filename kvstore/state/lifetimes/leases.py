@@ -55,7 +55,8 @@ class Leases:
 
     def granted_since(self, first: int) -> list[int]:
         """The leases whose id is at least `first`, ascending. Ids are not consecutive: a restore skips many."""
-        return [*takewhile(first.__le__, reversed(self._ttls))][::-1]
+        newest_first = takewhile(first.__le__, reversed(self._ttls))
+        return list(newest_first)[::-1]
 
     def ttl_ms(self, lease: int) -> int | None:
         """The time to live of `lease`; None if there is no such lease."""
@@ -137,7 +138,9 @@ class Leases:
         (snapshot format 5). Attached keys are not listed, because each record names its lease.
         """
         extra: dict[int, int | str] = {**dict.fromkeys(self._own, 1), **self._owners}
-        return [(*row, extra[row[0]]) if row[0] in extra else row for row in self._ttls.items()]
+        return [
+            (lease, ttl_ms, extra[lease]) if lease in extra else (lease, ttl_ms) for lease, ttl_ms in self._ttls.items()
+        ]
 
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
@@ -146,7 +149,8 @@ class Leases:
         has_owner = len(extra) == 1 and is_name(extra[0])
         if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or (extra and not own and not has_owner):
             raise ValueError("a lease is malformed")
-        if not next(reversed(self._ttls), 0) < lease < self.next_id:
+        previous_lease = next(reversed(self._ttls), 0)
+        if not previous_lease < lease < self.next_id:
             raise ValueError("a lease is out of order, or its id was never issued")
 
         self.size_bytes += self.memory_bytes_of(lease)

@@ -20,7 +20,5 @@ class _Names(Protocol):
 def protected_prefixes(state: _Names) -> tuple[bytes, ...]:
     """The built-in protected prefixes and the configured ones."""
     markers = state.names(PROTECTION_MARKER_PREFIX, prefix_end(PROTECTION_MARKER_PREFIX))
-    return (
-        *_BUILT_IN_PROTECTED_PREFIXES,
-        *filter(None, (marker.removeprefix(PROTECTION_MARKER_PREFIX) for marker in markers)),
-    )
+    configured = (marker.removeprefix(PROTECTION_MARKER_PREFIX) for marker in markers)
+    return (*_BUILT_IN_PROTECTED_PREFIXES, *filter(None, configured))

@@ -38,7 +38,7 @@ class ClockSteps:
         """Record that log time jumped from `from_ms` to `to_ms` when the store was at `revision`."""
         self.ages_from_ms = to_ms + AGE_TRIM_PAUSE_MS
         if to_ms <= from_ms:
-            earlier = [step for step in self.back if step[1] < to_ms]
+            earlier = [(until_revision, ms) for until_revision, ms in self.back if ms < to_ms]
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]
 
     def effective(self, stamp: RawStamp, revision: int) -> RawStamp:

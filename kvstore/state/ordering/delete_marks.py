@@ -42,12 +42,12 @@ class DeleteMarks:
 
     @property
     def digest(self) -> int:
-        """The sum of their hashes."""
+        """The sum of the marks' hashes."""
         return self._keys.digest + self._ranges.digest
 
     @property
     def memory_bytes(self) -> int:
-        """Their estimated memory."""
+        """The estimated memory of the marks."""
         return self._keys.memory_bytes + self._ranges.memory_bytes
 
     def add(self, target: Target, stamp: RawStamp) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX
-from kvstore.state.base.digest import RawStamp
+from kvstore.state.base.digest import STAMP_MS, RawStamp
 from kvstore.state.base.records import (
     PackedRecord,
     value_bytes,
@@ -27,6 +27,7 @@ RawChange = tuple[int, bytes, PackedRecord | None, PackedRecord | None, int]
 The new record is None for a delete. The old one is None if the key was absent.
 """
 
+_REVISION: Final = 0  # its position in a RawChange
 _CHANGE_OVERHEAD_BYTES: Final = 256
 _COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
 
@@ -81,14 +82,18 @@ class History:
         """Compact the oldest revisions until the history is within its limits on changes and bytes (H1)."""
         excess = len(self._changes) - self._first - settings[HISTORY_REVISIONS_MAX]
         bytes_max = settings[HISTORY_BYTES_MAX]
-        if excess > 0 or self._bytes > bytes_max:
-            changes, first = self._changes, self._first
-            place = max(first + excess - 1, first)
-            left = self._bytes - sum(self._sizes[first : place + 1])
-            while left > bytes_max and place + 1 < len(changes):
-                place += 1
-                left -= self._sizes[place]
-            self.compact(changes[min(place, len(changes) - 1)][0])
+        if excess <= 0 and self._bytes <= bytes_max:
+            return
+
+        # Find the newest change that has to go: first by their number, then by their size.
+        changes = self._changes
+        first = self._first
+        last_dropped = max(first + excess - 1, first)
+        remaining_bytes = self._bytes - sum(self._sizes[first : last_dropped + 1])
+        while remaining_bytes > bytes_max and last_dropped + 1 < len(changes):
+            last_dropped += 1
+            remaining_bytes -= self._sizes[last_dropped]
+        self.compact(changes[min(last_dropped, len(changes) - 1)][_REVISION])
 
     def compact(self, revision: int) -> None:
         """Discard all changes up to and including `revision`."""
@@ -112,7 +117,7 @@ class History:
         changes = self._changes
         begin = bisect_right(changes, revision, lo=self._first, key=_revision_of_change)
         end = begin + limit
-        while begin < end < len(changes) and changes[end][0] == changes[end - 1][0]:
+        while begin < end < len(changes) and changes[end][_REVISION] == changes[end - 1][_REVISION]:
             end += 1
         return changes[begin:end]
 
@@ -130,10 +135,9 @@ class History:
         low = self._first
         high = len(changes)
         while low < high:
-            middle = position = (low + high) // 2
-            while position < high and ((stamp := stamp_of_change(changes[position])) is None or stamp[3]):
-                position += 1
-            if position < high and stamp is not None and stamp[0] <= ms:
+            middle = (low + high) // 2
+            position, made_ms = self._next_ordered_change(middle, high, stamp_of_change)
+            if made_ms is not None and made_ms <= ms:
                 low = position + 1
             else:
                 high = middle
@@ -141,10 +145,22 @@ class History:
         # The changes that the search has skipped may be early enough too.
         for position in range(low, len(changes)):
             if (stamp := stamp_of_change(changes[position])) is not None:
-                if stamp[0] > ms:
+                if stamp[STAMP_MS] > ms:
                     break
                 low = position + 1
-        return None if low == self._first else changes[low - 1][0]
+        return None if low == self._first else changes[low - 1][_REVISION]
+
+    def _next_ordered_change(
+        self, start: int, stop: int, stamp_of_change: Callable[[RawChange], RawStamp | None]
+    ) -> tuple[int, int | None]:
+        """(position, time) of the first change in [start, stop) that has a stamp and is no hint, or (stop, None)."""
+        for position in range(start, stop):
+            stamp = stamp_of_change(self._changes[position])
+            if stamp is not None:
+                made_ms, _, _, hint_sequence = stamp
+                if not hint_sequence:
+                    return position, made_ms
+        return stop, None
 
     def at(self, key: bytes, revision: int) -> RawChange:
         """The change of `key` at `revision`, which must exist."""
@@ -161,4 +177,4 @@ class History:
 
 
 def _revision_of_change(change: RawChange) -> int:
-    return change[0]
+    return change[_REVISION]

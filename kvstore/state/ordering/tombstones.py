@@ -28,7 +28,7 @@ class Tombstones(Keyspace[RawTombstone]):
 
     @property
     def memory_bytes(self) -> int:
-        """Their estimated memory."""
+        """The estimated memory of the tombstones."""
         return _TOMBSTONE_BYTES * len(self) + self._key_bytes
 
     def put(self, key: bytes, value: RawTombstone) -> None:
@@ -46,13 +46,10 @@ class Tombstones(Keyspace[RawTombstone]):
         return super().remove(key)
 
     def excess(self, settings: Mapping[str, int]) -> int:
-        """How many to drop after one was added."""
+        """How many of the oldest tombstones to drop after one was added."""
         count_max = settings[TOMBSTONES_MAX]
         is_too_large = self._key_bytes > max(_TOMBSTONE_KEY_BYTES * count_max, _TOMBSTONE_KEYS_BYTES_MIN)
-        # A few at a time: dropping all that an older version has kept would take too long for one entry.
-        least = (
-            _TOMBSTONES_DROPPED_FOR_SIZE
-            if is_too_large and settings.get(FEATURE_LEVEL, 1) >= TOMBSTONE_BYTES_BOUND
-            else 0
-        )
-        return max(len(self) - count_max, least)
+        if is_too_large and settings.get(FEATURE_LEVEL, 1) >= TOMBSTONE_BYTES_BOUND:
+            # A few at a time: dropping all that an older version has kept would take too long for one entry.
+            return max(len(self) - count_max, _TOMBSTONES_DROPPED_FOR_SIZE)
+        return max(len(self) - count_max, 0)

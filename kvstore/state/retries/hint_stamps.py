@@ -39,7 +39,7 @@ class HintStamps:
 
     @property
     def memory_bytes(self) -> int:
-        """Their estimated memory."""
+        """The estimated memory of the stamps and floors."""
         return _NAMED_HINT_BYTES * len(self._by_name) + _TRACKED_KEY_BYTES * len(self._floors)
 
     def add(self, name: bytes, key: bytes, stamp: RawStamp, replaced: RawStamp) -> None:
@@ -67,7 +67,10 @@ class HintStamps:
     def highest(self, key: bytes, copies: Mapping[bytes, RawStamp]) -> RawStamp:
         """The highest stamp that `key` would have after `lower` was called for each of `copies`."""
         key_hash = hash_bytes(key)
-        lowered = {self._by_name[name][1]: stamp for name, stamp in copies.items()}
+        lowered = {}  # a hint's present stamp -> that of its copy
+        for name, copy_stamp in copies.items():
+            _, present_stamp = self._by_name[name]
+            lowered[present_stamp] = copy_stamp
 
         highest = self._floors.get(key_hash, LOWEST_STAMP)
         for stamp in reversed(self._by_key.get(key_hash, ())):

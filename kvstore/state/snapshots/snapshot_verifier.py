@@ -21,7 +21,7 @@ from kvstore.model.primitives import ZERO_STAMP
 from kvstore.state.base.databases import DatabaseSizes
 from kvstore.state.base.digest import DIGEST_MASK
 from kvstore.state.base.keyspace import Keyspace, V
-from kvstore.state.base.records import PackedRecord, RawTombstone, metadata
+from kvstore.state.base.records import METADATA_MOD_REVISION, TOMBSTONE_REVISION, PackedRecord, RawTombstone, metadata
 from kvstore.state.contents import Contents
 from kvstore.state.datatypes.collection_store import Collections
 from kvstore.state.datatypes.collection_types import TYPES, Collection, List
@@ -35,7 +35,8 @@ from kvstore.state.ordering.tombstones import Tombstones
 from kvstore.state.retries.hint_stamps import HintStampRow
 from kvstore.state.retries.idempotency_keys import IdempotencyKeys, StoredResult
 from kvstore.state.retries.sessions import Sessions
-from kvstore.state.snapshots.snapshot import CorruptSnapshot, SnapshotLoader
+from kvstore.state.snapshots.snapshot import CorruptSnapshot
+from kvstore.state.snapshots.snapshot_loader import SnapshotLoader
 
 _KEY_ENTRY: Final = Struct("<qQ")  # hash, revision
 _KEY_HASH: Final = Struct("<q")
@@ -59,9 +60,11 @@ class SnapshotVerifier(SnapshotLoader):
         contents.records = _record_summary()
         contents.value_stamps = _record_summary()
         contents.tombstones = _TombstoneSummary(
-            lambda tombstone: tombstone[1], lambda revision: (ZERO_STAMP, revision, 0, 0)
+            revision_of=lambda tombstone: tombstone[TOMBSTONE_REVISION],
+            placeholder=lambda revision: (ZERO_STAMP, revision, 0, 0),
         )
-        contents.history = self._history = _HistorySummary()
+        self._history = _HistorySummary()
+        contents.history = self._history
         contents.sessions = _SessionSummary()
         contents.idempotency_keys = _IdempotencyKeySummary()
 
@@ -144,7 +147,11 @@ def _find_key(
     offset = block.find(wanted)
     while offset > 0 and offset % _KEY_ENTRY.size:  # a match that is not the hash of an entry
         offset = block.find(wanted, offset + 1)
-    return None if offset < 0 else placeholder(_KEY_ENTRY.unpack_from(block, offset)[1])
+    if offset < 0:
+        return None
+
+    _, revision = _KEY_ENTRY.unpack_from(block, offset)
+    return placeholder(revision)
 
 
 class _TombstoneSummary(_KeySummary[RawTombstone], Tombstones):
@@ -153,7 +160,8 @@ class _TombstoneSummary(_KeySummary[RawTombstone], Tombstones):
 
 def _record_summary() -> _KeySummary[PackedRecord]:
     return _KeySummary(
-        lambda record: metadata(record)[1], lambda revision: (b"", revision, revision, 1, NO_LEASE, ZERO_STAMP, 0)
+        revision_of=lambda record: metadata(record)[METADATA_MOD_REVISION],
+        placeholder=lambda revision: (b"", revision, revision, 1, NO_LEASE, ZERO_STAMP, 0),
     )
 
 
@@ -171,7 +179,8 @@ class _SessionSummary(Sessions):
 
     def add_row(self, row: Any) -> None:
         super().add_row(row)
-        session = self._sessions[row[0]]
+        number, *_ = row
+        session = self._sessions[number]
         session.answers = dict.fromkeys(session.answers, (0, 0, 0, 0, b""))
 
 
@@ -179,7 +188,8 @@ class _IdempotencyKeySummary(IdempotencyKeys):
     """Keeps the keys and their times, without the results."""
 
     def _add(self, key: bytes, stored: StoredResult) -> None:
-        self._results[key] = (stored[0], 0, 0, 0, 0, b"", 0)
+        stored_ms, *_ = stored
+        self._results[key] = (stored_ms, 0, 0, 0, 0, b"", 0)
         self._order = [key]  # the next row must not be older
 
     def _add_hint_stamp(self, key: bytes, row: HintStampRow) -> None:

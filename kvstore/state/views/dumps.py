@@ -88,7 +88,8 @@ def page(
     room_bytes = limits.DUMP_BYTES_MAX
     for position in positions(machine, cursor.position, end):
         info = key_info_at(machine, position, now_ms)
-        if parts and (info.length if position.table != STRING else 1) > room_elements:
+        element_count = 1 if position.table == STRING else info.length
+        if parts and element_count > room_elements:
             return parts, Cursor(position)
 
         copy = _copy_key(machine, position, info)
@@ -101,7 +102,7 @@ def page(
         if part.more:
             version = _version(machine, position)
             copies[position, version] = copy
-            return [part], Cursor(position, version, 1, count)
+            return [part], Cursor(position, version, part=1, offset=count)
 
         parts.append(part)
         room_elements -= max(count, 1)
@@ -110,7 +111,7 @@ def page(
 
 
 def _cached_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int | None) -> Copy:
-    position, version = cursor[:2]
+    position, version, _, _ = cursor
     copy = copies.get((position, version))
     if copy is None:
         exists = next(positions(machine, position, None), None) == position
@@ -134,12 +135,14 @@ def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[Ke
 def _read_part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
     """Read the part of a key that starts at `cursor`. Returns (part, number of elements read, their bytes)."""
     elements: list[Any] = []
-    count = size = 0
+    count = 0
+    size = 0
     for element in islice(copy.elements(cursor.offset), limit):
         added = element_bytes(element)
         if count and size + added > room_bytes:
             break
-        count, size = count + 1, size + added
+        count += 1
+        size += added
         if element is not _SKIPPED_ELEMENT:
             elements.append(element)
 
@@ -188,7 +191,7 @@ def _collection_section(collection: Collection) -> _ElementSequence:
         return _section_of(list(collection.elements))
     if isinstance(collection, SortedSet):
         order = list(collection.order)
-        return _ElementSequence(len(order), lambda index: order[index][::-1])
+        return _ElementSequence(len(order), lambda index: order[index][::-1])  # as (member, score)
 
     assert isinstance(collection, Hash)
     fields = list(collection.fields)
@@ -223,12 +226,10 @@ def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_ElementS
     deliveries = list(map(group.pending.__getitem__, events))
 
     def pending(index: int) -> StreamPending | None:
+        if events[index] not in stream:
+            return _SKIPPED_ELEMENT
         consumer, ms, times = deliveries[index]
-        return (
-            StreamPending(name, consumer, show_id(events[index]), ms, times)
-            if events[index] in stream
-            else _SKIPPED_ELEMENT
-        )
+        return StreamPending(name, consumer, show_id(events[index]), ms, times)
 
     return [
         _section_of([StreamGroup(name, show_id(group.last_id), read)]),

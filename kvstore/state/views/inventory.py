@@ -49,7 +49,8 @@ def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[
     The iterator is invalid after any change.
     """
     tables = {STREAM: machine.streams.names, STRING: machine.string_names, COLLECTION: machine.collections.names}
-    for pair in merge(*(zip(names(first.name, end), repeat(table)) for table, names in tables.items())):
+    listings = [zip(names(first.name, end), repeat(table)) for table, names in tables.items()]
+    for pair in merge(*listings):
         if pair >= first:
             yield Position._make(pair)
 
@@ -95,13 +96,14 @@ def page(
     machine: Machine, first: Position, end: bytes | None, limit: int, now_ms: int | None = None
 ) -> tuple[list[KeyInfo], Position | None]:
     """List at most `limit` keys, starting at `first`. Returns their metadata and the next position, None at the end."""
-    found = list(islice(positions(machine, first, end), limit + 1))
-    return [key_info_at(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
+    listed = list(islice(positions(machine, first, end), limit + 1))
+    next_position = listed[limit] if len(listed) > limit else None
+    return [key_info_at(machine, position, now_ms) for position in listed[:limit]], next_position
 
 
 def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
     """The numbers of strings, collections and streams from `start` up to `end`. Takes logarithmic time."""
-    strings = machine.range(start, end, limit=0, bytes_max=0)[1]
+    _, strings, _ = machine.range(start, end, limit=0, bytes_max=0)
     return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
 
 
@@ -110,13 +112,13 @@ def usage_by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[byte
 
     All `keys` start with `prefix`. Each group's prefix is longer by up to `depth` segments, which end with `/` or `:`.
     """
-    start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
-    prefixes: dict[bytes, list[int]] = {}
+    last_segment_start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
+    usage: dict[bytes, list[int]] = {}
     for info in keys:
-        totals = prefixes.setdefault(max(prefix, _grouping_prefix(info.key, start, depth)), [0, 0])
-        totals[0] += 1
-        totals[1] += info.memory_bytes
-    return prefixes
+        group = max(prefix, _grouping_prefix(info.key, last_segment_start, depth))  # never shorter than `prefix`
+        key_count, memory_bytes = usage.get(group, (0, 0))
+        usage[group] = [key_count + 1, memory_bytes + info.memory_bytes]
+    return usage
 
 
 def _grouping_prefix(key: bytes, start: int, depth: int) -> bytes:

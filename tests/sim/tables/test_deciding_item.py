@@ -35,7 +35,7 @@ from kvstore.state.lifetimes.expiry_deadlines import is_pinned
 from kvstore.state.machine import Machine
 from kvstore.state.ordering.clock_steps import ClockSteps
 from kvstore.state.retries.sessions import NODE_USER, Sessions
-from kvstore.state.snapshots.snapshot import SnapshotLoader
+from kvstore.state.snapshots.snapshot_loader import SnapshotLoader
 from kvstore.storage.entry import NOOP, LogEntry
 from tests.support.servers.etcd_server import b64
 from tests.support.store.machines import apply, load, new_machine, small_machine
