@@ -84,23 +84,25 @@ class Rights:
         """Whether `verb` is allowed on `key`."""
         if self.everything:
             return True
+
         starts, ends = self._spans[verb]
-        place = bisect_right(starts, key) - 1
-        if place < 0:
+        position = bisect_right(starts, key) - 1
+        if position < 0:
             return False
-        end = ends[place]
+        end = ends[position]
         return end is None or key < end
 
     def on_range(self, verb: int, start: bytes, end: bytes | None) -> bool:
         """Whether `verb` is allowed on every possible key from `start` up to `end`."""
         if self.everything:
             return True
+
         starts, ends = self._spans[verb]
-        place = bisect_right(starts, start) - 1
-        if place < 0:
+        position = bisect_right(starts, start) - 1
+        if position < 0:
             return False
-        last = ends[place]
-        return last is None or (end is not None and start < last and end <= last)
+        allowed_end = ends[position]
+        return allowed_end is None or (end is not None and start < allowed_end and end <= allowed_end)
 
     def anywhere(self, verb: int) -> bool:
         """Whether `verb` is allowed on at least one key. This is the check for operations that name no key."""
@@ -113,12 +115,13 @@ def _merged_ranges(permissions: list[Permission], verbs: int) -> tuple[list[byte
     ends: list[bytes | None] = []
     for _, start, end in sorted((each for each in permissions if each[0] & verbs), key=_range_start):
         if ends:
-            last = ends[-1]
-            if last is None:
+            last_end = ends[-1]
+            if last_end is None:
                 break
-            if start <= last:
-                ends[-1] = None if end is None else max(last, end)
+            if start <= last_end:
+                ends[-1] = None if end is None else max(last_end, end)
                 continue
+
         starts.append(start)
         ends.append(end)
     return (starts, ends) if starts else _NO_RANGES

@@ -133,14 +133,16 @@ def element_bytes(element: Any) -> int:
 
 def split(whole: KeyPart) -> Iterator[KeyPart]:
     """Split a key's contents into parts that each fit into one request."""
-    start, room, number = 0, limits.DUMP_BYTES_MAX, whole.part
+    start = 0
+    bytes_left = limits.DUMP_BYTES_MAX
+    part_number = whole.part
     for position, element in enumerate(whole.elements):
         size = element_bytes(element)
-        if position > start and (size > room or position - start == limits.DUMP_ELEMENTS_MAX):
-            yield whole._replace(elements=whole.elements[start:position], part=number, more=True)
-            start, room, number = position, limits.DUMP_BYTES_MAX, number + 1
-        room -= size
-    yield whole._replace(elements=whole.elements[start:], part=number)
+        if position > start and (size > bytes_left or position - start == limits.DUMP_ELEMENTS_MAX):
+            yield whole._replace(elements=whole.elements[start:position], part=part_number, more=True)
+            start, bytes_left, part_number = position, limits.DUMP_BYTES_MAX, part_number + 1
+        bytes_left -= size
+    yield whole._replace(elements=whole.elements[start:], part=part_number)
 
 
 # -- to JSON
@@ -177,10 +179,11 @@ def _element_json(element: Any) -> Any:
         except UnicodeDecodeError:
             pass
         return {"base64": base64.b64encode(element).decode()}
+
     if type(element) is tuple:
-        return [_element_json(each) for each in element]
+        return [_element_json(item) for item in element]
     if isinstance(element, tuple):
-        return {name: _element_json(each) for name, each in cast(Any, element)._asdict().items()}
+        return {name: _element_json(item) for name, item in cast(Any, element)._asdict().items()}
     return str(element) if element in (math.inf, -math.inf) else element
 
 
@@ -189,13 +192,15 @@ def _element_json(element: Any) -> Any:
 
 def part_from_json(item: dict[str, Any]) -> KeyPart:
     """The inverse of `part_json`. Raises ValueError, with a message for users, for anything else."""
-    kind, value = item.get("type"), item.get("value")
+    kind = item.get("type")
+    value = item.get("value")
     if not isinstance(kind, str) or kind not in _ELEMENT_PARSERS:
         raise ValueError(f'"type" must be one of {", ".join(_ELEMENT_PARSERS)}')
     if not isinstance(value, list):
         raise ValueError(f'"value" of a {kind} must be a list')
     if not isinstance(item.get("more", False), bool):
         raise ValueError('"more" must be true or false')
+
     ttl_ms = item.get("ttl_ms")
     part = KeyPart(
         _parse_key(item),
@@ -206,6 +211,7 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
         item.get("more", False),
         whole_number("lease", item.get("lease", 0)),
     )
+
     if kind == "string" and (len(value) != 1 or part.part or part.more):
         raise ValueError('"value" of a string must have exactly one element')
     if kind != "stream" and not value:
@@ -283,7 +289,7 @@ def _parse_stream_element(value: Any) -> Any:
         case {"group": group, "consumer": consumer}:
             return StreamConsumer(_parse_bytes(group), _parse_bytes(consumer))
         case {"bounds": [events, size, ms, discard]}:
-            most_events, most_bytes, most_ms = (whole_number("bounds", each) for each in (events, size, ms))
+            most_events, most_bytes, most_ms = (whole_number("bounds", bound) for bound in (events, size, ms))
             return StreamBounds((most_events, most_bytes, most_ms, whole_number("bounds", discard, 0, 1)))
     raise ValueError('expected an event, {"id": ..., "fields": [[field, value], ...]}, or the state of a group')
 
@@ -313,12 +319,12 @@ def _largest_value_bytes(element: Any) -> int:
     if isinstance(element, StreamEvent):
         return _packed_bytes(element)
     if type(element) is tuple:
-        return max(len(each) for each in element if type(each) is bytes)
+        return max(len(item) for item in element if type(item) is bytes)
     return len(element) if type(element) is bytes else 0
 
 
 def _packed_bytes(event: StreamEvent) -> int:
     """The size of an event in msgpack, which is what its limit applies to."""
-    sizes = [len(each) for pair in event.fields for each in pair]
+    sizes = [len(item) for pair in event.fields for item in pair]
     head = 1 if len(sizes) < 16 else 3 if len(sizes) < 1 << 16 else 5
     return head + sum(size + (2 if size < 1 << 8 else 3 if size < 1 << 16 else 5) for size in sizes)

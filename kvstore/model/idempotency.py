@@ -27,6 +27,7 @@ def unscoped_key(key: bytes) -> bytes:
 
 def is_idempotency_key(key: Any) -> bool:
     """Whether this is a valid idempotency key, scoped to a user or not."""
+    # A scope adds a user's name and two zero bytes.
     if type(key) is not bytes or not 0 < len(key) <= IDEMPOTENCY_KEY_BYTES_MAX + AUTH_NAME_CHARS_MAX + 2:
         return False
     return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(unscoped_key(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
@@ -44,6 +45,7 @@ def op_digest(op: commands.PlainOp) -> int:
         return request_digest(OP_PUT, op.key, op.value, op.condition)
     if type(op) is Delete:
         return request_digest(OP_DELETE, op.key, b"", op.condition)
+
     if type(op) is GrantTo:
         op = Grant(op.ttl_ms)  # the feature level may rise between a request and its retry
     elif type(op) is ChangeAuth and (action := op.parsed) is not None:

@@ -62,6 +62,7 @@ class Configuration:
             index, members = wire
             if not isinstance(index, int) or index < 0:
                 raise ValueError("index")
+
             parsed = []
             for name, peer, http, voter, identity in members:
                 if not all(isinstance(text, str) for text in (name, peer, http, identity)) or not isinstance(

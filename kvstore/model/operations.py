@@ -507,6 +507,7 @@ def op_bytes(op: Op) -> int:
         return _OP_OVERHEAD_BYTES + op_bytes(op.op)
     else:
         size = _fields_bytes(commands.without_token(op)) + OPERATIONS[type(op)].result_bytes(op)
+
     if op.token is not None:
         size += _OP_OVERHEAD_BYTES + (len(op.token) if type(op.token) is bytes else 0)
     return size
@@ -558,9 +559,11 @@ def check_command(command: Command) -> None:
         and 0 <= origin.wall_ms <= INT64_MAX
     ):
         raise UnknownCommand(f"malformed origin {origin!r}")
+
     for op in filterfalse(is_well_formed, ops):
-        for each in ops:
-            _check_known(commands.plain(each))
+        # An unknown operation anywhere in the entry takes precedence: it must stop the node.
+        for other_op in ops:
+            _check_known(commands.plain(other_op))
         raise InvalidOperation(f"invalid operation {redact_op(op)}")
     for hint in hints:
         if not is_well_formed_hint(hint):

@@ -53,8 +53,8 @@ def on_range(verb: int, start: bytes, end: bytes | None) -> Need:
 
     def need(rights: Rights) -> None:
         if not rights.on_range(verb, start, end):
-            to = "the last one" if end is None else f"{key_for_message(end)} (exclusive)"
-            raise Forbidden(f"{_REFUSED[verb]} is not allowed on all keys from {key_for_message(start)} to {to}")
+            upper = "the last one" if end is None else f"{key_for_message(end)} (exclusive)"
+            raise Forbidden(f"{_REFUSED[verb]} is not allowed on all keys from {key_for_message(start)} to {upper}")
 
     return need
 
@@ -78,8 +78,8 @@ def all_of(*needs: Need) -> Need:
     """Require all of `needs`."""
 
     def need(rights: Rights) -> None:
-        for each in needs:
-            each(rights)
+        for check in needs:
+            check(rights)
 
     return need
 

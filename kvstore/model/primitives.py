@@ -84,9 +84,11 @@ class HybridClock:
         """A stamp above all that this node has issued or observed."""
         wall_ms = self._clock.wall_ms()
         if wall_ms > self._ms:
-            self._ms, self._counter = wall_ms, 0
+            self._ms = wall_ms
+            self._counter = 0
         else:
             self._counter += 1
+
         stamp = new_tuple(Stamp, (self._ms, self._counter, self._node, sequence))
         self._highest = None if sequence else stamp
         return stamp
@@ -103,12 +105,15 @@ class HybridClock:
         It is for trusted values: stamps that this node has applied, or that it issued before a restart.
         """
         if (ms, counter) > (self._ms, self._counter):
-            self._ms, self._counter = ms, counter
+            self._ms = ms
+            self._counter = counter
             self._highest = None
 
     def reset(self, ms: int, counter: int) -> None:
         """Set the clock back to (`ms`, `counter`). The caller must ensure that no write depends on a later stamp."""
-        self._ms, self._counter, self._highest = ms, counter, None
+        self._ms = ms
+        self._counter = counter
+        self._highest = None
 
     def observe(self, stamp: Stamp) -> None:
         """Advance to a stamp from a peer or client, unless it is too far ahead of the wall clock."""

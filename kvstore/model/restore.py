@@ -37,12 +37,13 @@ def restore_steps(part: KeyPart) -> list[Step]:
     names = (part.key,)
     if part.type == "string":
         return [steps.Put(names, part.elements[0], part.ttl_ms or 0)]
+
     # Twice, because a string can share its name with a stream.
-    result: list[Step] = [] if part.part else [steps.Delete(names)] * 2
-    result += _write_steps(part)
+    part_steps: list[Step] = [] if part.part else [steps.Delete(names)] * 2
+    part_steps += _write_steps(part)
     if part.ttl_ms:
-        result.append(steps.Expire(names, part.ttl_ms, steps.ALWAYS))
-    return result
+        part_steps.append(steps.Expire(names, part.ttl_ms, steps.ALWAYS))
+    return part_steps
 
 
 def pin_steps(parts: Sequence[KeyPart]) -> list[Step]:
@@ -51,7 +52,8 @@ def pin_steps(parts: Sequence[KeyPart]) -> list[Step]:
 
 
 def _write_steps(part: KeyPart) -> Iterator[Step]:
-    names, elements = (part.key,), part.elements
+    names = (part.key,)
+    elements = part.elements
     if part.type == "list":
         yield steps.Push(names, 0, tuple(elements), 0)
     elif part.type == "set":
@@ -72,6 +74,7 @@ def _stream_write_steps(name: bytes, element: Any) -> Iterator[Step]:
         packed = pack_fields(chain.from_iterable(element.fields))
         yield steps.change_stream(name, stream_actions.Add(parse_id(element.id), packed, None, 0))
     elif isinstance(element, StreamLastId):
+        # No action sets the last id, so add an event with that id and delete it.
         last_id = parse_id(element.last_id)
         yield steps.change_stream(name, stream_actions.Add(last_id, pack_fields(()), None, 0))
         yield steps.change_stream(name, stream_actions.Delete((last_id,)))
@@ -82,10 +85,10 @@ def _stream_write_steps(name: bytes, element: Any) -> Iterator[Step]:
     elif isinstance(element, StreamConsumer):
         yield steps.change_stream(name, stream_actions.CreateConsumer(element.group, element.consumer))
     elif isinstance(element, StreamPending):
-        given = stream_actions.DEFAULT_CLAIM._replace(
+        options = stream_actions.DEFAULT_CLAIM._replace(
             delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1
         )
-        claim = stream_actions.Claim(element.group, element.consumer, 0, (parse_id(element.pending),), given, 0)
+        claim = stream_actions.Claim(element.group, element.consumer, 0, (parse_id(element.pending),), options, 0)
         yield steps.consume(name, claim)
     else:
         yield steps.change_stream(name, stream_actions.SetBounds(*element.bounds))

@@ -101,10 +101,10 @@ def raise_feature_level(settings: dict[str, int], level: int) -> None:
     Reaching the level COLLECTIONS also raises `leases_max` if it still has its default. The reason is that job queues
     store every result with a time to live, which takes a lease.
     """
-    held = settings.get(FEATURE_LEVEL, 1)
-    if held < COLLECTIONS <= level and settings[LEASES_MAX] == _DEFAULTS[LEASES_MAX]:
+    current_level = settings.get(FEATURE_LEVEL, 1)
+    if current_level < COLLECTIONS <= level and settings[LEASES_MAX] == _DEFAULTS[LEASES_MAX]:
         settings[LEASES_MAX] = 1_000_000
-    settings[FEATURE_LEVEL] = max(held, level)
+    settings[FEATURE_LEVEL] = max(current_level, level)
 
 
 def default_settings() -> dict[str, int]:

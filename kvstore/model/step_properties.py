@@ -78,7 +78,8 @@ def _is_score(score: object) -> bool:
 
 
 def _alternates_members_and_scores(step: steps.Score) -> bool:
-    members, scores = members_of(step), scores_of(step)
+    members = members_of(step)
+    scores = scores_of(step)
     return len(members) == len(scores) and {*map(type, members)} <= {bytes} and all(map(_is_score, scores))
 
 

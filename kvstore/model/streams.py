@@ -56,6 +56,7 @@ def parse_id(text: str | bytes, sequence: int = 0) -> EventId:
     # int() also takes signs, spaces, underscores and other alphabets.
     if not (_is_decimal(ms) and (_is_decimal(rest) or not dash)):
         raise BadEventId(f"{text[:64]!r} is not an event id: expected MILLISECONDS-SEQUENCE or MILLISECONDS")
+
     parts = int(ms), int(rest) if dash else sequence
     if max(parts) > _ID_PART_MAX:
         raise BadEventId(f"{text[:64]!r} is not an event id: each part must fit into 64 bits")

@@ -80,12 +80,13 @@ class _WrittenSpans:
 
     def add(self, span: _Span) -> None:
         spans = self._spans
-        at = bisect_left(spans, span.start, key=_span_start)
-        if at and spans[at - 1].reaches(span):
+        position = bisect_left(spans, span.start, key=_span_start)
+        if position and spans[position - 1].reaches(span):
             return
-        while at < len(spans) and span.reaches(spans[at]):
-            del spans[at]
-        spans.insert(at, span)
+
+        while position < len(spans) and span.reaches(spans[position]):
+            del spans[position]
+        spans.insert(position, span)
 
     def check(self, span: _Span) -> None:
         """Raise BadTransaction if `span` overlaps one of them."""
@@ -212,6 +213,7 @@ def check(
     count = _check_lists(comparisons, then, otherwise, value_bytes_max, nested=False)
     if count > ops_max:
         raise BadTransaction(f"{count} operations and comparisons; a transaction takes at most {ops_max}")
+
     for branch in (then, otherwise):
         if len(branch) > 1 or (branch and isinstance(branch[0], Nested)):  # a single step overlaps nothing
             _spans(branch)
@@ -240,13 +242,16 @@ def _check_lists(
 
 
 def _check_comparison(comparison: Comparison, value_bytes_max: int) -> None:
-    target, relation, to = comparison.target, comparison.relation, comparison.to
-    if isinstance(to, bytes):
-        fits = target == TARGET_VALUE and len(to) <= value_bytes_max
+    target = comparison.target
+    relation = comparison.relation
+    operand = comparison.to
+    if isinstance(operand, bytes):
+        fits = target == TARGET_VALUE and len(operand) <= value_bytes_max
     elif target == TARGET_EXISTS:
-        fits = to in (0, 1) and relation in (EQUAL, NOT_EQUAL)
+        fits = operand in (0, 1) and relation in (EQUAL, NOT_EQUAL)
     else:
-        fits = (TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE) and 0 <= to < 1 << 63
+        fits = (TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE) and 0 <= operand < 1 << 63
+
     if not (fits and 0 < len(comparison.key) <= KEY_BYTES_MAX and EQUAL <= relation <= GREATER):
         raise BadTransaction("a comparison is malformed")
 
@@ -257,7 +262,8 @@ def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, v
             fits = len(step.value) <= value_bytes_max and KEEP_LEASE <= step.lease < 1 << 63
             keys: tuple[bytes, ...] = (step.key,)
         case Delete() | Get():
-            fits, keys = True, (step.key,)
+            fits = True
+            keys = (step.key,)
         case DeleteRange() | Range():
             fits = len(step.start) <= KEY_BYTES_MAX and (isinstance(step, DeleteRange) or 0 <= step.limit < 1 << 31)
             keys = () if step.end is None else (step.end,)
@@ -270,38 +276,41 @@ def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, v
             return
         case _:
             assert_never(step)
-    if not fits or not all(0 < len(each) <= KEY_BYTES_MAX for each in keys):
+
+    if not fits or not all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
         raise BadTransaction("an operation is out of bounds")
 
 
 def _spans(steps: Sequence[Step]) -> list[_Span]:
     """The key ranges that the steps of one branch read or change. Raises BadTransaction if two steps conflict (T2)."""
     spans: list[_Span] = []
-    together: list[list[_Span]] = []
+    spans_by_step: list[list[_Span]] = []
     for step in steps:
         match step:
             case Put() | Delete() | Get():
-                added = [_Span(step.key, successor(step.key), not isinstance(step, Get))]
+                step_spans = [_Span(step.key, successor(step.key), not isinstance(step, Get))]
             case DeleteRange() | Range():
-                added = [_Span(step.start, step.end, isinstance(step, DeleteRange))]
+                step_spans = [_Span(step.start, step.end, isinstance(step, DeleteRange))]
             case ChangeStream():
-                added = []  # streams are not keys
+                step_spans = []  # streams are not keys
             case Nested():
                 # Only one of its lists is executed, so they may overlap each other, but no other step.
-                added = [*_spans(step.then), *_spans(step.otherwise)]
+                step_spans = [*_spans(step.then), *_spans(step.otherwise)]
             case _:
                 assert_never(step)
-        spans += added
-        together.append(added)
+        spans += step_spans
+        spans_by_step.append(step_spans)
+
     ordered = sorted(spans, key=_span_start)
     # The common case: if no two neighbours overlap, no two spans do.
     if all(before.end is not None and before.end <= after.start for before, after in pairwise(ordered)):
         return spans
+
     written = _WrittenSpans()
-    for added in together:
-        for span in added:
+    for step_spans in spans_by_step:
+        for span in step_spans:
             written.check(span)
-        for span in added:
+        for span in step_spans:
             if span.writes:
                 written.add(span)
     return spans
