@@ -106,18 +106,23 @@ class Rights:
 
     def anywhere(self, verb: int) -> bool:
         """Whether `verb` is allowed on at least one key. This is the check for operations that name no key."""
-        return self.everything or bool(self._spans[verb][0])
+        if self.everything:
+            return True
+        starts, _ = self._spans[verb]
+        return bool(starts)
 
 
 def _merged_ranges(permissions: list[Permission], verbs: int) -> tuple[list[bytes], list[bytes | None]]:
     """Starts and ends of the ranges with any of `verbs`, sorted and merged."""
+    granted = [(mask, start, end) for mask, start, end in permissions if mask & verbs]
+
     starts: list[bytes] = []
     ends: list[bytes | None] = []
-    for _, start, end in sorted((each for each in permissions if each[0] & verbs), key=_range_start):
+    for _, start, end in sorted(granted, key=_range_start):
         if ends:
             last_end = ends[-1]
             if last_end is None:
-                break
+                break  # the last range covers all that follow
             if start <= last_end:
                 ends[-1] = None if end is None else max(last_end, end)
                 continue
@@ -128,7 +133,8 @@ def _merged_ranges(permissions: list[Permission], verbs: int) -> tuple[list[byte
 
 
 def _range_start(permission: Permission) -> bytes:
-    return permission[1]
+    _, start, _ = permission
+    return start
 
 
 def single_key_range(key: bytes) -> tuple[bytes, bytes | None]:

@@ -140,7 +140,9 @@ def split(whole: KeyPart) -> Iterator[KeyPart]:
         size = element_bytes(element)
         if position > start and (size > bytes_left or position - start == limits.DUMP_ELEMENTS_MAX):
             yield whole._replace(elements=whole.elements[start:position], part=part_number, more=True)
-            start, bytes_left, part_number = position, limits.DUMP_BYTES_MAX, part_number + 1
+            start = position
+            bytes_left = limits.DUMP_BYTES_MAX
+            part_number += 1
         bytes_left -= size
     yield whole._replace(elements=whole.elements[start:], part=part_number)
 
@@ -182,7 +184,7 @@ def _element_json(element: Any) -> Any:
 
     if type(element) is tuple:
         return [_element_json(item) for item in element]
-    if isinstance(element, tuple):
+    if isinstance(element, tuple):  # a NamedTuple, such as StreamEvent
         return {name: _element_json(item) for name, item in cast(Any, element)._asdict().items()}
     return str(element) if element in (math.inf, -math.inf) else element
 
@@ -203,13 +205,13 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
 
     ttl_ms = item.get("ttl_ms")
     part = KeyPart(
-        _parse_key(item),
-        cast(KeyType, kind),
-        [_ELEMENT_PARSERS[kind](element) for element in value],
-        None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.KEY_TTL_MS_MAX),
-        whole_number("part", item.get("part", 0)),
-        item.get("more", False),
-        whole_number("lease", item.get("lease", 0)),
+        key=_parse_key(item),
+        type=cast(KeyType, kind),
+        elements=[_ELEMENT_PARSERS[kind](element) for element in value],
+        ttl_ms=None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.KEY_TTL_MS_MAX),
+        part=whole_number("part", item.get("part", 0)),
+        more=item.get("more", False),
+        lease=whole_number("lease", item.get("lease", 0)),
     )
 
     if kind == "string" and (len(value) != 1 or part.part or part.more):
@@ -326,5 +328,16 @@ def _largest_value_bytes(element: Any) -> int:
 def _packed_bytes(event: StreamEvent) -> int:
     """The size of an event in msgpack, which is what its limit applies to."""
     sizes = [len(item) for pair in event.fields for item in pair]
-    head = 1 if len(sizes) < 16 else 3 if len(sizes) < 1 << 16 else 5
-    return head + sum(size + (2 if size < 1 << 8 else 3 if size < 1 << 16 else 5) for size in sizes)
+    return _array_header_bytes(len(sizes)) + sum(_binary_header_bytes(size) + size for size in sizes)
+
+
+def _array_header_bytes(length: int) -> int:
+    if length < 16:
+        return 1
+    return 3 if length < 1 << 16 else 5
+
+
+def _binary_header_bytes(size: int) -> int:
+    if size < 1 << 8:
+        return 2
+    return 3 if size < 1 << 16 else 5

@@ -20,7 +20,7 @@ Positive = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 CountOrMinusOne = Annotated[int, Meta(ge=-1, le=INT64_MAX)]
 
 IdempotencyToken = bytes | tuple[Unsigned, Unsigned, Unsigned]
-"""Identifies the retries of a write: an opaque idempotency key, or (session, sequence, floor)."""
+"""A write's name, which identifies its retries: an opaque idempotency key, or (session, sequence, floor)."""
 
 if TYPE_CHECKING:
     TrailingToken = IdempotencyToken | None

@@ -46,7 +46,10 @@ def first_key(part: bytes | KeyRange) -> bytes:
 
     A read of any key at level ALL drains every voter. So this key stands for a range that a write at ALL has to list.
     """
-    return part if isinstance(part, bytes) else part[0] or b"\0"
+    if isinstance(part, bytes):
+        return part
+    start, _ = part
+    return start or b"\0"  # no key is empty
 
 
 def footprint_of(ops: Iterable[Op], lease_keys: Callable[[int], Iterable[bytes]]) -> Iterator[bytes | KeyRange]:

@@ -22,7 +22,10 @@ def user_scoped_key(user: str, key: bytes) -> bytes:
 
 def unscoped_key(key: bytes) -> bytes:
     """An idempotency key without its user scope; `key` itself if it has none."""
-    return key.split(b"\0", 2)[2] if key[:1] == b"\0" and key.count(b"\0") > 1 else key
+    if key[:1] != b"\0" or key.count(b"\0") < 2:
+        return key
+    _, _user, unscoped = key.split(b"\0", 2)
+    return unscoped
 
 
 def is_idempotency_key(key: Any) -> bool:
@@ -40,7 +43,7 @@ def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -
 
 
 def op_digest(op: commands.PlainOp) -> int:
-    """A 64-bit hash of an operation of any kind, like `request_digest`. It does not cover the idempotency token."""
+    """A 64-bit hash of an operation of any kind, like `request_digest`. It does not cover the write's name."""
     if type(op) is Put:
         return request_digest(OP_PUT, op.key, op.value, op.condition)
     if type(op) is Delete:

@@ -24,7 +24,7 @@ class Member(NamedTuple):
 
     @property
     def is_unregistered_founder(self) -> bool:
-        """Whether this is an initial member whose identity is not recorded yet. No other voter lacks an identity."""
+        """Whether this is a founder whose identity is not recorded yet. No other voter lacks an identity."""
         return self.voter and not self.identity
 
     @property
@@ -65,9 +65,8 @@ class Configuration:
 
             parsed = []
             for name, peer, http, voter, identity in members:
-                if not all(isinstance(text, str) for text in (name, peer, http, identity)) or not isinstance(
-                    voter, bool
-                ):
+                are_texts = all(isinstance(text, str) for text in (name, peer, http, identity))
+                if not are_texts or not isinstance(voter, bool):
                     raise ValueError("member")
                 parsed.append(Member(name, peer, http, voter, identity))
         except (TypeError, ValueError) as error:

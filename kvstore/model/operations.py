@@ -42,7 +42,7 @@ LEADER_ONLY_KINDS: Final = frozenset({commands.ExpireLeases, commands.Checkpoint
 AUTH_EXEMPT_KINDS: Final = LEADER_ONLY_KINDS | {commands.ExpireKeys}
 """The kinds that nodes propose for themselves, and never for a user."""
 _KINDS_NAMED_LATER: Final = frozenset({commands.ChangeAuth, commands.SetSetting, commands.Compact, commands.Consume})
-"""The kinds that take an idempotency token only from the feature level NAMED_ADMINISTRATION on."""
+"""The kinds that take a name for retries only from the feature level NAMED_ADMINISTRATION on."""
 
 
 T = TypeVar("T", bound=Op)
@@ -492,9 +492,11 @@ def frees_room(op: Op) -> bool:
 def required_level(op: Op) -> int:
     """The feature level that `op` needs."""
     level = OPERATIONS[type(op)].feature_level(op)
-    if op.token is not None and type(op) in _KINDS_NAMED_LATER:
+    if op.token is None:
+        return level
+    if type(op) in _KINDS_NAMED_LATER:
         return max(level, features.NAMED_ADMINISTRATION)
-    return max(level, features.USER_SCOPES) if op.token is not None and features.is_user_scoped(op.token) else level
+    return max(level, features.USER_SCOPES) if features.is_user_scoped(op.token) else level
 
 
 def op_bytes(op: Op) -> int:
@@ -525,7 +527,7 @@ def _fields_bytes(fields: Sequence[object]) -> int:
         if type(field) is bytes:
             size += len(field)
         elif type(field) is int:
-            continue
+            continue  # the overhead covers it, and this saves the slower checks below
         elif isinstance(field, tuple):
             size += _fields_bytes(field) - _FIELD_OVERHEAD_BYTES
         elif isinstance(field, Fields):

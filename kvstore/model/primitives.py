@@ -140,8 +140,10 @@ def prefix_end(prefix: bytes) -> bytes | None:
     >>> prefix_end(b"a\\xff")
     b'b'
     """
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else None
+    stem = prefix.rstrip(b"\xff")  # 0xFF cannot be incremented
+    if not stem:
+        return None
+    return stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def successor(key: bytes) -> bytes:

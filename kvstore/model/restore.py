@@ -55,13 +55,13 @@ def _write_steps(part: KeyPart) -> Iterator[Step]:
     names = (part.key,)
     elements = part.elements
     if part.type == "list":
-        yield steps.Push(names, 0, tuple(elements), 0)
+        yield steps.Push(names, left=0, elements=tuple(elements), only_if_present=0)
     elif part.type == "set":
         yield steps.SetAdd(names, tuple(elements))
     elif part.type == "hash":
-        yield steps.HashSet(names, tuple(chain.from_iterable(elements)), 0)
+        yield steps.HashSet(names, tuple(chain.from_iterable(elements)), only_new=0)
     elif part.type == "zset":
-        yield steps.Score(names, tuple(chain.from_iterable(elements)), 0)
+        yield steps.Score(names, tuple(chain.from_iterable(elements)), flags=0)
     else:
         if not part.part:
             yield steps.change_stream(part.key, stream_actions.SetBounds(0, 0, 0, 0))  # creates it, even if empty
@@ -72,23 +72,23 @@ def _write_steps(part: KeyPart) -> Iterator[Step]:
 def _stream_write_steps(name: bytes, element: Any) -> Iterator[Step]:
     if isinstance(element, StreamEvent):
         packed = pack_fields(chain.from_iterable(element.fields))
-        yield steps.change_stream(name, stream_actions.Add(parse_id(element.id), packed, None, 0))
+        yield steps.change_stream(name, stream_actions.Add(parse_id(element.id), packed, trim=None, must_exist=0))
     elif isinstance(element, StreamLastId):
         # No action sets the last id, so add an event with that id and delete it.
         last_id = parse_id(element.last_id)
-        yield steps.change_stream(name, stream_actions.Add(last_id, pack_fields(()), None, 0))
+        yield steps.change_stream(name, stream_actions.Add(last_id, pack_fields(()), trim=None, must_exist=0))
         yield steps.change_stream(name, stream_actions.Delete((last_id,)))
     elif isinstance(element, StreamGroup):
-        yield steps.change_stream(
-            name, stream_actions.CreateGroup(element.group, parse_id(element.after), element.read, 0)
-        )
+        create = stream_actions.CreateGroup(element.group, parse_id(element.after), element.read, create_stream=0)
+        yield steps.change_stream(name, create)
     elif isinstance(element, StreamConsumer):
         yield steps.change_stream(name, stream_actions.CreateConsumer(element.group, element.consumer))
     elif isinstance(element, StreamPending):
         options = stream_actions.DEFAULT_CLAIM._replace(
             delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1
         )
-        claim = stream_actions.Claim(element.group, element.consumer, 0, (parse_id(element.pending),), options, 0)
+        ids = (parse_id(element.pending),)
+        claim = stream_actions.Claim(element.group, element.consumer, idle_ms=0, ids=ids, options=options, bytes_max=0)
         yield steps.consume(name, claim)
     else:
         yield steps.change_stream(name, stream_actions.SetBounds(*element.bounds))
@@ -99,6 +99,8 @@ def first_error_message(applied: Sequence[Step], results: Sequence[StepResult]) 
     for step, (error, value) in zip(applied, results, strict=True):
         if error:
             return _STEP_ERRORS.get(error, f"a write failed with error {error}")
-        if isinstance(step, steps.ChangeStream | steps.Consume) and value[0] != APPLIED:
-            return _STREAM_ERRORS.get(value[0], f"a write failed with status {value[0]}")
+        if isinstance(step, steps.ChangeStream | steps.Consume):
+            status, *_ = value  # the fields of an OpResult
+            if status != APPLIED:
+                return _STREAM_ERRORS.get(status, f"a write failed with status {status}")
     return None

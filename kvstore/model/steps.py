@@ -73,7 +73,7 @@ _Score = float | int
 
 
 class Guard(Fields, frozen=True):
-    """A precondition of a batch: the key `name` is unchanged (`kvstore.state.effects.steps`).
+    """A precondition of a batch: the key `name` is unchanged (`kvstore.state.effects.guards`).
 
     `revision` is that of the string's last change, `version` that of all collections, and `mark` describes the stream.
     For the other form of a guard, see `pending_guard`.

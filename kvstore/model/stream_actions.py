@@ -2,8 +2,8 @@
 
 A `Change` changes a stream or its consumer groups. Where it returns a number, that is the `version` of the result.
 
-A `Request` is that of a group's consumer. Its result holds the events (`pack_delivered`), so it takes no idempotency
-key: the events of a lost response are pending, and can be requested again.
+A `Request` is that of a group's consumer. Its result holds the events (`pack_delivered`). The events of a lost response
+are pending, and can be requested again.
 
 In the log, an action's number is not in its array, but in a field of the operation or step that holds it. So the holder
 decodes the action in a second pass (`decode_change`, `decode_request`).
@@ -505,7 +505,8 @@ if TYPE_CHECKING:
     HeldChange = Change
     HeldRequest = Request
 else:
-    HeldChange = HeldRequest = Raw
+    HeldChange = Raw
+    HeldRequest = Raw
 
 
 def _second_pass(kinds: object) -> Callable[[Struct, int, object], None]:

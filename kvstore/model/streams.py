@@ -114,9 +114,11 @@ def pack_delivered(
 def unpack_delivered(detail: bytes) -> Delivered:
     """The inverse of `pack_delivered`."""
     events, next_id, gone, times = msgpack.unpackb(detail, use_list=False)
-    return Delivered(
-        tuple(each if isinstance(each, bytes) else Event(each[0], each[1], unpack_fields(each[2])) for each in events),
-        next_id,
-        gone,
-        times,
-    )
+    return Delivered(tuple(map(_unpack_event, events)), next_id, gone, times)
+
+
+def _unpack_event(item: EventId | tuple[EventId, int, bytes]) -> Event | EventId:
+    if isinstance(item, bytes):
+        return item
+    raw_id, revision, packed = item
+    return Event(raw_id, revision, unpack_fields(packed))

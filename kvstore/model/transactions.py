@@ -68,7 +68,7 @@ class _Span(NamedTuple):
     writes: bool
 
     def reaches(self, other: "_Span") -> bool:
-        """Whether it ends no earlier than `other`."""
+        """Whether this span ends no earlier than `other`."""
         return self.end is None or (other.end is not None and other.end <= self.end)
 
 
@@ -89,7 +89,7 @@ class _WrittenSpans:
         spans.insert(position, span)
 
     def check(self, span: _Span) -> None:
-        """Raise BadTransaction if `span` overlaps one of them."""
+        """Raise BadTransaction if `span` overlaps a written span."""
         count = len(self._spans) if span.end is None else bisect_left(self._spans, span.end, key=_span_start)
         if not count:
             return
@@ -160,8 +160,9 @@ def _step_permission(step: Step) -> Need:
 
 def feature_level(transaction: Transaction) -> int:
     """The feature level that the comparisons and steps of a transaction need."""
-    own = features.KEY_TTL if any(each.target == TARGET_CHANGE for each in transaction.comparisons) else 1
-    return max([own, *map(_step_level, (*transaction.then, *transaction.otherwise))])
+    compares_change = any(comparison.target == TARGET_CHANGE for comparison in transaction.comparisons)
+    comparisons_level = features.KEY_TTL if compares_change else 1
+    return max([comparisons_level, *map(_step_level, (*transaction.then, *transaction.otherwise))])
 
 
 def _step_level(step: Step) -> int:
@@ -209,14 +210,15 @@ def check(
 
     Raises BadTransaction if it is malformed, exceeds the size limits (T5), or has steps that conflict on a key (T2).
     """
-    ops_max, value_bytes_max = (LARGE_TXN_OPS_MAX, LARGE_VALUE_BYTES_MAX) if large else (TXN_OPS_MAX, VALUE_BYTES_MAX)
+    ops_max = LARGE_TXN_OPS_MAX if large else TXN_OPS_MAX
+    value_bytes_max = LARGE_VALUE_BYTES_MAX if large else VALUE_BYTES_MAX
     count = _check_lists(comparisons, then, otherwise, value_bytes_max, nested=False)
     if count > ops_max:
         raise BadTransaction(f"{count} operations and comparisons; a transaction takes at most {ops_max}")
 
     for branch in (then, otherwise):
         if len(branch) > 1 or (branch and isinstance(branch[0], Nested)):  # a single step overlaps nothing
-            _spans(branch)
+            _spans(branch)  # raises for a conflict
 
 
 def _check_lists(
@@ -268,10 +270,8 @@ def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, v
             fits = len(step.start) <= KEY_BYTES_MAX and (isinstance(step, DeleteRange) or 0 <= step.limit < 1 << 31)
             keys = () if step.end is None else (step.end,)
         case ChangeStream():
-            action = step.action  # what a transaction allows is also well formed
-            if not (
-                stream_actions.is_allowed_in_transaction(action) and stream_actions.within_limits(step.stream, action)
-            ):
+            is_allowed = stream_actions.is_allowed_in_transaction(step.action)  # then it is also well formed
+            if not is_allowed or not stream_actions.within_limits(step.stream, step.action):
                 raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
             return
         case _:
@@ -288,9 +288,9 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
     for step in steps:
         match step:
             case Put() | Delete() | Get():
-                step_spans = [_Span(step.key, successor(step.key), not isinstance(step, Get))]
+                step_spans = [_Span(step.key, successor(step.key), writes=not isinstance(step, Get))]
             case DeleteRange() | Range():
-                step_spans = [_Span(step.start, step.end, isinstance(step, DeleteRange))]
+                step_spans = [_Span(step.start, step.end, writes=isinstance(step, DeleteRange))]
             case ChangeStream():
                 step_spans = []  # streams are not keys
             case Nested():
