@@ -61,8 +61,8 @@ def user_of(certificate: Mapping[str, Any] | None) -> str | None:
     """
     if not certificate:
         return None
-    common = [value for name, value in _subject(certificate) if name == "commonName"]
-    names = common or [value for kind, value in certificate.get("subjectAltName", ()) if kind in _ALTERNATIVE]
+    common_names = [value for name, value in _subject(certificate) if name == "commonName"]
+    names = common_names or [value for kind, value in certificate.get("subjectAltName", ()) if kind in _ALTERNATIVE]
     return str(names[0]) if len(names) == 1 and is_name(names[0]) else None
 
 
@@ -143,6 +143,7 @@ class Authenticator:
         self._guards: WeakKeyDictionary[Guard, None] = WeakKeyDictionary()
         self.denied_total = 0
         self.audit = audit
+
         self._keys = keys
         self._audience = audience
         self._token_s = token_s
@@ -150,9 +151,11 @@ class Authenticator:
         """How often a sliding token in constant use is renewed."""
         self._clock = clock or SystemClock()
         self.monotonic = self._clock.monotonic
+
         self._tries = LoginThrottle(self.monotonic)
         self._wrong_guesses: dict[bytes, dict[int, bytes]] = {}
         """The records that each recent wrong password was checked against, by its fingerprint."""
+
         self.known: dict[str, Caller] = {}
         """The caller of each verified Authorization header. The token may have expired since."""
         self._key_numbers = {number for number, _ in store.auth.keys}
@@ -194,9 +197,11 @@ class Authenticator:
         self._guards.pop(guard, None)
 
     def _on_auth_changed(self) -> None:
-        was_enabled, self.enabled = self.enabled, self._needs_credentials()
+        was_enabled = self.enabled
+        self.enabled = self._needs_credentials()
         self.known.clear()
         self._track_signing_keys()
+
         if self.enabled and not was_enabled:
             self.store.end_watches()  # they were opened without credentials
         for guard in list(self._guards):
@@ -233,6 +238,7 @@ class Authenticator:
                     "auth is enabled and the request has no credentials; send a token (Authorization: Bearer TOKEN)"
                 )
             return self._require_valid(Caller(user, "certificate"))
+
         caller = self.known.get(authorization)
         if caller is None:
             if authorization[: len(_SCHEME)].lower() != _SCHEME:
@@ -249,6 +255,7 @@ class Authenticator:
         try:
             if text.startswith(tokens.PREFIX):
                 return self._require_valid(_caller_of(tokens.read_token(text, self.store.auth.keys)))
+
             if self._keys is None:
                 raise BadToken("the token was not issued by this cluster, which accepts no external tokens")
             generation = self._keys.refresh()
@@ -257,15 +264,16 @@ class Authenticator:
             if isinstance(error, UnknownKey):
                 self.check_current()
             raise Unauthenticated(str(error)) from None
+
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
         return self._require_valid(Caller(claims.user, "jwt", expires_s, None, generation))
 
     def _require_valid(self, caller: Caller) -> Caller:
         """Returns `caller` if its credentials are still valid. That counts as a use of a sliding token."""
         auth = self.store.auth
-        known = auth.users.get(caller.user)
-        if known is None or (
-            caller.since not in (None, known.since) and caller.since not in self._valid_records(caller.user)
+        account = auth.users.get(caller.user)
+        if account is None or (
+            caller.since not in (None, account.since) and caller.since not in self._valid_records(caller.user)
         ):
             if caller.since is None:
                 self.check_current()
@@ -273,6 +281,7 @@ class Authenticator:
                 raise NodeOutdated(_OUTDATED)
             # The message must not reveal whether the user exists.
             raise Unauthenticated("the credentials are invalid or were revoked; log in again")
+
         if caller.expires_s <= self.now_s():
             raise Unauthenticated("the token has expired")
         if caller.key is not None and caller.key not in dict(auth.keys):
@@ -282,13 +291,15 @@ class Authenticator:
         if caller.generation is not None and self._keys is not None and self._keys.refresh() != caller.generation:
             self.known.clear()
             raise Unauthenticated("the token signing keys have changed; send the request again")
+
         if caller.sliding_token is not None:
             self._renew(caller.sliding_token)
         return caller
 
     def _renew(self, token: TokenId) -> None:
         """Make a sliding token valid for a whole lifetime from now, unless it has expired."""
-        renewals, now_s = self.store.token_renewals, self.now_s()
+        renewals = self.store.token_renewals
+        now_s = self.now_s()
         left_s = renewals.expires_s(token) - now_s
         if left_s <= 0:
             self.check_current()  # it may have been renewed at a member that this node is cut off from
@@ -313,14 +324,15 @@ class Authenticator:
             async with asyncio.timeout(timeout_s):
                 caller = await self._throttled_check(user, password, address)
         except TimeoutError:
-            late = Overloaded(
+            overloaded = Overloaded(
                 "the password could not be checked in time: too many logins are in progress", retry_after_s=1.0
             )
-            self._audit_login(user, address, late.code)
-            raise late from None
+            self._audit_login(user, address, overloaded.code)
+            raise overloaded from None
         except KvError as error:
             self._audit_login(user, address, error.code)
             raise
+
         self._audit_login(user, address, None)
         return caller
 
@@ -328,13 +340,14 @@ class Authenticator:
         """Audits every password attempt, over any protocol."""
         if self.audit is not None and self.audit.wants("auth", refused=code is not None):
             # An unknown name is not logged: it may be a password in the wrong field.
-            shown = user if user in self.store.auth.users else None
-            self.audit.note(user=shown, source="password", address=address, kind="auth", what="login", code=code)
+            logged_user = user if user in self.store.auth.users else None
+            self.audit.note(user=logged_user, source="password", address=address, kind="auth", what="login", code=code)
 
     async def _throttled_check(self, user: str, password: str, address: str) -> Caller:
         """A wrong password counts once, or a program with an outdated one would lock out the others on its host."""
         guess = self.passwords.fingerprint(repr((user, address, password)))
         await self._tries.acquire(user, address)
+
         since = None
         try:
             since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
@@ -348,6 +361,7 @@ class Authenticator:
             self._tries.end(user, address, counts=since is None)
         if since is not None:
             return Caller(user, "password", _FOREVER, since)
+
         self._wrong_guesses[guess] = records
         if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
             del self._wrong_guesses[next(iter(self._wrong_guesses))]
@@ -375,16 +389,18 @@ class Authenticator:
 
     def _valid_records(self, user: str) -> dict[int, bytes]:
         """The records of the passwords that `user` may log in with now, by version (`since`). Never empty."""
-        known = self.store.auth.users.get(user)
-        if known is None:
+        account = self.store.auth.users.get(user)
+        if account is None:
             return {0: b""}
-        return {each.since: each.password for each in (known, known.old_password_at(self.now_s())) if each}
+        return {each.since: each.password for each in (account, account.old_password_at(self.now_s())) if each}
 
     async def _match(self, records: dict[int, bytes], password: str) -> int | None:
         """The version of the record that `password` matches, or None."""
+        # First look for a cached match with any record, because hashing is slow.
         for since, record in records.items():
             if self.passwords.has_matched(record, password):
                 return since
+
         for since, record in records.items():
             if await self.passwords.verify_password(record, password):
                 return since
@@ -404,6 +420,7 @@ class Authenticator:
             return b""
         if caller is None or not self.enabled:
             return await self.passwords.hash_password(password)
+
         rights = self.rights(caller)
         try:
             self.permission_to_set_password(caller, user, given=True)(rights)
@@ -413,6 +430,7 @@ class Authenticator:
             raise
         if rights.anywhere(ADMIN):
             return await self.passwords.hash_password(password)
+
         self._tries.take(user, address)
         try:
             return await self.passwords.hash_password(password)
@@ -424,8 +442,8 @@ class Authenticator:
         return permissions.set_password(caller.user, user, has_password=bool(self._record(user)), removing=not given)
 
     def _record(self, user: str) -> bytes:
-        known = self.store.auth.users.get(user)
-        return b"" if known is None else known.password
+        account = self.store.auth.users.get(user)
+        return b"" if account is None else account.password
 
     async def login(
         self, user: str, password: str, address: str, timeout_s: float, *, sliding: bool = False
@@ -436,6 +454,7 @@ class Authenticator:
             if self.store.may_be_outdated() and (await self.store.cluster()).leader is not None:
                 raise NodeOutdated(_OUTDATED)
             raise AuthRefused("auth is not enabled: no token is needed, and none is issued")
+
         caller = await self.authenticate_password(user, password, address, timeout_s)
         await self._ensure_signing_key(timeout_s)
         token = ShortToken(user, caller.since or 0, self.now_s() + self._token_s, sliding=sliding)
@@ -444,10 +463,10 @@ class Authenticator:
     async def _ensure_signing_key(self, timeout_s: float) -> None:
         """Makes sure that there is a signing key: a cluster that was restored from a backup has none yet."""
         while not self.store.auth.keys:
-            at = self.store.auth.revision
+            auth_revision = self.store.auth.revision
             try:
-                op = commands.checked(commands.auth(KEY_ADD, signing_key(), 1), at)
-                reached = (await self.store.write(op, timeout_s=timeout_s)).result.revision
+                op = commands.checked(commands.auth(KEY_ADD, signing_key(), 1), auth_revision)
+                new_revision = (await self.store.write(op, timeout_s=timeout_s)).result.revision
             except AuthChanged:
-                reached = at + 1
-            await self.store.wait_for_auth_revision(reached, timeout_s=timeout_s)
+                new_revision = auth_revision + 1
+            await self.store.wait_for_auth_revision(new_revision, timeout_s=timeout_s)

@@ -38,7 +38,9 @@ def read_root_password(path: str) -> str | None:
         raise ConfigError(f"root_password_file: {path}: {error.strerror or error}") from None
     except NotText as error:
         raise ConfigError(f"root_password_file: {path} {error}") from None
-    shortest, longest = limits.PASSWORD_BYTES_MIN, limits.PASSWORD_BYTES_MAX
+
+    shortest = limits.PASSWORD_BYTES_MIN
+    longest = limits.PASSWORD_BYTES_MAX
     if not shortest <= len(password.encode()) <= longest:
         raise ConfigError(f"root_password_file: {path}: a password must have {shortest} to {longest} bytes")
     return password
@@ -63,6 +65,7 @@ async def _enable(gate: Authenticator, password: str | None, users: Sequence[str
     auth = await store.view(queries.users_and_roles(), timeout_s=_TIMEOUT_S)
     if not awaits_auth(auth):
         return
+
     if password is None and not (ROOT in auth.users and auth.users[ROOT].password):
         password = secrets.token_urlsafe()  # root must have one; it logs in by certificate, and can set another
     for user in sorted(set(users) - auth.users.keys()):

@@ -47,11 +47,12 @@ class KeyFile:
         """Reloads the file if it has changed, checking at most once a second. Returns the generation."""
         if self._now() - self._checked_at < limits.TOKEN_KEYS_LOOK_S:
             return self.generation
+
         self._checked_at = self._now()
         try:
-            marks = self._file_signature()
-            if marks != self._seen:
-                self._seen = marks
+            signature = self._file_signature()
+            if signature != self._seen:
+                self._seen = signature
                 self.keys = parse(self._read())
                 self.generation += 1
                 log.info("token_keys_read", file=self._path, keys=sorted(self.keys))

@@ -56,11 +56,13 @@ def key_of(described: Mapping[str, Any]) -> Key:
     """
     import jwt
 
-    algorithm, kind = described.get("alg"), described.get("kty")
+    algorithm = described.get("alg")
+    kind = described.get("kty")
     if (algorithm, kind) not in (("HS256", "oct"), ("EdDSA", "OKP")):
         raise BadKey("alg and kty must be HS256 and oct, or EdDSA and OKP")
     if kind == "OKP" and ("d" in described or described.get("crv") != "Ed25519"):
         raise BadKey("an EdDSA key must use the curve Ed25519, and must not include its private part (d)")
+
     try:
         value = jwt.PyJWK(dict(described), algorithm=algorithm).key
     except Exception as error:  # the library's message may show the key
@@ -78,6 +80,7 @@ def read_jwt(text: str, keys: Mapping[str, Key], audience: str) -> Claims:
 
     if len(text) > limits.TOKEN_CHARS_MAX:
         raise BadToken("the token is too long")
+
     try:
         kid = jwt.get_unverified_header(text).get("kid")
         key = keys.get(kid) if isinstance(kid, str) else None

@@ -54,7 +54,7 @@ class LoginThrottle:
         in_progress = self._open[user, address]
         if self._wait_s((user, address), _PAIR) > 0 or in_progress >= limits.PASSWORDS_USER_WAITING_MAX:
             return in_progress > 0
-        return self._wait_s(("", address), _ADDRESS) > 0 and any(each == address for _, each in self._open)
+        return self._wait_s(("", address), _ADDRESS) > 0 and any(other == address for _, other in self._open)
 
     def take(self, user: str, address: str) -> None:
         """Start an attempt; call `end` afterwards. Raises TooManyTries, with the time until the next one is allowed."""
@@ -63,6 +63,7 @@ class LoginThrottle:
             raise TooManyTries("too many login attempts for this user, or from this address", retry_after_s=wait_s)
         if self._open[user, address] >= limits.PASSWORDS_USER_WAITING_MAX:
             raise TooManyTries("too many passwords of this user are being checked already", retry_after_s=1.0)
+
         self._open[user, address] += 1
         self._add((user, address), _PAIR.every_s)
         self._add(("", address), _ADDRESS.every_s)
@@ -72,9 +73,11 @@ class LoginThrottle:
         self._open[user, address] -= 1
         if not self._open[user, address]:
             del self._open[user, address]
+
         for login in self._queued.pop(address, ()):
             if not login.done():
                 login.set_result(None)
+
         if counts:
             return
         self._full_at.pop((user, address), None)

@@ -75,6 +75,7 @@ class Passwords:
             return True
         if not await self._run(lambda: verify_password(record, password)):
             return False
+
         self._verified[record] = self.fingerprint(password)
         if len(self._verified) > limits.TOKENS_CACHED_MAX:
             del self._verified[next(iter(self._verified))]
@@ -93,6 +94,7 @@ class Passwords:
             raise Overloaded("too many passwords are being checked already", retry_after_s=1.0)
         if self._workers is None:
             self._workers = ThreadPoolExecutor(limits.PASSWORD_WORKERS_MAX, thread_name_prefix="password")
+
         self._waiting += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._workers, work)

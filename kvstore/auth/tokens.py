@@ -60,17 +60,19 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
     """The content of a token that one of `keys` has signed. Raises BadToken. Expiry is not checked."""
     if len(text) > limits.TOKEN_CHARS_MAX or not text.isascii():
         raise BadToken("the token is malformed")
+
     body, _, mac = text.rpartition(".")
     try:
         payload = _decode_base64(body.removeprefix(PREFIX))
         number, user, since, expires_s = json.loads(payload)
-        presented = _decode_base64(mac)
+        presented_mac = _decode_base64(mac)
     except (ValueError, binascii.Error, RecursionError, TypeError):
         raise BadToken("the token is malformed") from None
     if not (type(number) is type(since) is type(expires_s) is int and type(user) is str):
         raise BadToken("the token is malformed")
-    for known, secret in keys:
-        if known == number and hmac.compare_digest(_mac(secret, body), presented):
+
+    for key_number, secret in keys:
+        if key_number == number and hmac.compare_digest(_mac(secret, body), presented_mac):
             return ShortToken(user, since, float(expires_s), number, payload.endswith(_SLIDING_MARK))
     raise UnknownKey("the token is not signed with a key of this cluster")
 

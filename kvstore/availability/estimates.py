@@ -35,6 +35,7 @@ def _ranked(sample: Sequence[float] | NDArray[np.float64], q: float, index_of: C
         raise ValueError("a percentile needs a list of numbers, at least one")
     if not 0 <= q <= 100:
         raise ValueError(f"percentile {q} is not from 0 to 100")
+
     index = index_of(Fraction(repr(float(q))) / 100, values.size)
     return float(np.partition(values, index)[index])
 
@@ -91,8 +92,9 @@ def binomial_p_value(successes: int, trials: int, p: float) -> float:
     _check_counts(successes, trials)
     if not 0 <= p <= 1:
         raise ValueError("a probability must be from 0 to 1")
-    most, least = _tail(successes, trials, p, 1 - p), _tail(trials - successes, trials, 1 - p, p)
-    return min(1.0, 2 * min(most, least))
+    at_least = _tail(successes, trials, p, 1 - p)
+    at_most = _tail(trials - successes, trials, 1 - p, p)
+    return min(1.0, 2 * min(at_least, at_most))
 
 
 def trials_for_width(width: float, confidence: float = 0.95, p: float = 0.5) -> int:
@@ -102,6 +104,7 @@ def trials_for_width(width: float, confidence: float = 0.95, p: float = 0.5) -> 
     """
     if not 0 < width < 1 or not 0 <= p <= 1:
         raise ValueError(f"width {width}, p {p}: the width must be between 0 and 1, p from 0 to 1")
+
     z2 = NormalDist().inv_cdf(_tail_of(confidence)) ** 2
     spread = p * (1 - p)
     # width^2 (n + z^2)^2 = 4 z^2 (n p (1-p) + z^2/4), a quadratic in n with one positive root.
@@ -114,7 +117,8 @@ def trials_for_width(width: float, confidence: float = 0.95, p: float = 0.5) -> 
 
 def _lower(successes: int, trials: int, tail: float) -> float:
     """The p at which P(X >= successes) = tail, by bisection down to neighbouring doubles; 0 for no successes."""
-    low, high = 0.0, 1.0 if successes else 0.0
+    low = 0.0
+    high = 1.0 if successes else 0.0
     while low < (middle := (low + high) / 2) < high:
         low, high = (low, middle) if _tail(successes, trials, middle, 1 - middle) > tail else (middle, high)
     return low
@@ -131,8 +135,9 @@ def _tail(k: int, n: int, p: float, q: float) -> float:
         return 0.0
     if k < n * p:
         return 1 - _tail(n - k + 1, n, q, p)
-    choices = math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
-    term = math.exp(min(0.0, choices + k * math.log(p) + (n - k) * math.log(q)))
+
+    log_choices = math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
+    term = math.exp(min(0.0, log_choices + k * math.log(p) + (n - k) * math.log(q)))
     total = 0.0
     for j in range(k, n + 1):
         total += term
@@ -181,13 +186,16 @@ def post_stratified(
         raise ValueError("weights, successes and trials must be of one length, at least 1")
     if not (np.all(share >= 0) and math.isclose(share.sum(), 1, rel_tol=1e-9)):
         raise ValueError("weights must not be negative and must sum to 1")
-    each = familywise_confidence(confidence, len(share))
-    bounds = np.array([clopper_pearson(x, t, each) for x, t in zip(successes, trials, strict=True)])
+
+    stratum_confidence = familywise_confidence(confidence, len(share))
+    bounds = np.array([clopper_pearson(x, t, stratum_confidence) for x, t in zip(successes, trials, strict=True)])
     low, high = np.clip(share @ bounds, 0, 1)
+
     reached = np.asarray(trials) > 0
     covered = float(share[reached].sum())
     if covered == 0:
         raise ValueError("no stratum with a weight has trials")
+
     count = np.asarray(trials)[reached]
     rate = np.asarray(successes)[reached] / count
     weight = share[reached] / covered

@@ -153,8 +153,10 @@ def _chance(n: int, failures: range, p: P) -> P:
     chances = np.asarray(p, dtype=np.float64)
     if not np.all((chances >= 0) & (chances <= 1)):
         raise ValueError("a probability must be from 0 to 1")
+
     others = [k for k in range(n + 1) if k not in failures]
-    total, rest = _terms(n, list(failures), chances), _terms(n, others, chances)
+    total = _terms(n, list(failures), chances)
+    rest = _terms(n, others, chances)
     total = np.where(rest < total, 1 - rest, total)
     return cast(P, float(total) if total.ndim == 0 else total)
 
@@ -219,14 +221,15 @@ def outages(level: str, n: int, mttf_s: float, mttr_s: float, client: Client = C
     """
     p = down_probability(mttf_s, mttr_s)
     needed = nodes_needed(level, n)
-    last = range(n - needed, n - needed + 1)
+    no_spare_left = range(n - needed, n - needed + 1)
     if client is Client.EVERY:
-        failing = needed * _chance(n, last, p)
+        failing = needed * _chance(n, no_spare_left, p)
     else:
-        own = level_availability(level, n, p, client)
-        failing = own + (needed - 1) * (1 - p) * _chance(n - 1, last, p)
+        own_node_failing = level_availability(level, n, p, client)
+        failing = own_node_failing + (needed - 1) * (1 - p) * _chance(n - 1, no_spare_left, p)
     if failing == 0:
         raise ValueError(f"level {level} of {n} nodes with MTTF {mttf_s} s, MTTR {mttr_s} s: too rare to be computed")
+
     unavailability = level_unavailability(level, n, p, client)
     return Outages(unavailability, failing / mttf_s, unavailability / failing * mttf_s)
 
@@ -245,12 +248,13 @@ def outages_row(n: int, mttf_s: float, mttr_s: float, failover_s: float | None =
     row["outages"] = {}
     for level in LEVELS:
         try:
-            found = outages(level, n, mttf_s, mttr_s)
+            level_outages = outages(level, n, mttf_s, mttr_s)
         except ValueError:  # `odds_row` accepted the arguments, so outages are too rare for a double
             row["outages"][level] = {"per_year": 0.0, "mean_s": None}
         else:
-            mean_s = found.mean_s if math.isfinite(found.mean_s) else None
-            row["outages"][level] = {"per_year": found.per_second * YEAR_S, "mean_s": mean_s}
+            mean_s = level_outages.mean_s if math.isfinite(level_outages.mean_s) else None
+            row["outages"][level] = {"per_year": level_outages.per_second * YEAR_S, "mean_s": mean_s}
+
     if failover_s is not None:
         per_year = failovers_per_second(n, mttf_s, mttr_s) * YEAR_S
         row["failovers"] = {

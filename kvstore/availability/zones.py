@@ -26,10 +26,13 @@ def layout_row(zones: Sequence[int], p: float, zone_p: float) -> dict[str, Any]:
         "raft": n - majority(n),
         **{level: n - nodes_needed(level, n) for level in LEVELS},
     }
+
     distribution = _layout_failure_distribution(zones, p, zone_p)
-    served, lost = {}, {}
+    served = {}
+    lost = {}
     for name, failures in tolerated.items():
         served[name], lost[name] = _split(distribution, failures)
+
     return {
         "n": n,
         "majority": majority(n),
@@ -47,6 +50,7 @@ def _layout_failure_distribution(zones: Sequence[int], p: float, zone_p: float) 
         raise ValueError(f"layout {layout_name(zones)}: each zone must have a node")
     if not 0 <= zone_p <= 1:
         raise ValueError("a probability must be from 0 to 1")
+
     total = np.ones(1)
     for size in zones:
         in_zone = (1 - zone_p) * failure_distribution(size, p)
@@ -58,8 +62,8 @@ def _layout_failure_distribution(zones: Sequence[int], p: float, zone_p: float) 
 def _split(distribution: NDArray[np.float64], failures: int) -> tuple[float, float]:
     """The probabilities that at most `failures` nodes are down, and that more are."""
     at_most = float(distribution[: failures + 1].sum())
-    more = float(distribution[failures + 1 :].sum())
+    beyond = float(distribution[failures + 1 :].sum())
     # Only the smaller sum is used, because rounding can take the larger one above 1.
-    if more < at_most:
-        return 1 - more, more
+    if beyond < at_most:
+        return 1 - beyond, beyond
     return at_most, 1 - at_most

@@ -108,6 +108,7 @@ class ServerConfig:
         self._check_auth()
         if self.encryption_key_file and self.encryption_key_command:
             raise ConfigError("encryption_key_command: cannot be combined with encryption_key_file; give one of them")
+
         if self.tls or self.insecure_bind:
             return
         for setting, address in self._reachable():
@@ -157,6 +158,7 @@ class ServerConfig:
         port = bound_port or listen.port
         if (explicit := self._advertise_settings()[protocol]) is not None:
             return Address(explicit.host, explicit.port or port)
+
         if self.advertise is not None and (listen.is_wildcard or listen.host == self.listen.host):
             return Address(self.advertise.host, port)
         peer = self.advertise_peer or self.listen_peer
@@ -183,7 +185,7 @@ class ServerConfig:
     def _reachable(self) -> list[tuple[str, Address]]:
         """The listeners that other machines can reach."""
         listeners = (*self._client_listeners(), ("listen_peer", self.listen_peer))
-        return [(setting, at) for setting, at in listeners if not at.is_loopback]
+        return [(setting, address) for setting, address in listeners if not address.is_loopback]
 
     def _client_listeners(self) -> list[tuple[str, Address]]:
         """The listeners that accept clients."""
@@ -193,16 +195,16 @@ class ServerConfig:
             ("listen_sentinel", self.listen_sentinel),
             ("listen_etcd", self.listen_etcd),
         )
-        return [(setting, at) for setting, at in listeners if at is not None]
+        return [(setting, address) for setting, address in listeners if address is not None]
 
     def _check_tls(self) -> None:
-        given = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}
-        missing = [setting for setting, path in given.items() if not path]
-        if 0 < len(missing) < len(given):
-            raise ConfigError(f"{missing[0]}: is missing; TLS needs all of {', '.join(given)}")
+        tls_files = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}
+        missing = [setting for setting, path in tls_files.items() if not path]
+        if 0 < len(missing) < len(tls_files):
+            raise ConfigError(f"{missing[0]}: is missing; TLS needs all of {', '.join(tls_files)}")
         for setting in ("tls_client_ca", "fence_tokens", "fence_peers"):
             if missing and getattr(self, setting):
-                raise ConfigError(f"{setting}: has no effect without {', '.join(given)}")
+                raise ConfigError(f"{setting}: has no effect without {', '.join(tls_files)}")
         if self.tls and self.join.startswith("http://"):
             raise ConfigError(
                 f"join: {self.join} does not use TLS, which this node's cluster requires: use https://..."
@@ -234,12 +236,14 @@ class ServerConfig:
             raise ConfigError(
                 f"peers: {len(self.peers)} others, but a cluster has at most {limits.MEMBERS_MAX} members"
             )
-        own = (self.listen_peer, self.advertised("peer"))
-        owners = dict.fromkeys(map(str, own), f"this node ({self.name})") if self.peers else {}
+
+        own_addresses = (self.listen_peer, self.advertised("peer"))
+        owners = dict.fromkeys(map(str, own_addresses), f"this node ({self.name})") if self.peers else {}
         for name, address in self.peers.items():
             if str(address) in owners:
                 raise ConfigError(f"peers: {name} has the peer address {address} of {owners[str(address)]}")
             owners[str(address)] = name
+
         taken: dict[Address, str] = {}
         for setting, listener in self._client_listeners():
             if str(listener) in owners:
@@ -267,13 +271,14 @@ def load(
 
 def _split_own_entry(values: Mapping[str, Any]) -> dict[str, Any]:
     """`peers` and `advertise_peer`, for a member list that may include this node."""
-    others, advertised = dict(values["peers"]), values["advertise_peer"]
-    own = others.pop(values["name"], None)
-    if own is None:
+    others = dict(values["peers"])
+    advertised = values["advertise_peer"]
+    own_entry = others.pop(values["name"], None)
+    if own_entry is None:
         return {}
-    if advertised is not None and own != (advertised.host, advertised.port or values["listen_peer"].port):
-        raise ConfigError(f"advertise_peer: differs from this node's entry in peers, {own}; give one of them")
-    return {"peers": MappingProxyType(others), "advertise_peer": None if own.is_wildcard else own}
+    if advertised is not None and own_entry != (advertised.host, advertised.port or values["listen_peer"].port):
+        raise ConfigError(f"advertise_peer: differs from this node's entry in peers, {own_entry}; give one of them")
+    return {"peers": MappingProxyType(others), "advertise_peer": None if own_entry.is_wildcard else own_entry}
 
 
 def load_some(
@@ -283,19 +288,22 @@ def load_some(
     path: str | None = None,
 ) -> dict[str, Any]:
     """The values of the settings with these names, as `load` would find them. Raises ConfigError."""
-    given, variables = flags or {}, env or {}
+    flag_values = flags or {}
+    variables = env or {}
     path = path or variables.get(FILE_ENV) or None
     in_file = {} if path is None else read_file(path)
+
     values: dict[str, Any] = {}
     wanted = set(names)
     for setting in SETTINGS:
         if setting.name not in wanted:
             continue
-        value, source = _pick(setting, given, variables, in_file, path)
+        value, source = _pick(setting, flag_values, variables, in_file, path)
         try:
             values[setting.name] = setting.parse(value)
         except ValueError as error:
             raise ConfigError(f"{setting.name}{source}: {error}") from None
+
     if values.get("cluster_token_file"):
         values["cluster_token"] = _token_in(values["cluster_token_file"], values["cluster_token"])
     return values
@@ -307,14 +315,14 @@ def _token_in(path: str, other: str) -> str:
         raise ConfigError("cluster_token_file: cannot be combined with cluster_token; give one of them")
     try:
         with open(path, "rb") as file:
-            found = token(first_line(file.read(limits.TOKEN_CHARS_MAX)).strip())
+            file_token = token(first_line(file.read(limits.TOKEN_CHARS_MAX)).strip())
     except OSError as error:
         raise ConfigError(f"cluster_token_file: {path}: {error.strerror or error}") from None
     except ValueError as error:
         raise ConfigError(f"cluster_token_file: {path}: {error}") from None
-    if not found:
+    if not file_token:
         raise ConfigError(f"cluster_token_file: {path}: the first line is empty")
-    return found
+    return file_token
 
 
 def _pick(
@@ -353,18 +361,20 @@ def read_tables(path: str) -> dict[str, Any]:
         raise ConfigError(f"{path} {error}") from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not TOML: {error}") from None
-    ours = (FILE_TABLE, _CLIENT_TABLE)
+
+    known_tables = (FILE_TABLE, _CLIENT_TABLE)
     for name, value in document.items():
-        if name in ours:
+        if name in known_tables:
             if not isinstance(value, dict):
                 raise ConfigError(f"{path}: {name} is not a table")
         elif not isinstance(value, dict | list) or any(name == setting.name for setting in SETTINGS):
             raise ConfigError(f"{path}: {name} is outside of the table [{FILE_TABLE}], or [{_CLIENT_TABLE}]")
-        elif near := difflib.get_close_matches(name.lower(), ours, n=1, cutoff=_TABLE_ALIKE):
+        elif near := difflib.get_close_matches(name.lower(), known_tables, n=1, cutoff=_TABLE_ALIKE):
             raise ConfigError(f"{path}: no such table: [{name}]. Did you mean [{near[0]}]?")
-    if document and not any(name in document for name in ours):
-        there = ", ".join(f"[{name}]" for name in document)
-        raise ConfigError(f"{path}: has {there}, but no [{FILE_TABLE}], the table for a node's settings")
+
+    if document and not any(name in document for name in known_tables):
+        tables = ", ".join(f"[{name}]" for name in document)
+        raise ConfigError(f"{path}: has {tables}, but no [{FILE_TABLE}], the table for a node's settings")
     return document
 
 

@@ -72,6 +72,7 @@ def parse_address(written: str, *, port_min: int = 1) -> Address:
         raise ValueError(f"{written!r} is not HOST:PORT")
     if not port_min <= int(port) <= 65_535:
         raise ValueError(f"{written!r} has a port outside {port_min}..65535")
+
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
         try:
@@ -168,6 +169,7 @@ def advertised_address(value: Any) -> Address | None:
     written = text(value)
     if not written:
         return None
+
     has_port = ":" in written.rpartition("]")[2]
     try:
         parsed = parse_address(written) if has_port else parse_address(f"{written}:0", port_min=0)
@@ -195,55 +197,55 @@ def token(value: Any) -> str:
 
 def _listed(value: Any, *, lower: bool = True) -> list[str]:
     """The words of a list or of comma-separated text."""
-    given = value.split(",") if isinstance(value, str) else value
-    if not isinstance(given, list | tuple):
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of words")
-    return [word.lower() if lower else word for each in given if (word := text(each).strip())]
+    return [word.lower() if lower else word for each in items if (word := text(each).strip())]
 
 
 def master_names(value: Any) -> tuple[str, ...]:
     """At least one name, without spaces."""
-    found = tuple(dict.fromkeys(_listed(value, lower=False)))
-    if not found or any(" " in each or not each.isprintable() for each in found):
+    names = tuple(dict.fromkeys(_listed(value, lower=False)))
+    if not names or any(" " in word or not word.isprintable() for word in names):
         raise ValueError(f"{value!r} is not a list of names without spaces")
-    return found
+    return names
 
 
 def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
     """Some of `known`, as a list or comma-separated. May be empty."""
 
     def parse(value: Any) -> tuple[str, ...]:
-        found = tuple(_listed(value))
-        if wrong := [each for each in found if each not in known]:
-            raise ValueError(f"{wrong[0]!r} is not one of {', '.join(known)}")
-        return found
+        chosen = tuple(_listed(value))
+        if unknown := [word for word in chosen if word not in known]:
+            raise ValueError(f"{unknown[0]!r} is not one of {', '.join(known)}")
+        return chosen
 
     return parse
 
 
 def hosts(value: Any) -> tuple[str, ...]:
     """Names of hosts, without ports. May be empty."""
-    found = tuple(_listed(value))
-    if wrong := [each for each in found if not _is_host(each)]:
-        raise ValueError(f"{wrong[0]!r} is not the name of a host, without http:// and port")
-    return found
+    names = tuple(_listed(value))
+    if invalid := [host for host in names if not _is_host(host)]:
+        raise ValueError(f"{invalid[0]!r} is not the name of a host, without http:// and port")
+    return names
 
 
 def origins(value: Any) -> tuple[str, ...]:
     """Origins as browsers send them: SCHEME://HOST, with a port if it is not the usual one. May be empty."""
-    found = []
-    for each in _listed(value):
-        origin = ORIGIN.fullmatch(each)
+    normalized = []
+    for word in _listed(value):
+        origin = ORIGIN.fullmatch(word)
         if origin is None:
-            raise ValueError(f"{each!r} is not an origin like https://dash.example")
-        found.append(origin[1] + origin[2].removesuffix(USUAL_PORT.get(origin[1], "")))
-    return tuple(found)
+            raise ValueError(f"{word!r} is not an origin like https://dash.example")
+        normalized.append(origin[1] + origin[2].removesuffix(USUAL_PORT.get(origin[1], "")))
+    return tuple(normalized)
 
 
 def user_names(value: Any) -> tuple[str, ...]:
     """Names of users, as a list or comma-separated. May be empty."""
     names = tuple(_listed(value, lower=False))
-    if invalid := [each for each in names if not _USER_NAME.fullmatch(each)]:
+    if invalid := [user for user in names if not _USER_NAME.fullmatch(user)]:
         raise ValueError(f"{invalid[0]!r} is not the name of a user")
     return names
 
@@ -260,31 +262,32 @@ def peers(value: Any) -> Mapping[str, Address]:
     items = [value] if isinstance(value, str) else value
     if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of NAME=HOST:PORT")
-    found: dict[str, Address] = {}
-    for item in (part for each in items for part in text(each).split(",")):
-        peer, equals, where = item.strip().partition("=")
+
+    addresses: dict[str, Address] = {}
+    for item in (part for listed in items for part in text(listed).split(",")):
+        peer, equals, host_and_port = item.strip().partition("=")
         if not equals:
             raise ValueError(f"{item!r} is not NAME=HOST:PORT")
-        if parse_name(peer) in found:
+        if parse_name(peer) in addresses:
             raise ValueError(f"{peer} is named twice")
-        found[peer] = parse_address(where)
-    return MappingProxyType(dict(sorted(found.items())))
+        addresses[peer] = parse_address(host_and_port)
+    return MappingProxyType(dict(sorted(addresses.items())))
 
 
 def former_peers(value: Any) -> tuple[tuple[str, Address], ...]:
     """Like `peers`, but it may be empty, and a name may have had several addresses."""
-    found = tuple(dict.fromkeys(pair for item in _listed(value, lower=False) for pair in peers(item).items()))
-    if len(found) > limits.PEERS_MAX:
-        raise ValueError(f"{len(found)} are given, at most {limits.PEERS_MAX} are allowed")
-    return found
+    pairs = tuple(dict.fromkeys(pair for item in _listed(value, lower=False) for pair in peers(item).items()))
+    if len(pairs) > limits.PEERS_MAX:
+        raise ValueError(f"{len(pairs)} are given, at most {limits.PEERS_MAX} are allowed")
+    return pairs
 
 
 def token_digests(value: Any) -> tuple[str, ...]:
     """Digests of cluster tokens, as a list or comma-separated. May be empty."""
-    found = tuple(_listed(value))
-    if len(found) > limits.FENCE_TOKENS_MAX or not all(re.fullmatch("[0-9a-f]{32}", each) for each in found):
+    digests = tuple(_listed(value))
+    if len(digests) > limits.FENCE_TOKENS_MAX or not all(re.fullmatch("[0-9a-f]{32}", digest) for digest in digests):
         raise ValueError(f"must be at most {limits.FENCE_TOKENS_MAX} digests of 32 hexadecimal digits")
-    return found
+    return digests
 
 
 def switch(value: Any) -> bool:
@@ -306,6 +309,7 @@ def whole(unit: str, low: int, high: int) -> Callable[[Any], int]:
                 advice = _size_advice(value) if unit == "bytes" else ""
                 raise ValueError(f"{value!r} is not a whole number of {unit}{advice}")
             value = int(sized[1]) * _SIZE_UNITS[sized[2].lower()]
+
         if not isinstance(value, int) or isinstance(value, bool):
             raise ValueError(f"{value!r} is not a whole number of {unit}")
         if not low <= value <= high:
@@ -320,6 +324,7 @@ def _size_advice(written: str) -> str:
     match = _OTHER_SIZE.fullmatch(written.strip())
     if match is None:
         return "; the units are KiB, MiB and GiB"
+
     size = round(float(match[1]) * 1024 ** "KMGT".index(match[2].upper()))
     unit, unit_kib = next(each for each in (("GiB", 1 << 20), ("MiB", 1 << 10), ("KiB", 1)) if size % each[1] == 0)
     return f". Did you mean {size // unit_kib}{unit}?"

@@ -66,12 +66,13 @@ class Vault:
 
     def changed(self, ring: KeyRing) -> tuple[int, ...]:
         """The numbers whose key in `ring` differs from the current one."""
-        return tuple(sorted(n for n, key in ring.keys.items() if self._ring.keys.get(n, key) != key))
+        return tuple(sorted(number for number, key in ring.keys.items() if self._ring.keys.get(number, key) != key))
 
     def wrap(self, key_id: int, context: bytes) -> tuple[bytes, Cipher]:
         """A new data key for a file, wrapped by the key with this number, which was `active` a moment ago."""
         master = self._ring.keys[key_id]
-        data_key, nonce = self._entropy(KEY_BYTES), self._entropy(NONCE_BYTES)
+        data_key = self._entropy(KEY_BYTES)
+        nonce = self._entropy(NONCE_BYTES)
         wrapped = Cipher(master).seal(nonce, data_key, context)
         return _fingerprint(master) + nonce + wrapped, Cipher(data_key)
 
@@ -81,17 +82,18 @@ class Vault:
         """
         master = self._ring.keys.get(key_id)
         if master is None:
-            given = f"only {_join_numbers(self.numbers)} are there" if self.numbers else "no keys were given"
+            available = f"only {_join_numbers(self.numbers)} are there" if self.numbers else "no keys were given"
             raise WrongKey(
                 path,
                 key_id,
-                f"it is encrypted with key {key_id}, and {given}. Give that key by --encryption-key-file or "
+                f"it is encrypted with key {key_id}, and {available}. Give that key by --encryption-key-file or "
                 "--encryption-key-command",
             )
         if not hmac.compare_digest(wrapped[:_FINGERPRINT_BYTES], _fingerprint(master)):
             raise WrongKey(
                 path, key_id, f"it is encrypted with another key {key_id} than the one that was given under that number"
             )
+
         nonce = wrapped[_FINGERPRINT_BYTES : _FINGERPRINT_BYTES + NONCE_BYTES]
         try:
             return Cipher(Cipher(master).open(nonce, wrapped[_FINGERPRINT_BYTES + NONCE_BYTES :], context))

@@ -101,10 +101,10 @@ class KeySource(NamedTuple):
 def _read_file(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            about = os.fstat(file.fileno())
-            if not stat.S_ISREG(about.st_mode):
+            status = os.fstat(file.fileno())
+            if not stat.S_ISREG(status.st_mode):
                 raise BadKeys(f"{path} is not a regular file")
-            if about.st_mode & _forbidden_mode_bits(about.st_uid, about.st_gid):
+            if status.st_mode & _forbidden_mode_bits(status.st_uid, status.st_gid):
                 raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
             content = file.read(_BYTES_MAX + 1)
     except OSError as error:
@@ -131,9 +131,10 @@ def _run_command(command: str) -> bytes:
         )
     except (OSError, ValueError, IndexError) as error:
         raise BadKeys(f"the key command cannot be started: {error}") from None
-    late = threading.Timer(limits.ENCRYPTION_KEY_COMMAND_S_MAX, _kill, (process.pid,))
-    late.daemon = True
-    late.start()
+
+    watchdog = threading.Timer(limits.ENCRYPTION_KEY_COMMAND_S_MAX, _kill, (process.pid,))
+    watchdog.daemon = True
+    watchdog.start()
     try:
         assert process.stdout is not None
         with process.stdout:
@@ -143,14 +144,15 @@ def _run_command(command: str) -> bytes:
             raise BadKeys(f"the key command printed more than {_BYTES_MAX} bytes")
         status = process.wait()
     finally:
-        late.cancel()
+        watchdog.cancel()
         with suppress(ProcessLookupError):
             if process.poll() is None:
                 _kill(process.pid)
                 process.wait()
+
     if status != 0:
-        how = f"status {status}" if status > 0 else f"signal {-status}"
-        raise BadKeys(f"the key command ended with {how} (it has {limits.ENCRYPTION_KEY_COMMAND_S_MAX:.0f} s)")
+        ending = f"status {status}" if status > 0 else f"signal {-status}"
+        raise BadKeys(f"the key command ended with {ending} (it has {limits.ENCRYPTION_KEY_COMMAND_S_MAX:.0f} s)")
     return content
 
 
@@ -167,22 +169,25 @@ def _parse(content: bytes, where: str) -> KeyRing:
         lines = text_of(content).encode().splitlines()
     except NotText as error:
         raise BadKeys(f"{where} {error}") from None
-    for number, line in enumerate(lines, 1):
+
+    for line_number, line in enumerate(lines, 1):
         words = line.split(b"#", 1)[0].split()
         if not words:
             continue
         if words == [_PLAIN_WORD]:
             if active is not None:
-                raise BadKeys(f"{where}, line {number}: `plain` is allowed only as the first key")
+                raise BadKeys(f"{where}, line {line_number}: `plain` is allowed only as the first key")
             active = PLAIN
             continue
-        key_id, key = _key(words, f"{where}, line {number}")
+
+        key_id, key = _key(words, f"{where}, line {line_number}")
         if key_id in keys or key in keys.values():
-            raise BadKeys(f"{where}, line {number}: key {key_id} occurs twice")
+            raise BadKeys(f"{where}, line {line_number}: key {key_id} occurs twice")
         active = key_id if active is None else active
         keys[key_id] = key
         if len(keys) > limits.ENCRYPTION_KEYS_MAX:
             raise BadKeys(f"{where} has more than {limits.ENCRYPTION_KEYS_MAX} keys")
+
     if active is None or not keys:
         raise BadKeys(f"{where} has no key in it; each line must be a number and 32 bytes in base64")
     return KeyRing(active, keys)

@@ -75,13 +75,15 @@ class KeyReloader(Reloader):
                 self._on_problem(f"the node keeps its previous keys, but a restart would fail: {error}")
                 _log.error("encryption_keys_not_reloaded", problem=str(error), kept=list(self._vault.numbers))
             return
-        before = self._vault.active
+
+        old_active = self._vault.active
         self._vault.replace(ring)
-        self._now, self._refused = digest, b""
+        self._now = digest
+        self._refused = b""
         self.reloads["ok"] += 1
         self._on_problem(None)
-        _log.info("encryption_keys_reloaded", keys=list(self._vault.numbers), active=ring.active, before=before)
-        if ring.active != before:
+        _log.info("encryption_keys_reloaded", keys=list(self._vault.numbers), active=ring.active, before=old_active)
+        if ring.active != old_active:
             self._rotated()
 
     def _check(self, ring: KeyRing) -> None:
@@ -91,6 +93,7 @@ class KeyReloader(Reloader):
         if missing:
             numbers = ", ".join(str(number) for number in missing)
             raise BadKeys(f"files of this node still need a key that was removed: key {numbers}")
+
         changed = self._vault.changed(ring)
         if changed:
             numbers = ", ".join(str(number) for number in changed)
