@@ -50,7 +50,7 @@ def awaits_auth(auth: Auth) -> bool:
     return not auth.enabled and not auth.keys
 
 
-_ALTERNATIVE: Final = ("DNS", "email")
+_ALT_NAME_KINDS: Final = ("DNS", "email")
 
 
 def user_of(certificate: Mapping[str, Any] | None) -> str | None:
@@ -62,7 +62,7 @@ def user_of(certificate: Mapping[str, Any] | None) -> str | None:
     if not certificate:
         return None
     common_names = [value for name, value in _subject(certificate) if name == "commonName"]
-    names = common_names or [value for kind, value in certificate.get("subjectAltName", ()) if kind in _ALTERNATIVE]
+    names = common_names or [value for kind, value in certificate.get("subjectAltName", ()) if kind in _ALT_NAME_KINDS]
     return str(names[0]) if len(names) == 1 and is_name(names[0]) else None
 
 
@@ -80,17 +80,18 @@ _OUTDATED: Final = "this node cannot admit the request, but its users and roles 
 
 
 class Caller(NamedTuple):
-    """An authenticated user. `source`: token, jwt, password or certificate. `since`: the version of the password, if
-    one was used (rule AU6 of `kvstore.state.auth`). `generation`: of the key file, for a JWT. `key`: the number of the
-    signing key, for a token of this cluster.
-    """
+    """An authenticated user."""
 
     user: str
     source: str
+    """token, jwt, password or certificate."""
     expires_s: float = _FOREVER
     since: int | None = None
+    """The version of the password, if one was used (rule AU6 of `kvstore.state.auth`)."""
     generation: int | None = None
+    """For a JWT, the generation of the key file."""
     key: int | None = None
+    """For a token of this cluster, the number of its signing key."""
     sliding_token: TokenId | None = None
     """The token, if it expires only when unused. `expires_s` does not apply to it."""
     outlasts_rotations: bool = False
@@ -208,7 +209,9 @@ class Authenticator:
             guard.recheck()
 
     def _track_signing_keys(self) -> None:
-        """A rotation keeps the previous key, unless it revokes all tokens. Several rotations that arrive together, as
+        """Note which signing keys were revoked, as opposed to rotated out.
+
+        A rotation keeps the previous key, unless it revokes all tokens. Several rotations that arrive together, as
         in a snapshot, count as a revocation, because one of them may have been.
         """
         numbers = {number for number, _ in self.store.auth.keys}
@@ -245,7 +248,7 @@ class Authenticator:
                 raise Unauthenticated("the Authorization header must have the form Bearer TOKEN")
             caller = self.authenticate_token(authorization[len(_SCHEME) :].strip())
             if len(self.known) >= limits.TOKENS_CACHED_MAX:
-                del self.known[next(iter(self.known))]
+                del self.known[next(iter(self.known))]  # the oldest
             self.known[authorization] = caller
         return self._require_valid(caller)
 
@@ -266,15 +269,16 @@ class Authenticator:
             raise Unauthenticated(str(error)) from None
 
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
-        return self._require_valid(Caller(claims.user, "jwt", expires_s, None, generation))
+        return self._require_valid(Caller(claims.user, "jwt", expires_s, generation=generation))
 
     def _require_valid(self, caller: Caller) -> Caller:
         """Returns `caller` if its credentials are still valid. That counts as a use of a sliding token."""
         auth = self.store.auth
         account = auth.users.get(caller.user)
-        if account is None or (
-            caller.since not in (None, account.since) and caller.since not in self._valid_records(caller.user)
-        ):
+        is_valid = account is not None and (
+            caller.since in (None, account.since) or caller.since in self._valid_records(caller.user)
+        )
+        if not is_valid:
             if caller.since is None:
                 self.check_current()
             elif caller.since > auth.revision:  # the token is for a password that this node has yet to apply
@@ -344,7 +348,10 @@ class Authenticator:
             self.audit.note(user=logged_user, source="password", address=address, kind="auth", what="login", code=code)
 
     async def _throttled_check(self, user: str, password: str, address: str) -> Caller:
-        """A wrong password counts once, or a program with an outdated one would lock out the others on its host."""
+        """Check a password within the rate limit of logins.
+
+        The same wrong password counts only once, or a program with an outdated one would lock out others on its host.
+        """
         guess = self.passwords.fingerprint(repr((user, address, password)))
         await self._tries.acquire(user, address)
 
@@ -364,8 +371,10 @@ class Authenticator:
 
         self._wrong_guesses[guess] = records
         if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
-            del self._wrong_guesses[next(iter(self._wrong_guesses))]
-        raise Unauthenticated("the user or the password is wrong") if is_current else NodeOutdated(_OUTDATED)
+            del self._wrong_guesses[next(iter(self._wrong_guesses))]  # the oldest
+        if not is_current:
+            raise NodeOutdated(_OUTDATED)
+        raise Unauthenticated("the user or the password is wrong")
 
     async def catch_up(self) -> bool:
         """Wait briefly until this node has applied every acknowledged change, and return whether it has."""
@@ -385,14 +394,20 @@ class Authenticator:
         """
         records = self._valid_records(user)
         matched = None if records == known_wrong else await self._match(records, password)
-        return (matched if matched in self._valid_records(user) else None), records
+        if matched not in self._valid_records(user):  # the password may have changed during the hashing
+            return None, records
+        return matched, records
 
     def _valid_records(self, user: str) -> dict[int, bytes]:
         """The records of the passwords that `user` may log in with now, by version (`since`). Never empty."""
         account = self.store.auth.users.get(user)
         if account is None:
-            return {0: b""}
-        return {each.since: each.password for each in (account, account.old_password_at(self.now_s())) if each}
+            return {0: b""}  # it matches nothing, but takes as long to check as a real record
+
+        records = {account.since: account.password}
+        if old := account.old_password_at(self.now_s()):
+            records[old.since] = old.password
+        return records
 
     async def _match(self, records: dict[int, bytes], password: str) -> int | None:
         """The version of the record that `password` matches, or None."""

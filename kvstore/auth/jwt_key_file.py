@@ -87,31 +87,45 @@ def parse(data: bytes) -> dict[str, Key]:
     BadKeyFile, also if no key is left.
     """
     try:
-        if len(data) > limits.TOKEN_KEYS_FILE_BYTES_MAX:
-            raise BadKey(f"the file is larger than {limits.TOKEN_KEYS_FILE_BYTES_MAX} bytes")
-        described: Any = json.loads(data)
-        rows = described.get("keys") if isinstance(described, dict) else None
-        if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
-            raise BadKey('it is not of the form {"keys": [{...}]}')
-        if len(rows) > limits.TOKEN_KEYS_MAX:
-            raise BadKey(f"it has more than {limits.TOKEN_KEYS_MAX} keys")
-        keys: dict[str, Key] = {}
-        ignored: dict[int, BadKey] = {}
-        for position, row in enumerate(rows, 1):
-            try:
-                if not isinstance(kid := row.get("kid"), str) or not kid:
-                    raise BadKey("each key must have a unique kid")
-                key = key_of(row)
-            except BadKey as error:
-                ignored[position] = error
-                continue
-            if keys.setdefault(kid, key) is not key:
-                raise BadKey("each key must have a unique kid")
-        for position, reason in ignored.items():
-            if not keys:
-                raise reason
-            log.warning("token_key_ignored", position=position, reason=str(reason))
+        return _usable_keys(_rows_of(data))
     except (BadKey, ValueError, RecursionError) as error:
         # The message about invalid JSON shows only a position.
         raise BadKeyFile(f"the token key file cannot be used: {error}") from None
+
+
+def _rows_of(data: bytes) -> list[dict[str, Any]]:
+    """The JSON object of each key in a key set."""
+    if len(data) > limits.TOKEN_KEYS_FILE_BYTES_MAX:
+        raise BadKey(f"the file is larger than {limits.TOKEN_KEYS_FILE_BYTES_MAX} bytes")
+
+    document = json.loads(data)
+    rows = document.get("keys") if isinstance(document, dict) else None
+    if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
+        raise BadKey('it is not of the form {"keys": [{...}]}')
+    if len(rows) > limits.TOKEN_KEYS_MAX:
+        raise BadKey(f"it has more than {limits.TOKEN_KEYS_MAX} keys")
+    return rows
+
+
+def _usable_keys(rows: list[dict[str, Any]]) -> dict[str, Key]:
+    """Parse `rows`, and log the unusable ones. If all are unusable, raise the BadKey of the first."""
+    keys: dict[str, Key] = {}
+    ignored: dict[int, BadKey] = {}
+    for position, row in enumerate(rows, 1):
+        kid = row.get("kid")
+        try:
+            if not isinstance(kid, str) or not kid:
+                raise BadKey("each key must have a unique kid")
+            key = key_of(row)
+        except BadKey as error:
+            ignored[position] = error
+            continue
+        if kid in keys:
+            raise BadKey("each key must have a unique kid")
+        keys[kid] = key
+
+    for position, reason in ignored.items():
+        if not keys:
+            raise reason
+        log.warning("token_key_ignored", position=position, reason=str(reason))
     return keys

@@ -30,7 +30,7 @@ class Key(NamedTuple):
 
     @property
     def is_secret(self) -> bool:
-        """Whether it can also sign."""
+        """Whether the key can also sign tokens."""
         return self.algorithm == "HS256"
 
 

@@ -17,6 +17,8 @@ from kvstore.errors import Overloaded, TooManyTries
 
 
 class _Bucket(NamedTuple):
+    """A token bucket: it holds `tries_max` attempts, and regains one every `every_s` seconds."""
+
     tries_max: int
     every_s: float
 
@@ -94,10 +96,12 @@ class LoginThrottle:
         return len(self._full_at)
 
     def _wait_s(self, key: tuple[str, str], bucket: _Bucket) -> float:
+        """The seconds until the bucket of `key` holds one attempt; 0 or less if it does now."""
         owed_s = self._full_at.get(key, 0.0) - self._now()
         return owed_s - (bucket.tries_max - 1) * bucket.every_s
 
     def _add(self, key: tuple[str, str], every_s: float) -> None:
+        """Take one attempt from the bucket of `key`, which is then full again `every_s` later."""
         self._full_at[key] = max(self._full_at.get(key, 0.0), self._now()) + every_s
         self._full_at.move_to_end(key)
         while len(self._full_at) > limits.LOGIN_TRIES_KEPT_MAX:

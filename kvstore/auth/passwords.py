@@ -59,7 +59,7 @@ class Passwords:
         self._workers: ThreadPoolExecutor | None = None
         self._waiting = 0
         self._key = secrets.token_bytes(_HASH_BYTES)
-        self._verified: dict[bytes, bytes] = {}
+        self._verified: dict[bytes, bytes] = {}  # record -> the fingerprint of its password, oldest first
 
     async def hash_password(self, password: str) -> bytes:
         """Run `hash_password` in the pool. Also raises Overloaded."""

@@ -120,7 +120,10 @@ def _lower(successes: int, trials: int, tail: float) -> float:
     low = 0.0
     high = 1.0 if successes else 0.0
     while low < (middle := (low + high) / 2) < high:
-        low, high = (low, middle) if _tail(successes, trials, middle, 1 - middle) > tail else (middle, high)
+        if _tail(successes, trials, middle, 1 - middle) > tail:
+            high = middle
+        else:
+            low = middle
     return low
 
 
@@ -142,7 +145,7 @@ def _tail(k: int, n: int, p: float, q: float) -> float:
     for j in range(k, n + 1):
         total += term
         if term < total * 1e-17:
-            break
+            break  # it is below the precision of a double
         term *= (n - j) / (j + 1) * (p / q)
     return min(1.0, total)
 

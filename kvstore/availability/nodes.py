@@ -70,7 +70,8 @@ def overstatement(n: int, p: P) -> P:
     It is the chance that exactly half of the nodes fail: no majority has failed, and none is alive.
     """
     half = majority(n) - 1
-    return _chance(n, range(half, half + 1 - n % 2), p)
+    exactly_half = range(half, half + 1) if n % 2 == 0 else range(0)
+    return _chance(n, exactly_half, p)
 
 
 def level_availability(level: str, n: int, p: P, client: Client = Client.EVERY) -> P:
@@ -162,9 +163,12 @@ def _chance(n: int, failures: range, p: P) -> P:
 
 
 def _terms(n: int, ks: list[int], p: NDArray[np.float64]) -> NDArray[np.float64]:
-    k = np.array(ks, dtype=np.int64).reshape(-1, *[1] * p.ndim)
+    """sum C(n,k) p^k (1-p)^(n-k) over k in `ks`, for each p."""
+    k = np.array(ks, dtype=np.int64).reshape(-1, *[1] * p.ndim)  # an axis of its own, in front of those of p
     choices = _choices(n)[k]
-    (fail, fail_exponent), (live, live_exponent) = np.frexp(p), np.frexp(1 - p)
+    fail, fail_exponent = np.frexp(p)
+    live, live_exponent = np.frexp(1 - p)
+
     mantissas = choices * fail**k * live ** (n - k)
     terms = np.ldexp(mantissas, fail_exponent * k + live_exponent * (n - k))
     return cast(NDArray[np.float64], terms.sum(axis=0))

@@ -9,7 +9,8 @@ Nothing here decides the result of a command: what the state machine reads is re
 May import `encryption`, `util`, `errors` and `limits`.
 """
 
-from kvstore.config.loading import ConfigError, ServerConfig, load, load_some, render_markdown
+from kvstore.config.loading import ConfigError, ServerConfig, load, load_some
+from kvstore.config.reference_page import render_markdown
 from kvstore.config.settings import SETTINGS, Setting
 from kvstore.config.values import NAME, Address, parse_address, parse_name
 

@@ -2,6 +2,6 @@
 
 import sys
 
-from kvstore.config.loading import render_markdown
+from kvstore.config.reference_page import render_markdown
 
 sys.stdout.write(render_markdown())

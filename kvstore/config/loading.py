@@ -1,4 +1,4 @@
-"""Loads and validates the settings from their four sources, and generates their reference page."""
+"""Loads the settings of one node from flag > environment > file > default, and checks them as a whole."""
 
 import difflib
 import os
@@ -14,13 +14,11 @@ from kvstore.config.values import Address, token
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, first_line, read_text
 
-# The settings of one node, checked as a whole, from flag > environment > file > default.
-
 FILE_TABLE: Final = "serve"
 # The same file may have what kvcli.connection.profile reads.
 _CLIENT_TABLE: Final = "client"
 FILE_ENV: Final = "KV_CONFIG"
-# From where on a name that is not known is taken for a slip of one that is.
+# An unknown name that is at least this similar to a known one (`difflib`) counts as a misspelling.
 _VARIABLE_ALIKE: Final = 0.9
 _TABLE_ALIKE: Final = 0.85
 
@@ -109,13 +107,16 @@ class ServerConfig:
         if self.encryption_key_file and self.encryption_key_command:
             raise ConfigError("encryption_key_command: cannot be combined with encryption_key_file; give one of them")
 
+        self._check_unprotected_listeners()
+
+    def _check_unprotected_listeners(self) -> None:
         if self.tls or self.insecure_bind:
             return
-        for setting, address in self._reachable():
+        if reachable := self._reachable():
+            setting, address = reachable[0]
             raise ConfigError(
                 f"{setting}: {address} can be reached from other machines, and without TLS anyone who reaches it can "
-                f"read "
-                "and change every key. Use a loopback address; or give the node a certificate (tls_cert, tls_key, "
+                "read and change every key. Use a loopback address; or give the node a certificate (tls_cert, tls_key, "
                 "tls_ca; kv cert makes some); or set insecure_bind (--insecure-bind) on a network in which everyone is "
                 "trusted"
             )
@@ -328,6 +329,7 @@ def _token_in(path: str, other: str) -> str:
 def _pick(
     setting: Setting, flags: Mapping[str, Any], env: Mapping[str, str], in_file: Mapping[str, Any], path: str | None
 ) -> tuple[Any, str]:
+    """The unparsed value of `setting` from the first source that has one, and that source's name for a message."""
     flag = flags.get(setting.name)
     if flag is not None and flag != ():
         return flag, f" (from {setting.flag})"
@@ -386,107 +388,3 @@ def _check_variables(env: Mapping[str, str]) -> None:
             continue
         if near := difflib.get_close_matches(name, known, n=1, cutoff=_VARIABLE_ALIKE):
             raise ConfigError(f"{name}: no such variable. Did you mean {near[0]}?")
-
-
-# The page docs/reference/configuration.md, made from the table.
-
-_PAGE = """\
-# Configuration
-
-<!-- Made by `make generate`; do not edit. -->
-
-Every setting of `kv serve` can be given as a flag, as an environment variable, or in a TOML file under `[serve]`,
-where its key is its name. The flag wins over the variable, the variable over the file, the file over the default; an
-empty variable counts as absent. The file is named by `--config FILE` or `{file_env}`. A setting that cannot be used
-ends `kv serve` with exit code 2 and a message that says which, where it was given and what is expected.
-
-Sizes may be written with `KiB`, `MiB` or `GiB`. Addresses are `HOST:PORT`, or `[::1]:PORT` for IPv6. Node names are 1
-to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first. A path may begin with `~`.
-A listener on `[::]` accepts only IPv6, and one on `0.0.0.0` only IPv4.
-
-Each port has an address to listen on and one to advertise, which members and clients are given. On a host of its own,
-a node listens on `0.0.0.0` and has its host name in `peers`; every port then advertises that name.
-
-| name | flag | variable | default | meaning |
-|---|---|---|---|---|
-{rows}
-
-What must fit together:
-
-- `election_ms_min` is more than three times `heartbeat_ms`, and `election_ms_max` is above `election_ms_min`.
-- `peers` gives each node an address of its own, and has at most {peers_max} other nodes.
-- The first members of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
-  the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
-- `listen`, `listen_redis`, `listen_sentinel`, `listen_etcd` and the peer addresses are addresses of their own.
-- `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
-  and on SIGHUP ([TLS](../operations/tls.md)).
-- Without TLS, `listen` and all `listen_*` settings are loopback addresses unless `insecure_bind`
-  is true.
-
-## As a file
-
-```toml
-[{table}]
-{example}
-```
-
-## For clients
-
-The table `[client]` of the file that `KV_CONFIG` names is a profile: every other command of `kv` reads it, and so does
-`Client.from_env()`. Its keys are `endpoints` (a list), `timeout` in seconds, `output`, `cacert`, `cert`, `key`, and
-either `user` with `password_file` or `password`, or `token_file` or `token`. A relative path starts at the profile's
-folder; a file that exists only in the working directory is found there.
-
-```toml
-[client]
-endpoints = ["https://kv1.example:8480", "https://kv2.example:8480"]
-cacert = "ca.pem"
-user = "app"
-password_file = "app.password"
-```
-
-`KV_URL` holds the same in one line: `kvs://app:PASSWORD@kv1.example,kv2.example:8480?cacert=/etc/kv/ca.pem`, or
-`kv://` without TLS. Its parameters are `cacert`, `cert`, `key`, `password_file`, `token`, `token_file` and `timeout`.
-Percent-encode special characters.
-
-A flag wins over the variable (`KV_` and the key in upper case), the variable over `KV_URL`, and that over the profile.
-The first of them with a user or a token decides the identity; a password is never taken from one that names another
-user.
-"""
-
-
-def render_markdown() -> str:
-    """The text of docs/reference/configuration.md."""
-    rows = []
-    for row in SETTINGS:
-        usage = row.flag if row.is_switch else f"{row.flag} {row.kind}"
-        rows.append(
-            f"| `{row.name}` | `{usage.replace('|', chr(92) + '|')}` | `{row.env}` | {_shown(row)} | {row.help} |"
-        )
-    return _PAGE.format(
-        file_env=FILE_ENV,
-        name_chars=limits.NAME_CHARS_MAX,
-        peers_max=limits.MEMBERS_MAX - 1,
-        table=FILE_TABLE,
-        rows="\n".join(rows),
-        example="\n".join(_example(row) for row in SETTINGS),
-    )
-
-
-def _shown(row: Setting) -> str:
-    if row.default in ((), ""):
-        return "none"
-    text = str(row.default).lower() if row.is_switch else str(row.default)
-    if row.unit == "bytes" and isinstance(row.default, int):
-        return f"`{row.default >> 20}MiB`"
-    return f"`{text}`" + (f" {row.unit}" if row.unit else "")
-
-
-def _example(row: Setting) -> str:
-    if row.repeatable:
-        return f'{row.name} = ["n2=127.0.0.1:8581", "n3=127.0.0.1:8681"]'
-    if isinstance(row.default, GrowingDefault):
-        return f"# {row.name} = {row.default}"
-    if isinstance(row.default, str):
-        return f'{row.name} = "{row.default}"'
-    return f"{row.name} = {str(row.default).lower()}"

@@ -16,7 +16,8 @@ _OMITTED: Final = ("peers", "join")
 
 def digest(value: str) -> str:
     """What `summarize` shows in place of a private value."""
-    return f"sha256:{hashlib.sha256(f'setting {value}'.encode()).hexdigest()[:12]}"
+    hashed = hashlib.sha256(f"setting {value}".encode()).hexdigest()
+    return f"sha256:{hashed[:12]}"
 
 
 def summarize(config: ServerConfig) -> dict[str, str]:
@@ -25,13 +26,15 @@ def summarize(config: ServerConfig) -> dict[str, str]:
     for setting in SETTINGS:
         value = getattr(config, setting.name)
         if setting.name not in _OMITTED and value != setting.parse(setting.default):
-            summary[setting.name] = digest(_text(value)) if setting.secret or setting.name in _PRIVATE else _text(value)
+            is_private = setting.secret or setting.name in _PRIVATE
+            summary[setting.name] = digest(_text(value)) if is_private else _text(value)
     return summary
 
 
 def _text(value: object) -> str:
     if isinstance(value, Collection) and not isinstance(value, str | Address):
-        return ",".join(sorted("=".join(map(str, each)) if isinstance(each, tuple) else str(each) for each in value))
+        items = ["=".join(map(str, item)) if isinstance(item, tuple) else str(item) for item in value]
+        return ",".join(sorted(items))
     if isinstance(value, bool):
         return str(value).lower()
     return str(value).encode(errors="backslashreplace").decode()  # a path need not be UTF-8

@@ -18,7 +18,7 @@ NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 # As kvstore.model.auth.NAME, which this layer cannot import.
 _USER_NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{limits.AUTH_NAME_CHARS_MAX - 1}}}")
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
-_SIZE: Final = re.compile(r"(\d{1,18})\s*(|B|KiB|MiB|GiB)", re.IGNORECASE)
+_SIZE: Final = re.compile(r"(?P<number>\d{1,18})\s*(?P<suffix>|B|KiB|MiB|GiB)", re.IGNORECASE)
 _OTHER_SIZE: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([KMGT])(?:i|B|iB)?", re.IGNORECASE | re.ASCII)
 _SIZE_UNITS: Final = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30}
 ORIGIN: Final = re.compile(r"([a-z][a-z0-9+.-]*://)([a-z0-9_.:\[\]-]+)/?")
@@ -105,7 +105,7 @@ def text(value: Any) -> str:
 
 
 def _expand_home(path: str) -> str:
-    """No shell expands ~ in a file, in a systemd unit, or after `--flag=`."""
+    """Expand a leading ~. No shell does that in a file, in a systemd unit, or after `--flag=`."""
     expanded = os.path.expanduser(path)
     if expanded.startswith("~"):
         raise ValueError(f"{path!r} begins with an unknown home directory; write ./{path} for a folder of that name")
@@ -170,7 +170,8 @@ def advertised_address(value: Any) -> Address | None:
     if not written:
         return None
 
-    has_port = ":" in written.rpartition("]")[2]
+    _, _, after_ipv6 = written.rpartition("]")
+    has_port = ":" in after_ipv6
     try:
         parsed = parse_address(written) if has_port else parse_address(f"{written}:0", port_min=0)
     except ValueError:
@@ -200,7 +201,8 @@ def _listed(value: Any, *, lower: bool = True) -> list[str]:
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of words")
-    return [word.lower() if lower else word for each in items if (word := text(each).strip())]
+    stripped = [text(item).strip() for item in items]
+    return [word.lower() if lower else word for word in stripped if word]
 
 
 def master_names(value: Any) -> tuple[str, ...]:
@@ -238,7 +240,8 @@ def origins(value: Any) -> tuple[str, ...]:
         origin = ORIGIN.fullmatch(word)
         if origin is None:
             raise ValueError(f"{word!r} is not an origin like https://dash.example")
-        normalized.append(origin[1] + origin[2].removesuffix(USUAL_PORT.get(origin[1], "")))
+        scheme, host_and_port = origin.groups()
+        normalized.append(scheme + host_and_port.removesuffix(USUAL_PORT.get(scheme, "")))
     return tuple(normalized)
 
 
@@ -305,10 +308,10 @@ def whole(unit: str, low: int, high: int) -> Callable[[Any], int]:
     def parse(value: Any) -> int:
         if isinstance(value, str):
             sized = _SIZE.fullmatch(value.strip()) if value.isascii() else None
-            if sized is None or (sized[2] and unit != "bytes"):
+            if sized is None or (sized["suffix"] and unit != "bytes"):
                 advice = _size_advice(value) if unit == "bytes" else ""
                 raise ValueError(f"{value!r} is not a whole number of {unit}{advice}")
-            value = int(sized[1]) * _SIZE_UNITS[sized[2].lower()]
+            value = int(sized["number"]) * _SIZE_UNITS[sized["suffix"].lower()]
 
         if not isinstance(value, int) or isinstance(value, bool):
             raise ValueError(f"{value!r} is not a whole number of {unit}")
@@ -325,9 +328,12 @@ def _size_advice(written: str) -> str:
     if match is None:
         return "; the units are KiB, MiB and GiB"
 
-    size = round(float(match[1]) * 1024 ** "KMGT".index(match[2].upper()))
-    unit, unit_kib = next(each for each in (("GiB", 1 << 20), ("MiB", 1 << 10), ("KiB", 1)) if size % each[1] == 0)
-    return f". Did you mean {size // unit_kib}{unit}?"
+    number, prefix = match.groups()
+    size_kib = round(float(number) * 1024 ** "KMGT".index(prefix.upper()))
+    for unit, unit_kib in (("GiB", 1 << 20), ("MiB", 1 << 10)):
+        if size_kib % unit_kib == 0:
+            return f". Did you mean {size_kib // unit_kib}{unit}?"
+    return f". Did you mean {size_kib}KiB?"
 
 
 def one_of(*choices: str) -> Callable[[Any], str]:

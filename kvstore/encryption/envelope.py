@@ -95,8 +95,10 @@ class Vault:
             )
 
         nonce = wrapped[_FINGERPRINT_BYTES : _FINGERPRINT_BYTES + NONCE_BYTES]
+        sealed_key = wrapped[_FINGERPRINT_BYTES + NONCE_BYTES :]
         try:
-            return Cipher(Cipher(master).open(nonce, wrapped[_FINGERPRINT_BYTES + NONCE_BYTES :], context))
+            data_key = Cipher(master).open(nonce, sealed_key, context)
+            return Cipher(data_key)
         except (BrokenSeal, ValueError):
             problem = f"the header has changed since key {key_id} sealed it"
             raise CorruptData(path, 0, problem, _CHANGED) from None

@@ -94,8 +94,10 @@ class KeySource(NamedTuple):
         if not keys:
             raise BadKeys(f"{where} has no key in it; each line must be a number and 32 bytes in base64")
 
-        is_plain = next(filter(None, lines)) == [_PLAIN_WORD]
-        return PLAIN if is_plain else keys[0][0], keys
+        first_line = next(words for words in lines if words)
+        first_key_id, _ = keys[0]
+        active = PLAIN if first_line == [_PLAIN_WORD] else first_key_id
+        return active, keys
 
 
 def _read_file(path: str) -> bytes:
@@ -183,7 +185,8 @@ def _parse(content: bytes, where: str) -> KeyRing:
         key_id, key = _key(words, f"{where}, line {line_number}")
         if key_id in keys or key in keys.values():
             raise BadKeys(f"{where}, line {line_number}: key {key_id} occurs twice")
-        active = key_id if active is None else active
+        if active is None:
+            active = key_id
         keys[key_id] = key
         if len(keys) > limits.ENCRYPTION_KEYS_MAX:
             raise BadKeys(f"{where} has more than {limits.ENCRYPTION_KEYS_MAX} keys")
@@ -193,15 +196,20 @@ def _parse(content: bytes, where: str) -> KeyRing:
     return KeyRing(active, keys)
 
 
-def _key(words: list[bytes], line: str) -> tuple[int, bytes]:
+def _key(words: list[bytes], where: str) -> tuple[int, bytes]:
+    """The number and the key in the words of one line. `where` names that line in errors."""
     if len(words) != 2 or not _NUMBER.fullmatch(words[0]) or int(words[0]) > _KEY_MAX:
-        raise BadKeys(f"{line}: not a number from 1 to {_KEY_MAX}, a space, and 32 bytes in base64")
-    if not _BASE64.fullmatch(words[1]):
-        raise BadKeys(f"{line}: key {int(words[0])} is not 32 bytes in base64")
+        raise BadKeys(f"{where}: not a number from 1 to {_KEY_MAX}, a space, and 32 bytes in base64")
+
+    digits, encoded = words
+    key_id = int(digits)
+    if not _BASE64.fullmatch(encoded):
+        raise BadKeys(f"{where}: key {key_id} is not 32 bytes in base64")
+
     try:
-        key = base64.b64decode(words[1], validate=True)
+        key = base64.b64decode(encoded, validate=True)
     except binascii.Error:
         key = b""
     if len(key) != KEY_BYTES or not any(key):
-        raise BadKeys(f"{line}: key {int(words[0])} is not 32 random bytes in base64")
-    return int(words[0]), key
+        raise BadKeys(f"{where}: key {key_id} is not 32 random bytes in base64")
+    return key_id, key

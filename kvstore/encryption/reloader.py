@@ -48,8 +48,8 @@ class KeyReloader(Reloader):
         self._in_use = in_use
         self._rotated = rotated
         self._on_problem = on_problem
-        self._now = digest
-        self._refused = b""
+        self._digest_in_use = digest
+        self._refused_digest = b""
 
     def refresh_now(self) -> None:
         """Reload the keys now, without waiting for the next interval."""
@@ -57,20 +57,20 @@ class KeyReloader(Reloader):
         super().refresh_now()
 
     async def refresh(self) -> None:
-        digest = b"unreadable"
+        digest = b"unreadable"  # stands for the content if reading fails
         try:
             content = await asyncio.to_thread(self._source.read)
             digest = _digest(content)
-            if digest == self._now:
-                if self._refused:
-                    self._refused = b""
+            if digest == self._digest_in_use:
+                if self._refused_digest:  # the content in use was put back
+                    self._refused_digest = b""
                     self._on_problem(None)
                 return
             ring = await asyncio.to_thread(self._source.parse, content)
             self._check(ring)
         except BadKeys as error:
-            if digest != self._refused:
-                self._refused = digest
+            if digest != self._refused_digest:  # the same bad content is reported only once
+                self._refused_digest = digest
                 self.reloads["failed"] += 1
                 self._on_problem(f"the node keeps its previous keys, but a restart would fail: {error}")
                 _log.error("encryption_keys_not_reloaded", problem=str(error), kept=list(self._vault.numbers))
@@ -78,8 +78,8 @@ class KeyReloader(Reloader):
 
         old_active = self._vault.active
         self._vault.replace(ring)
-        self._now = digest
-        self._refused = b""
+        self._digest_in_use = digest
+        self._refused_digest = b""
         self.reloads["ok"] += 1
         self._on_problem(None)
         _log.info("encryption_keys_reloaded", keys=list(self._vault.numbers), active=ring.active, before=old_active)
@@ -87,9 +87,9 @@ class KeyReloader(Reloader):
             self._rotated()
 
     def _check(self, ring: KeyRing) -> None:
-        missing = sorted(
-            number for number, files in self._in_use().items() if number and files and number not in ring.keys
-        )
+        """Raise BadKeys if a file of this node could not be read with `ring`."""
+        needed = {number for number, file_count in self._in_use().items() if number and file_count}
+        missing = sorted(needed - ring.keys.keys())
         if missing:
             numbers = ", ".join(str(number) for number in missing)
             raise BadKeys(f"files of this node still need a key that was removed: key {numbers}")
