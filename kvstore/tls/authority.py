@@ -75,12 +75,12 @@ def read_certificates(pem: str) -> list[Certificate]:
         return []
     return [
         Certificate(
-            each.subject.rfc4514_string(),
-            each.issuer.rfc4514_string(),
-            each.not_valid_after_utc,
-            each.public_bytes(Encoding.PEM).decode(),
+            certificate.subject.rfc4514_string(),
+            certificate.issuer.rfc4514_string(),
+            certificate.not_valid_after_utc,
+            certificate.public_bytes(Encoding.PEM).decode(),
         )
-        for each in certificates
+        for certificate in certificates
     ]
 
 
@@ -92,6 +92,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Iss
     cert_path, key_path = paths(directory, _CA)
     _check_days(days)
     _refuse_to_overwrite(force, cert_path, key_path)
+
     key = _new_key()
     # Every CA has a name of its own: two of one name in a bundle would be ambiguous.
     name = _x509_name(f"kvstore CA {secrets.token_hex(4)}")
@@ -116,11 +117,12 @@ def make_node(
 
     if len(hosts) > limits.CERT_HOSTS_MAX:
         raise CertError(f"{len(hosts)} hosts are given; a certificate has {limits.CERT_HOSTS_MAX} at most")
+
     names = list(dict.fromkeys([name, *hosts]))
     alternatives = x509.SubjectAlternativeName([_general_name(host) for host in names])
-    both = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-    made = _make_leaf(directory, f"node-{name}", name, both, alternatives, days=days, force=force)
-    return made._replace(hosts=tuple(names))
+    usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+    issued = _make_leaf(directory, f"node-{name}", name, usage, alternatives, days=days, force=force)
+    return issued._replace(hosts=tuple(names))
 
 
 def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, force: bool = False) -> IssuedCertificate:
@@ -154,6 +156,7 @@ def _make_leaf(
     cert_path, key_path = paths(directory, stem)
     _refuse_to_overwrite(force, cert_path, key_path)
     ca, ca_key = _read_ca(directory)
+
     key = _new_key()
     signing = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
     builder = (
@@ -192,11 +195,12 @@ def _builder(
     from cryptography import x509
 
     now = _now()
-    ends = now + datetime.timedelta(days=days)
+    expires = now + datetime.timedelta(days=days)
     if at_latest is not None:
         if at_latest <= now:
             raise CertError("the CA has expired: make another one, and trust both while certificates are replaced")
-        ends = min(ends, at_latest)
+        expires = min(expires, at_latest)
+
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -204,7 +208,7 @@ def _builder(
         .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _BEFORE)
-        .not_valid_after(ends)
+        .not_valid_after(expires)
     )
 
 
@@ -238,6 +242,7 @@ def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivat
         raise CertError(f"{missing.filename}: there is no CA; make one with: kv cert ca --dir {directory}") from None
     except (ValueError, TypeError) as error:
         raise CertError(f"{cert_path}, {key_path}: the CA cannot be read: {error}") from None
+
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertError(f"{key_path}: this CA's key is not an elliptic-curve key, the only kind that kv cert supports")
     if ca.public_key() != key.public_key():
@@ -251,9 +256,9 @@ def _check_days(days: int) -> None:
 
 
 def _refuse_to_overwrite(force: bool, *files: Path) -> None:
-    there = [str(file) for file in files if file.exists()]
-    if there and not force:
-        raise CertError(f"{' and '.join(there)} are there already; --force replaces them")
+    existing = [str(file) for file in files if file.exists()]
+    if existing and not force:
+        raise CertError(f"{' and '.join(existing)} are there already; --force replaces them")
 
 
 def _write(

@@ -84,24 +84,34 @@ class Contexts(NamedTuple):
 
 def load(files: ServerFiles, node: str) -> Contexts:
     """Build the contexts from `files` and test them. Raises BadCertificates. Blocks for a few milliseconds."""
-    before = files.read()
+    content = files.read()
+
     clients, http2 = (_server_context(files, files.client_ca or files.ca, _VERIFY[files.client_auth]) for _ in range(2))
     http2.set_alpn_protocols(["h2", "http/1.1"])  # gRPC's clients refuse a server that does not offer h2
     peers = _server_context(files, files.ca, ssl.CERT_REQUIRED)
     dialing = client_context(files.ca, files.cert, files.key, version_min=files.version_min)
     dialing.check_hostname = False  # a peer's name is not that of its host; kvstore.transport.peer_tls checks it
-    shown = _verify_by_handshake(peers, dialing, files)
-    names = names_of(shown)
+
+    certificate = _verify_by_handshake(peers, dialing, files)
+    names = names_of(certificate)
     if node not in names:
         raise BadCertificates(
             f"{files.cert}: the certificate is for {', '.join(names) or 'no name'}, and this node is {node}. "
             f"A node's certificate needs its name as a DNS name: kv cert node {node}"
         )
+
     ca_expires_s = ca_expiry(read_file(files.cert).decode(errors="replace") + ascii_of(read_file(files.ca)))
-    if files.read() != before:
+    if files.read() != content:
         raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: the files changed while they were being read")
     return Contexts(
-        clients, http2, peers, dialing, names, ssl.cert_time_to_seconds(str(shown["notAfter"])), before, ca_expires_s
+        clients,
+        http2,
+        peers,
+        dialing,
+        names,
+        ssl.cert_time_to_seconds(str(certificate["notAfter"])),
+        content,
+        ca_expires_s,
     )
 
 
@@ -159,6 +169,7 @@ def _load_own_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
             without_mark(read_file(path))  # reports which one is missing
         except NotText as error:
             raise BadCertificates(f"{path} {error}") from None
+
     try:
         context.load_cert_chain(cert, key, passphrase)
     except ssl.SSLError as error:
@@ -180,10 +191,12 @@ def _load_cas(context: ssl.SSLContext, ca: str) -> None:
 
 def _verify_by_handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: ServerFiles) -> Mapping[str, Any]:
     """The node's own certificate, as the other nodes will see it."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    near = client.wrap_bio(down, up)
-    far = server.wrap_bio(up, down, server_side=True)
-    waiting = [near, far]
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client_side = client.wrap_bio(to_client, to_server)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+
+    waiting = [client_side, server_side]
     try:
         while waiting:
             for side in list(waiting):
@@ -197,7 +210,7 @@ def _verify_by_handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: 
         if reason_of(error) == EXPIRED:
             why = explain_pem(read_file(files.cert).decode(errors="replace")) or why
         raise BadCertificates(f"{files.cert}: not accepted by a node that trusts {files.ca}: {why}") from None
-    return near.getpeercert() or {}
+    return client_side.getpeercert() or {}
 
 
 def _error_text(error: Exception) -> str:
@@ -265,11 +278,11 @@ class ClientContext:
 
     def _file_signature(self) -> tuple[tuple[int, int, int] | None, ...]:
         """A value that changes whenever one of the files does."""
-        found: list[tuple[int, int, int] | None] = []
+        signatures: list[tuple[int, int, int] | None] = []
         for path in (self._tls.cacert, self._tls.cert, self._tls.key):
             try:
-                about = None if path is None else os.stat(path)
+                status = None if path is None else os.stat(path)
             except OSError:
-                about = None
-            found.append(None if about is None else (about.st_ino, about.st_mtime_ns, about.st_size))
-        return tuple(found)
+                status = None
+            signatures.append(None if status is None else (status.st_ino, status.st_mtime_ns, status.st_size))
+        return tuple(signatures)

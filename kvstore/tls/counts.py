@@ -39,15 +39,17 @@ class TlsCounts:
 
     def refuse(self, listener: ListenerName, reason: str, detail: str, **about: Any) -> None:
         """Counts a refusal, and logs it unless one with this listener and reason was logged a moment ago."""
-        which = (listener, reason)
-        self.refused[which] = self.refused.get(which, 0) + 1
+        labels = (listener, reason)
+        self.refused[labels] = self.refused.get(labels, 0) + 1
+
         now = time.monotonic()
-        said_at = self._said_at.get(which)
-        if said_at is not None and now - said_at < limits.TLS_REFUSALS_LOG_S:
-            self._unsaid[which] = self._unsaid.get(which, 0) + 1
+        logged_at = self._said_at.get(labels)
+        if logged_at is not None and now - logged_at < limits.TLS_REFUSALS_LOG_S:
+            self._unsaid[labels] = self._unsaid.get(labels, 0) + 1
             return
-        self._said_at[which] = now
-        more = self._unsaid.pop(which, 0)
+
+        self._said_at[labels] = now
+        unlogged_count = self._unsaid.pop(labels, 0)
         # A port check also ends the connection during the handshake.
         log = _log.info if reason == CLOSED else _log.warning
         log(
@@ -56,6 +58,6 @@ class TlsCounts:
             who=_REMOTES[listener],
             reason=reason,
             detail=detail,
-            unsaid_before=more,
+            unsaid_before=unlogged_count,
             **about,
         )

@@ -55,12 +55,14 @@ async def explain_server(host: str, port: int) -> str | None:
     import asyncio  # here, because the busy reporter loads this module and would grow by megabytes
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     try:
         async with asyncio.timeout(limits.CONNECT_S_MAX):
             transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port, ssl=context)
     except OSError:
         return None
+
     session = transport.get_extra_info("ssl_object")
     der = None if session is None else session.getpeercert(binary_form=True)
     transport.abort()
@@ -76,11 +78,12 @@ def ca_expiry(pem: str) -> float:
     for text in _PEM.findall(pem):
         with suppress(ValueError, IndexError):
             certificates.append(_parse(ssl.PEM_cert_to_DER_cert(text)))
-    by_subject = {each.subject: each for each in sorted(certificates[1:], key=lambda each: each.expires_s)}
+
+    by_subject = {ca.subject: ca for ca in sorted(certificates[1:], key=lambda ca: ca.expires_s)}
     chain = certificates[:1]
     while chain and chain[-1].issuer in by_subject:
         chain.append(by_subject.pop(chain[-1].issuer))
-    return min((each.expires_s for each in chain[1:]), default=math.inf)
+    return min((ca.expires_s for ca in chain[1:]), default=math.inf)
 
 
 class _Certificate(NamedTuple):
@@ -96,9 +99,11 @@ def _parse(der: bytes) -> _Certificate:
     _serial, _algorithm, issuer, validity, subject, *_ = (
         content for tag, content in _elements(signed_part) if tag != _VERSION_TAG
     )
+
     _, (tag, not_after) = _elements(validity)
     century = b"" if tag != _UTC_TIME_TAG else b"20" if not_after < b"50" else b"19"
     expires = datetime.strptime((century + not_after).decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
+
     name = "NODE"
     for _, attributes in _elements(subject):
         for _, attribute in _elements(attributes):
@@ -111,7 +116,8 @@ def _parse(der: bytes) -> _Certificate:
 def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
     """(tag, content) of each DER element in `data`."""
     while data:
-        length, start = data[1], 2
+        length = data[1]
+        start = 2
         if length & 0x80:
             start += length & 0x7F
             length = int.from_bytes(data[2:start], "big")

@@ -48,6 +48,7 @@ class TlsListener:
         self._accept = accept
         self._counts = counts
         self._plain_answer = plain_answer
+
         self._pending: dict[TlsStream, None] = {}  # oldest first; refused ones too, until they are closed
         self._queued: dict[TlsStream, Callable[[], None]] = {}  # those of them that wait for a turn
         self._turn_scheduled = False
@@ -63,11 +64,13 @@ class TlsListener:
             stream.refuse(CROWDED)
             stream.abort()
             return
+
         while len(self._pending) - len(self._queued) >= limits.TLS_HANDSHAKES_PENDING_MAX:
-            oldest = next(each for each in self._pending if each not in self._queued)
+            oldest = next(pending for pending in self._pending if pending not in self._queued)
             oldest.refuse(CROWDED)
             oldest.abort()
             self._pending.pop(oldest, None)
+
         self._pending[stream] = None
         self._counts.pending[self._listener] = len(self._pending)
 
@@ -161,7 +164,8 @@ class ClientHandshake:
 
     def failed(self, stream: TlsStream, reason: str, detail: str) -> None:
         """See Handshakes."""
-        self.reason, self._problem = reason, detail
+        self.reason = reason
+        self._problem = detail
         self._finished.set()
 
     def closed(self, stream: TlsStream) -> None:

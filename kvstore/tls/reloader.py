@@ -74,10 +74,12 @@ class CertificateReloader(Reloader):
         problem = await self._reload()
         if problem is None:
             return
+
         await asyncio.sleep(self._settle_s)  # there is no event to wait for: another process writes the files
         problem = await self._reload()
         if problem is None or problem[0] == self._refused:
             return
+
         self._refused = problem[0]
         self.counts.reloads["failed"] += 1
         self.on_problem(f"the node keeps its previous certificate, but a restart would fail: {problem[1]}")
@@ -101,6 +103,7 @@ class CertificateReloader(Reloader):
             loaded = await asyncio.to_thread(load, self.files, self._node)
         except BadCertificates as error:
             return content or str(error), str(error)
+
         self._contexts = loaded
         self._clear_problem()
         self.counts.reloads["ok"] += 1

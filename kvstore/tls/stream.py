@@ -73,10 +73,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._handshakes = handshakes
         self._server_side = server_side
         self._plain_answer = plain_answer
+
         self._loop = asyncio.get_running_loop()
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._protocol: asyncio.Protocol | None = None
         self._timer: asyncio.TimerHandle | None = None
+
         self._bytes = 0  # that have come before the handshake was done
         self._has_sent = False
         self._aborted = False  # or refused; further input is discarded
@@ -107,6 +110,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             else:
                 self._deliver(data)
             return
+
+        # The handshake is still in progress.
         if self._server_side and not self._bytes and data[0] != _HANDSHAKE_RECORD:
             self._raw.write(self._plain_answer())
             self.refuse(NOT_TLS)
@@ -115,6 +120,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self.data_received(data[: limits.TLS_RECORD_BYTES])
             self.data_received(data[limits.TLS_RECORD_BYTES :])
             return
+
         self._bytes += len(data)
         self._in.write(data)
         # No real hello is larger than a record. Larger ones do not queue, which bounds the memory of the queue.
@@ -172,6 +178,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._flush()  # the alert
             self._refuse(reason_of(error), describe_error(error))
             return
+
         self._cancel_deadline()
         self._flush()
         protocol = self._protocol = cast(asyncio.Protocol, self._handshakes.done(self))
@@ -190,9 +197,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         """
         if self._aborted or self._protocol is not None:
             return
+
         self._aborted = True
         self._cancel_deadline()
         self._handshakes.failed(self, reason, detail)
+
         if reason == TIMEOUT or not self._raw.can_write_eof():
             self._raw.abort()
             return
@@ -211,8 +220,10 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._paused or self._closing or self._protocol is None:
             self._in.write(data)
             return
+
         pieces: list[bytes] = []
-        ended, error = False, None
+        ended = False
+        error = None
         try:
             for part in _in_records(data):
                 self._in.write(part)
@@ -221,6 +232,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             ended = True
         except ssl.SSLError as exc:
             error = exc
+
         if pieces:
             self._protocol.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
         if error is not None:
@@ -232,14 +244,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _decrypt_into(self, pieces: list[bytes]) -> None:
         """Append the contents of all complete records. Raises SSLZeroReturnError at a close_notify, or SSLError."""
-        read, waiting = self._ssl.read, self._in
+        read = self._ssl.read
+        incoming = self._in
         try:
-            while waiting.pending or self._ssl.pending():
+            while incoming.pending or self._ssl.pending():
                 piece = read(limits.TLS_RECORD_BYTES)
                 if not piece:
                     raise ssl.SSLZeroReturnError
                 pieces.append(piece)
-                if not waiting.pending and len(piece) < limits.TLS_RECORD_BYTES:
+                if not incoming.pending and len(piece) < limits.TLS_RECORD_BYTES:
                     break  # that was all of a record, and there is no other
         except ssl.SSLWantReadError:
             pass
@@ -297,6 +310,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or self._error is not None or not data:
             return
+
         records = []
         try:
             for part in _in_records(data):
@@ -324,6 +338,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._send_close_notify()
             self._raw.close()
             return
+
+        # Wait briefly for the close_notify of the other side.
         self._send_close_notify()
         self._raw.resume_reading()
         self._timer = self._loop.call_later(limits.TLS_CLOSE_S_MAX, self._raw.close)

@@ -25,6 +25,7 @@ def replacing(path: str | os.PathLike[str], *, mode: int | None = None, durable:
     if mode is None:
         with suppress(FileNotFoundError):
             mode = stat.S_IMODE(os.stat(target).st_mode)  # a loop of links fails here
+
     temporary = f"{target}.{os.urandom(4).hex()}.partial"
     initial_mode = 0o666 if mode is None else 0o600
     try:
@@ -40,6 +41,7 @@ def replacing(path: str | os.PathLike[str], *, mode: int | None = None, durable:
         with suppress(OSError):
             os.unlink(temporary)
         raise
+
     if durable:
         _sync_directory(os.path.dirname(target))
 

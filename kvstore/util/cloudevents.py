@@ -48,9 +48,12 @@ def of_event(fields: Mapping[str, bytes], event: str, stream: str) -> CloudEvent
     """The CloudEvent for the event with the id `event` in `stream`."""
     others = {name: value for name, value in fields.items() if name != "data"}
     if "type" in fields and all(map(_is_attribute, others.items())):
-        attributes, data = {name: value.decode() for name, value in others.items()}, fields.get("data", b"")
+        attributes = {name: value.decode() for name, value in others.items()}
+        data = fields.get("data", b"")
     else:
-        attributes, data = {"type": PLAIN_TYPE, "datacontenttype": _JSON}, json.dumps(_as_text(fields)).encode()
+        attributes = {"type": PLAIN_TYPE, "datacontenttype": _JSON}
+        data = json.dumps(_as_text(fields)).encode()
+
     ms = int(event.partition("-")[0])
     defaults = {"id": event, "source": f"/streams/{quote(stream, safe='')}"}
     if ms < 253_402_300_800_000:  # an id that is not a time can lie beyond the year 9999
@@ -69,13 +72,13 @@ def _is_attribute(field: tuple[str, bytes]) -> bool:
 
 
 def _as_text(fields: Mapping[str, bytes]) -> dict[str, str]:
-    result = {}
+    texts = {}
     for name, value in fields.items():
         try:
-            result[name] = value.decode()
+            texts[name] = value.decode()
         except UnicodeDecodeError:
-            result[f"{name}_base64"] = base64.b64encode(value).decode()
-    return result
+            texts[f"{name}_base64"] = base64.b64encode(value).decode()
+    return texts
 
 
 def _guess_content_type(data: bytes) -> str:
@@ -176,9 +179,11 @@ def from_structured(body: bytes) -> CloudEvent:
         raise NoCloudEvent(f"no JSON: {error}") from None
     if not isinstance(document, dict):
         raise NoCloudEvent("a CloudEvent must be one JSON object")
+
     data = document.pop("data", None)
     encoded = document.pop("data_base64", None)
     attributes = {str(name): _canonical(name, value) for name, value in document.items() if value is not None}
+
     if encoded is not None:
         try:
             return _checked(attributes, base64.b64decode(encoded, validate=True))

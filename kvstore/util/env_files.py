@@ -59,8 +59,11 @@ class Parser:
     def __init__(self, *, join_lines: bool = False, value_chars_max: int | None = None) -> None:
         self._escapes = _ESCAPES | {"\n": ""} if join_lines else _ESCAPES
         self._value_chars_max = value_chars_max
+
         # The assignment whose quote is still open.
-        self._line, self._name, self._quote = 0, "", ""
+        self._line = 0
+        self._name = ""
+        self._quote = ""
         self._parts: list[str] = []
         self._chars = 0
 
@@ -70,6 +73,7 @@ class Parser:
             return self._quoted(line, end)
         if _BLANK.fullmatch(line):
             return None
+
         assignment = _ASSIGNMENT.match(line)
         if assignment is None:
             raise EnvSyntaxError(number, "expected NAME=VALUE, or a comment that begins with #")
@@ -97,12 +101,15 @@ class Parser:
             if self._value_chars_max is not None and self._chars > self._value_chars_max:
                 self.close()
             return None
-        quote, self._quote = self._quote, ""
+
+        quote = self._quote
+        self._quote = ""
         if not _AFTER_QUOTE.fullmatch(text, inside.end() + 1):
             raise EnvSyntaxError(self._line, "unexpected text after the closing quote")
         raw = "".join([*self._parts, inside[0]])
         if end != "\n":
             raw = LINE_END.sub("\n", raw)
+
         if quote == "'":
             return Variable(self._line, self._name, raw)
         value = _ESCAPE.sub(lambda escape: self._escapes.get(escape[1], escape[0]), raw)
@@ -115,7 +122,8 @@ def _expansion_warning(text: str) -> str:
 
 def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -> dict[str, str]:
     """The variables of a whole file; `origin` names it in messages. Raises BadRequest."""
-    parser, variables = Parser(), {}
+    parser = Parser()
+    variables = {}
     parts = LINE_END.split(text)
     lines_and_ends = zip(parts[::2], [*parts[1::2], ""], strict=True)
     try:
@@ -153,6 +161,7 @@ def shell_assignment(name: str, value: str) -> str:
         raise ValueError("a variable name may contain only letters, digits and _, and must not begin with a digit")
     if "\0" in value:
         raise ValueError("a variable cannot have a zero byte")
+
     if _PLAIN.fullmatch(value):
         return f"{name}={value}\n"
     if "'" not in value:

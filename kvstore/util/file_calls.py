@@ -43,6 +43,7 @@ def allocate(fd: int, size: int) -> None:
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(fd, 0, size)
         return
+
     end = os.fstat(fd).st_size
     while end < size:
         end += os.pwrite(fd, bytes(min(size - end, _ZEROS_BYTES_MAX)), end)

@@ -55,10 +55,12 @@ class Account:
         """Charge `size` bytes more; a negative size releases them, which counts as progress."""
         if self.closed or not size:
             return
+
         budget = self._budget
         if size < 0 or not self.size:
             self.progress_at = budget.clock()
             budget.accounts[self] = None
+
         self.size += size
         budget.used += size
         if not self.size:
@@ -159,6 +161,7 @@ class MemoryBudget:
 
         candidates = [account for account in self.accounts if not only_stalled or stalled(account)]
         candidates.sort(key=lambda account: (stalled(account), account.size), reverse=True)
+
         evicted: Counter[str] = Counter()
         for account in candidates:
             if self.used <= target:
@@ -169,6 +172,7 @@ class MemoryBudget:
                 account.close()
                 evicted[account.kind] += 1
                 evict(self.refusal())
+
         if evicted:
             self.evictions.update(evicted)
             _log.warning("clients_evicted", buffer_bytes_max=self.bytes_max, used_bytes=self.used, **evicted)

@@ -46,8 +46,9 @@ def is_secret(path: Path, root: Path) -> bool:
     path = path.resolve()
     if path.name == "password" and path.with_name("client.toml").exists():
         return True  # from `kv user admit`, which left no mark before 0.13
-    below_root = (each for each in (path, *path.parents) if not root.is_relative_to(each))
-    return any(_patterns(each.parent) & {_EVERYTHING, _pattern_of(each)} for each in below_root)
+
+    below_root = (candidate for candidate in (path, *path.parents) if not root.is_relative_to(candidate))
+    return any(_patterns(candidate.parent) & {_EVERYTHING, _pattern_of(candidate)} for candidate in below_root)
 
 
 def _pattern_of(path: Path) -> str:

@@ -41,6 +41,7 @@ class ShrinkDetector:
 
     def has_shrunk(self, size: int) -> bool:
         """Records a periodic sample. True until `reset` once space is worth returning."""
-        falling = self._last - size >= self._bytes_min // 8 + 1
-        self._peak, self._last = max(self._peak, size), size
-        return not falling and self.freed_bytes >= max(self._bytes_min, self._peak * RECLAIM_SHARE_MIN)
+        is_still_falling = self._last - size >= self._bytes_min // 8 + 1
+        self._peak = max(self._peak, size)
+        self._last = size
+        return not is_still_falling and self.freed_bytes >= max(self._bytes_min, self._peak * RECLAIM_SHARE_MIN)

@@ -40,7 +40,8 @@ WRITE_ITEMS: Final = 8
 
 async def take(items: int = 1, size: int = 0) -> None:
     """Wait until work of `items` items and `size` bytes may run, and charge it. Suspends only if it must."""
-    budget, cost = _budget(), _cost(items, size)
+    budget = _budget()
+    cost = _cost(items, size)
     if not budget.admits(cost):
         await budget.wait(cost)
     budget.spend(cost)
@@ -126,19 +127,20 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
     """Yield the concatenation of `pieces` in chunks of at most `size` bytes, each charged as a write to a socket. Only
     one chunk is copied at a time, so many connections can send the same pieces.
     """
-    left = sum(map(len, pieces))
-    number = offset = 0
-    while left:
-        room = min(size, left)
-        left -= room
+    bytes_left = sum(map(len, pieces))
+    index = offset = 0
+    while bytes_left:
+        room = min(size, bytes_left)
+        bytes_left -= room
         await take(WRITE_ITEMS, room)
+
         chunk = []
         while room:
-            chunk.append(pieces[number][offset : offset + room])
+            chunk.append(pieces[index][offset : offset + room])
             room -= len(chunk[-1])
             offset += len(chunk[-1])
-            if offset == len(pieces[number]):
-                number, offset = number + 1, 0
+            if offset == len(pieces[index]):
+                index, offset = index + 1, 0
         yield b"".join(chunk)
 
 
@@ -150,8 +152,10 @@ def _next_slice(rest: Iterator[T], weight: int, size: Callable[[T], int] | None)
     """The next slice and its size in bytes. It has at least one element unless `rest` is exhausted."""
     if size is None:
         return list(islice(rest, max(1, limits.SLICE_ITEMS_MAX // weight))), 0
+
     part: list[T] = []
-    part_bytes, weight_bytes = 0, weight * limits.SLICE_ITEM_BYTES
+    part_bytes = 0
+    weight_bytes = weight * limits.SLICE_ITEM_BYTES
     room = limits.SLICE_ITEMS_MAX * limits.SLICE_ITEM_BYTES
     for element in rest:
         part.append(element)
@@ -241,13 +245,15 @@ class Budget:
 
     def _renew(self) -> None:
         """Begin a turn. The waiters that it wakes run before the next renewal, which is scheduled after them."""
-        self.spent, self._renewal_scheduled = 0, False
-        planned = 0
+        self.spent = 0
+        self._renewal_scheduled = False
+
+        planned_items = 0
         for waiter in self._queue:
-            waiter.is_head = not planned
+            waiter.is_head = not planned_items
             waiter.wake()
-            planned += max(waiter.items, _WAKE_ITEMS)
-            if planned >= limits.TURN_ITEMS_MAX:
+            planned_items += max(waiter.items, _WAKE_ITEMS)
+            if planned_items >= limits.TURN_ITEMS_MAX:
                 break
         if self._queue:
             self._schedule_renewal()

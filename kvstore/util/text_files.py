@@ -54,6 +54,7 @@ def encoding_of(head: bytes) -> tuple[str, int]:
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding, len(mark)
+
     zeros = [byte == 0 for byte in head[:_HEAD_BYTES]]
     if len(zeros) == _HEAD_BYTES:
         for encoding, pattern in (
@@ -86,9 +87,10 @@ class Decoder:
             self._head += data
             if len(self._head) < _HEAD_BYTES and not final:
                 return ""
-            self.encoding, mark = encoding_of(self._head)
-            data = self._head[mark:]
+            self.encoding, mark_bytes = encoding_of(self._head)
+            data = self._head[mark_bytes:]
             self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self.encoding)(), self._translate)
+
         try:
             text = self._decoder.decode(data, final)
         except UnicodeDecodeError as error:
@@ -129,16 +131,16 @@ def first_line(data: bytes) -> str:
 
 def without_mark(data: bytes) -> bytes:
     """`data` without the UTF-8 byte order mark, for callers that read bytes. Raises NotText for another encoding."""
-    encoding, mark = encoding_of(data)
+    encoding, mark_bytes = encoding_of(data)
     if encoding != UTF_8:
         raise NotText(f"is saved as {encoding[:6]}; save it as UTF-8")
-    return data[mark:]
+    return data[mark_bytes:]
 
 
 def ascii_of(data: bytes) -> str:
     """Decode a file that is ASCII except in comments, such as PEM. Other characters become question marks."""
-    encoding, mark = encoding_of(data)
-    return data[mark:].decode(encoding, "replace").encode("ascii", "replace").decode("ascii")
+    encoding, mark_bytes = encoding_of(data)
+    return data[mark_bytes:].decode(encoding, "replace").encode("ascii", "replace").decode("ascii")
 
 
 def _advice(encoding: str) -> str:
