@@ -96,7 +96,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Iss
     key = _new_key()
     # Every CA has a name of its own: two of one name in a bundle would be ambiguous.
     name = _x509_name(f"kvstore CA {secrets.token_hex(4)}")
-    usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+    usage = _key_usage(is_ca=True)
     builder = (
         _builder(name, name, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -158,7 +158,7 @@ def _make_leaf(
     ca, ca_key = _read_ca(directory)
 
     key = _new_key()
-    signing = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
+    signing = _key_usage(is_ca=False)
     builder = (
         _builder(_x509_name(name), ca.subject, key.public_key(), days, ca.not_valid_after_utc)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -170,6 +170,23 @@ def _make_leaf(
     if alternatives is not None:
         builder = builder.add_extension(alternatives, critical=False)
     return _write(cert_path, key_path, builder.sign(ca_key, hashes.SHA256()), key)
+
+
+def _key_usage(*, is_ca: bool) -> "x509.KeyUsage":
+    """The key of a CA signs certificates and revocation lists. Any other key signs handshakes."""
+    from cryptography import x509
+
+    return x509.KeyUsage(
+        digital_signature=not is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
 
 
 def _new_key() -> "ec.EllipticCurvePrivateKey":

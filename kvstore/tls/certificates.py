@@ -1,4 +1,12 @@
-"""Loads certificates and keys from files into TLS contexts for servers and clients."""
+"""Loads certificates and keys from files into TLS contexts for servers and clients.
+
+One certificate serves all ports of a node. `load` tests it with a handshake in memory, and checks that it has the
+node's name. So a wrong key, an expired certificate or an unknown CA is reported by the node that has it, and not by the
+other nodes.
+
+A peer's name must equal a DNS name of its certificate; wildcards and the common name are ignored. Clients check the
+host of their URL, as usual. Sessions are never resumed: a ticket would admit a client whose certificate has expired.
+"""
 
 import hashlib
 import logging
@@ -14,17 +22,6 @@ from kvstore.errors import LocalError
 from kvstore.tls.expiry import ca_expiry, explain_pem
 from kvstore.tls.reasons import EXPIRED, REASONS, reason_of
 from kvstore.util.text_files import NotText, ascii_of, without_mark
-
-# Certificates from files to contexts of the ssl module, and whether they are good for anything.
-#
-# One certificate serves all ports of a node. `load` tests it before it is used: a handshake with itself,
-# in memory, must come about, with the node's own name in the certificate. So a key that belongs to another certificate,
-# a certificate that has expired, or one that the node's own bundle of CAs does not know, is found where it is put in
-# place, and not by the other nodes.
-#
-# A peer's name is a DNS name of its certificate, exactly; wildcards and the common name count for nothing. Hosts are
-# checked by the client of a URL, as everywhere. Sessions are never resumed: a ticket would admit a client whose
-# certificate has expired meanwhile.
 
 ClientAuth = Literal["none", "optional", "required"]
 
@@ -79,6 +76,7 @@ class Contexts(NamedTuple):
     expires_s: float
     """The expiry of the node's own certificate, as Unix time."""
     content: bytes
+    """The result of `ServerFiles.read` for the files that these were built from."""
     ca_expires_s: float
 
 
@@ -86,7 +84,9 @@ def load(files: ServerFiles, node: str) -> Contexts:
     """Build the contexts from `files` and test them. Raises BadCertificates. Blocks for a few milliseconds."""
     content = files.read()
 
-    clients, http2 = (_server_context(files, files.client_ca or files.ca, _VERIFY[files.client_auth]) for _ in range(2))
+    client_ca = files.client_ca or files.ca
+    clients = _server_context(files, client_ca, _VERIFY[files.client_auth])
+    http2 = _server_context(files, client_ca, _VERIFY[files.client_auth])
     http2.set_alpn_protocols(["h2", "http/1.1"])  # gRPC's clients refuse a server that does not offer h2
     peers = _server_context(files, files.ca, ssl.CERT_REQUIRED)
     dialing = client_context(files.ca, files.cert, files.key, version_min=files.version_min)
@@ -103,16 +103,8 @@ def load(files: ServerFiles, node: str) -> Contexts:
     ca_expires_s = ca_expiry(read_file(files.cert).decode(errors="replace") + ascii_of(read_file(files.ca)))
     if files.read() != content:
         raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: the files changed while they were being read")
-    return Contexts(
-        clients,
-        http2,
-        peers,
-        dialing,
-        names,
-        ssl.cert_time_to_seconds(str(certificate["notAfter"])),
-        content,
-        ca_expires_s,
-    )
+    expires_s = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
+    return Contexts(clients, http2, peers, dialing, names, expires_s, content, ca_expires_s)
 
 
 def client_context(ca: str, cert: str, key: str, *, version_min: str = "1.3") -> ssl.SSLContext:
@@ -224,7 +216,7 @@ def expires_soon(contexts: Contexts) -> bool:
     return contexts.expires_s - time.time() < limits.TLS_EXPIRY_WARNING_S
 
 
-# What a client trusts and shows: files, read again when they change, so that a client outlives its certificates.
+# -- clients. Their files are read again when they change, so that a client can outlive its certificates.
 
 _log: Final = logging.getLogger("kvstore.client")
 

@@ -34,8 +34,8 @@ class TlsCounts:
         """Pending handshakes, by listener."""
         self.reloads: dict[str, float] = {"ok": 0, "failed": 0}
         """Reloads of the certificates, by outcome."""
-        self._said_at: dict[tuple[str, str], float] = {}
-        self._unsaid: dict[tuple[str, str], int] = {}
+        self._logged_at: dict[tuple[str, str], float] = {}
+        self._unlogged: dict[tuple[str, str], int] = {}
 
     def refuse(self, listener: ListenerName, reason: str, detail: str, **about: Any) -> None:
         """Counts a refusal, and logs it unless one with this listener and reason was logged a moment ago."""
@@ -43,13 +43,13 @@ class TlsCounts:
         self.refused[labels] = self.refused.get(labels, 0) + 1
 
         now = time.monotonic()
-        logged_at = self._said_at.get(labels)
+        logged_at = self._logged_at.get(labels)
         if logged_at is not None and now - logged_at < limits.TLS_REFUSALS_LOG_S:
-            self._unsaid[labels] = self._unsaid.get(labels, 0) + 1
+            self._unlogged[labels] = self._unlogged.get(labels, 0) + 1
             return
 
-        self._said_at[labels] = now
-        unlogged_count = self._unsaid.pop(labels, 0)
+        self._logged_at[labels] = now
+        unlogged_count = self._unlogged.pop(labels, 0)
         # A port check also ends the connection during the handshake.
         log = _log.info if reason == CLOSED else _log.warning
         log(

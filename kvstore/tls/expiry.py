@@ -45,13 +45,13 @@ def explain_der(der: bytes) -> str | None:
 
 
 def explain_pem(pem: str) -> str | None:
-    """The same for the first certificate of a PEM file."""
+    """Like `explain_der`, for the first certificate of a PEM file."""
     match = _PEM.search(pem)
     return None if match is None else explain_der(ssl.PEM_cert_to_DER_cert(match[0]))
 
 
 async def explain_server(host: str, port: int) -> str | None:
-    """The same for the certificate that a server presents; None if it cannot be read."""
+    """Like `explain_der`, for the certificate that a server presents; None if it cannot be read."""
     import asyncio  # here, because the busy reporter loads this module and would grow by megabytes
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -101,10 +101,13 @@ def _parse(der: bytes) -> _Certificate:
     )
 
     _, (tag, not_after) = _elements(validity)
-    century = b"" if tag != _UTC_TIME_TAG else b"20" if not_after < b"50" else b"19"
-    expires = datetime.strptime((century + not_after).decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
+    if tag == _UTC_TIME_TAG:  # its year has two digits, and lies between 1950 and 2049
+        century = b"20" if not_after < b"50" else b"19"
+        not_after = century + not_after
+    expires = datetime.strptime(not_after.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
 
-    name = "NODE"
+    name = "NODE"  # a placeholder for the command in the message
+
     for _, attributes in _elements(subject):
         for _, attribute in _elements(attributes):
             (_, oid), (_, value) = _elements(attribute)
@@ -118,7 +121,7 @@ def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
     while data:
         length = data[1]
         start = 2
-        if length & 0x80:
+        if length & 0x80:  # the long form: the low bits count the bytes that hold the length
             start += length & 0x7F
             length = int.from_bytes(data[2:start], "big")
         yield data[0], data[start : start + length]

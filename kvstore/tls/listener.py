@@ -59,7 +59,7 @@ class TlsListener:
         return TlsStream(self._context, self, server_side=True, plain_answer=self._plain_answer)
 
     def started(self, stream: TlsStream) -> None:
-        """See Handshakes."""
+        """Admit a new handshake, and drop the oldest if too many are in progress."""
         if not self._may_hold(stream):
             stream.refuse(CROWDED)
             stream.abort()
@@ -75,7 +75,7 @@ class TlsListener:
         self._counts.pending[self._listener] = len(self._pending)
 
     def schedule(self, stream: TlsStream, respond: Callable[[], None]) -> None:
-        """See Handshakes."""
+        """Queue the response to a hello for a later turn, except on the peer port."""
         if self._listener == "peer":  # consensus must not wait
             respond()
         else:
@@ -94,7 +94,8 @@ class TlsListener:
         while self._queued and thread_time() < until:
             stream = next(iter(self._queued))
             self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest
-            self._queued.pop(stream)()
+            respond = self._queued.pop(stream)
+            respond()
         self._schedule_turn()
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:

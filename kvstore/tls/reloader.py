@@ -9,6 +9,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import structlog
 
@@ -19,6 +20,13 @@ from kvstore.util.reloader import Reloader
 from kvstore.util.text_files import read_by_everybody
 
 _log = structlog.get_logger("kvstore.security")
+
+
+class _Problem(NamedTuple):
+    """Unusable files. `content` identifies them: it is their digest, or the error if they cannot be read."""
+
+    content: bytes | str
+    message: str
 
 
 class CertificateReloader(Reloader):
@@ -77,21 +85,21 @@ class CertificateReloader(Reloader):
 
         await asyncio.sleep(self._settle_s)  # there is no event to wait for: another process writes the files
         problem = await self._reload()
-        if problem is None or problem[0] == self._refused:
+        if problem is None or problem.content == self._refused:
             return
 
-        self._refused = problem[0]
+        self._refused = problem.content
         self.counts.reloads["failed"] += 1
-        self.on_problem(f"the node keeps its previous certificate, but a restart would fail: {problem[1]}")
+        self.on_problem(f"the node keeps its previous certificate, but a restart would fail: {problem.message}")
         _log.error(
             "certificates_not_reloaded",
             node=self._node,
-            problem=problem[1],
+            problem=problem.message,
             kept="the former ones, " + _validity_text(self._contexts.expires_s),
         )
 
-    async def _reload(self) -> tuple[bytes | str, str] | None:
-        """Load the files if they have changed. Returns None on success, otherwise their content and the problem."""
+    async def _reload(self) -> _Problem | None:
+        """Load the files if they have changed. Returns None on success."""
         content: bytes | str = ""
         try:
             content = await asyncio.to_thread(self.files.read)
@@ -99,10 +107,10 @@ class CertificateReloader(Reloader):
                 self._clear_problem()
                 return None
             if content == self._refused:
-                return content, ""
+                return _Problem(content, message="")  # it has been reported already
             loaded = await asyncio.to_thread(load, self.files, self._node)
         except BadCertificates as error:
-            return content or str(error), str(error)
+            return _Problem(content or str(error), str(error))
 
         self._contexts = loaded
         self._clear_problem()

@@ -5,14 +5,14 @@ why: the error of a server's handshake is dropped, the alert that would explain 
 protocol is created before the client is authenticated, and a silent connection stays open for a minute. So the
 handshake, its deadline and its end are implemented here:
 
-1. The protocol above is made when the handshake is done. Until then nothing but bytes and time is spent, both bounded.
+1. The protocol above is created when the handshake is done. Until then, the bytes and the time spent are bounded.
 2. A client that fails receives an alert, and `Handshakes` is notified of the reason.
 3. A client that speaks no TLS at all gets `plain_answer`, an error in the listener's protocol.
-4. All that has come whole is handed up as one piece, as it would be without TLS: a request in two records is still one.
-5. What waits to be sent waits in the transport below, whose bounds and signals are passed on as they are.
-6. The end: our close_notify, the other side's, the end of the stream. Theirs is waited for a moment only, but it is:
-   some clients (uvloop's) forget what they have not read yet when the stream ends. An end without a close_notify is an
-   end too: every protocol here detects a truncated message by itself.
+4. All complete records are passed up in one call, so a request in two records arrives as it would without TLS.
+5. Unsent data is buffered by the transport below, whose limits and flow control are passed on unchanged.
+6. Closing sends a close_notify, and waits briefly for that of the other side: some clients (uvloop's) discard unread
+   data when the stream ends. The other side may end without a close_notify, because every protocol here detects a
+   truncated message by itself.
 7. OpenSSL's memory buffers never shrink. So data passes through them one record at a time, in both directions.
 """
 
@@ -80,12 +80,12 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-        self._bytes = 0  # that have come before the handshake was done
+        self._handshake_bytes = 0  # received before the handshake was done
         self._has_sent = False
         self._aborted = False  # or refused; further input is discarded
         self._closing = False
-        self._paused = False
-        self._choked = False
+        self._reading_paused = False
+        self._writing_paused = False
         self._eof_seen = False
         self._error: Exception | None = None
 
@@ -112,7 +112,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
 
         # The handshake is still in progress.
-        if self._server_side and not self._bytes and data[0] != _HANDSHAKE_RECORD:
+        if self._server_side and not self._handshake_bytes and data[0] != _HANDSHAKE_RECORD:
             self._raw.write(self._plain_answer())
             self.refuse(NOT_TLS)
             return
@@ -121,10 +121,10 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self.data_received(data[limits.TLS_RECORD_BYTES :])
             return
 
-        self._bytes += len(data)
+        self._handshake_bytes += len(data)
         self._in.write(data)
         # No real hello is larger than a record. Larger ones do not queue, which bounds the memory of the queue.
-        if self._has_sent or self._bytes > limits.TLS_RECORD_BYTES:
+        if self._has_sent or self._handshake_bytes > limits.TLS_RECORD_BYTES:
             self._continue_handshake()
         else:
             self._raw.pause_reading()
@@ -137,12 +137,12 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return not self._closing
 
     def pause_writing(self) -> None:
-        self._choked = True
+        self._writing_paused = True
         if self._protocol is not None:
             self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._choked = False
+        self._writing_paused = False
         if self._protocol is not None:
             self._protocol.resume_writing()
 
@@ -154,9 +154,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 self._protocol.connection_lost(self._error or exc)
             elif not self._aborted:
                 self._aborted = True
-                self._handshakes.failed(self, CLOSED, f"{REASONS[CLOSED]}{f' ({exc})' if exc else ''}")
+                cause = f" ({exc})" if exc else ""
+                self._handshakes.failed(self, CLOSED, REASONS[CLOSED] + cause)
         finally:
-            self._protocol, self._aborted = None, True  # the protocol refers back to this stream
+            self._protocol = None  # it refers back to this stream
+            self._aborted = True
             self._handshakes.closed(self)
 
     # -- the handshake
@@ -171,7 +173,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
             self._flush()
-            if self._bytes > limits.TLS_HANDSHAKE_BYTES_MAX:
+            if self._handshake_bytes > limits.TLS_HANDSHAKE_BYTES_MAX:
                 self.refuse(GARBLED)
             return
         except ssl.SSLError as error:
@@ -181,9 +183,10 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
         self._cancel_deadline()
         self._flush()
-        protocol = self._protocol = cast(asyncio.Protocol, self._handshakes.done(self))
+        protocol = cast(asyncio.Protocol, self._handshakes.done(self))
+        self._protocol = protocol
         protocol.connection_made(self)
-        if self._choked:
+        if self._writing_paused:
             protocol.pause_writing()
         self._deliver()
 
@@ -217,7 +220,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _deliver(self, data: bytes = b"") -> None:
         """Decrypt what was received before and `data`, and pass it to the application protocol."""
-        if self._paused or self._closing or self._protocol is None:
+        if self._reading_paused or self._closing or self._protocol is None:
             self._in.write(data)
             return
 
@@ -239,7 +242,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._fail(error)
         elif ended:
             self._end()
-        elif self._out.pending:  # an answer of TLS itself: to a change of keys
+        elif self._out.pending:  # a response of TLS itself, such as to a key update
             self._flush()
 
     def _decrypt_into(self, pieces: list[bytes]) -> None:
@@ -262,13 +265,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         try:
             while self._in.pending or self._ssl.pending():
                 if not self._ssl.read(limits.TLS_RECORD_BYTES):
-                    break
+                    break  # the other side has closed
             else:
-                return
+                return  # more may come
         except ssl.SSLWantReadError:
             return
         except ssl.SSLError:
-            pass  # their close_notify; or there is nothing to understand any more
+            pass  # the other side's close_notify, or unreadable data
         self._raw.close()
 
     def _end(self) -> None:
@@ -345,26 +348,27 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._timer = self._loop.call_later(limits.TLS_CLOSE_S_MAX, self._raw.close)
 
     def abort(self) -> None:
-        self._closing = self._aborted = True
+        self._closing = True
+        self._aborted = True
         self._raw.abort()
 
     def is_closing(self) -> bool:
         return self._closing or self._raw.is_closing()
 
     def pause_reading(self) -> None:
-        if not self._paused and not self._closing:
-            self._paused = True
+        if not self._reading_paused and not self._closing:
+            self._reading_paused = True
             self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        if self._paused and not self._closing:
-            self._paused = False
+        if self._reading_paused and not self._closing:
+            self._reading_paused = False
             self._raw.resume_reading()
             if self._in.pending:
                 self._loop.call_soon(self._deliver)
 
     def is_reading(self) -> bool:
-        return not self._paused and not self._closing
+        return not self._reading_paused and not self._closing
 
     def get_write_buffer_size(self) -> int:
         return self._raw.get_write_buffer_size()

@@ -40,8 +40,10 @@ class CloudEvent(NamedTuple):
     @property
     def fields(self) -> dict[str, bytes]:
         """The fields of the stream event that stores it."""
-        result = {name: value.encode() for name, value in self.attributes.items()}
-        return result | ({"data": self.data} if self.data else {})
+        fields = {name: value.encode() for name, value in self.attributes.items()}
+        if self.data:
+            fields["data"] = self.data
+        return fields
 
 
 def of_event(fields: Mapping[str, bytes], event: str, stream: str) -> CloudEvent:
@@ -216,7 +218,8 @@ def _checked(attributes: dict[str, str], data: bytes) -> CloudEvent:
     if (version := attributes.pop("specversion", "")) != VERSION:
         raise NoCloudEvent(f"specversion is {version[:16]!r}; only {VERSION} is supported")
     if missing := [name for name in _REQUIRED if not attributes.get(name)]:
-        raise NoCloudEvent(f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing")
+        verb = "is" if len(missing) == 1 else "are"
+        raise NoCloudEvent(f"{' and '.join(missing)} {verb} missing")
     if invalid := [name for name in attributes if not _ATTRIBUTE.fullmatch(name) or name == "data"]:
         raise NoCloudEvent(f"{invalid[0][:64]!r} is not the name of an attribute: lower-case letters and digits")
     return CloudEvent(attributes, data)

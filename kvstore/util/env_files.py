@@ -77,14 +77,15 @@ class Parser:
         assignment = _ASSIGNMENT.match(line)
         if assignment is None:
             raise EnvSyntaxError(number, "expected NAME=VALUE, or a comment that begins with #")
-        if assignment[2] is None:
-            value = _COMMENT.split(line.partition("=")[2], maxsplit=1)[0].strip()
-            if value.startswith(TYPOGRAPHIC_QUOTES):
-                warning = "its typographic quotes are part of the value; write \" or ' instead"
-                return Variable(number, assignment[1], value, warning)
-            return Variable(number, assignment[1], value, _expansion_warning(value))
-        self._line, self._name, self._quote = number, assignment[1], assignment[2]
-        self._parts, self._chars = [], 0
+        name, quote = assignment.groups()
+        if quote is None:
+            return _unquoted_variable(number, name, line)
+
+        self._line = number
+        self._name = name
+        self._quote = quote
+        self._parts = []
+        self._chars = 0
         return self._quoted(line[assignment.end() :], end)
 
     def close(self) -> None:
@@ -93,13 +94,14 @@ class Parser:
             raise EnvSyntaxError(self._line, "the quote is not closed")
 
     def _quoted(self, text: str, end: str) -> Variable | None:
+        """Take the next line of a quoted value. Returns the variable if the quote closes in it."""
         inside = _QUOTED[self._quote].match(text)
         assert inside is not None
         if not text.startswith(self._quote, inside.end()):
             self._parts.append(text + end)
             self._chars += len(text) + 1
             if self._value_chars_max is not None and self._chars > self._value_chars_max:
-                self.close()
+                self.close()  # raises: so long a value is taken for a quote that was never closed
             return None
 
         quote = self._quote
@@ -116,6 +118,14 @@ class Parser:
         return Variable(self._line, self._name, value, _expansion_warning(_ESCAPE.sub("", raw)))
 
 
+def _unquoted_variable(number: int, name: str, line: str) -> Variable:
+    _, _, rest = line.partition("=")
+    value = _COMMENT.split(rest, maxsplit=1)[0].strip()
+    if value.startswith(TYPOGRAPHIC_QUOTES):
+        return Variable(number, name, value, "its typographic quotes are part of the value; write \" or ' instead")
+    return Variable(number, name, value, _expansion_warning(value))
+
+
 def _expansion_warning(text: str) -> str:
     return "$ and ` are not expanded; single quotes silence this warning" if _EXPANSION.search(text) else ""
 
@@ -124,7 +134,7 @@ def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -
     """The variables of a whole file; `origin` names it in messages. Raises BadRequest."""
     parser = Parser()
     variables = {}
-    parts = LINE_END.split(text)
+    parts = LINE_END.split(text)  # lines alternate with their ends
     lines_and_ends = zip(parts[::2], [*parts[1::2], ""], strict=True)
     try:
         for number, (line, end) in enumerate(lines_and_ends, 1):

@@ -55,7 +55,8 @@ def is_on_fuse(path: str) -> bool:
         device = os.stat(path).st_dev
         for line in mounts:
             mount, _, file_system = line.partition(b" - ")
-            if mount.split()[2] == b"%d:%d" % (os.major(device), os.minor(device)):
+            _mount_id, _parent_id, major_and_minor, *_ = mount.split()
+            if major_and_minor == b"%d:%d" % (os.major(device), os.minor(device)):
                 return file_system.startswith((b"fuse ", b"fuse."))
     return False
 

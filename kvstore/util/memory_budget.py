@@ -101,7 +101,7 @@ class MemoryBudget:
         self.bytes_max = limits.BUFFER_BYTES_MAX
         self.used = 0
         self.accounts: dict[Account, None] = {}
-        """Those that hold something."""
+        """The accounts that hold any bytes."""
         self.evictions: Counter[str] = Counter(dict.fromkeys(_KINDS, 0))
         self._next_stall_check_at = float("-inf")
 
@@ -140,7 +140,7 @@ class MemoryBudget:
             await asyncio.sleep(limits.BUFFER_POLL_S)
 
     def enforce(self) -> None:
-        """The bound was passed (B4)."""
+        """Evict accounts, because the bound was passed (B4)."""
         self._evict(self.bytes_max - self.bytes_max // _FREED_SHARE, only_stalled=False)
 
     def refusal(self, *, read: bool = False) -> Overloaded:

@@ -55,7 +55,12 @@ def attach_to_client(link: ClientLink) -> None:
     rarely (`kvstore.runtime.garbage`).
     """
     reference = weakref.ref(link)
-    CLIENT_HAS_LEFT.set(lambda: (alive := reference()) is None or alive.is_abandoned())
+
+    def has_left() -> bool:
+        live_link = reference()
+        return live_link is None or live_link.is_abandoned()
+
+    CLIENT_HAS_LEFT.set(has_left)
 
 
 def client_has_left() -> bool:

@@ -52,6 +52,7 @@ def is_secret(path: Path, root: Path) -> bool:
 
 
 def _pattern_of(path: Path) -> str:
+    """The .gitignore pattern that matches only `path`, within its folder."""
     return "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", path.name)
 
 
@@ -63,6 +64,7 @@ def _add_pattern(folder: Path, pattern: str) -> None:
 
 
 def _patterns(folder: Path) -> set[str]:
+    """The patterns in the .gitignore of `folder` that mark secrets."""
     return {line for comment, line in pairwise(_lines(folder)) if comment == _COMMENT}
 
 

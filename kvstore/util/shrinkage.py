@@ -28,7 +28,8 @@ class ShrinkDetector:
 
     def __init__(self, bytes_min: int, size: int = 0) -> None:
         self._bytes_min = bytes_min
-        self._peak = self._last = size
+        self._peak = size
+        self._last = size
 
     @property
     def freed_bytes(self) -> int:
@@ -36,8 +37,9 @@ class ShrinkDetector:
         return self._peak - self._last
 
     def reset(self, size: int) -> None:
-        """The space was returned at `size`."""
-        self._peak = self._last = size
+        """Start again from `size`, after the space has been returned."""
+        self._peak = size
+        self._last = size
 
     def has_shrunk(self, size: int) -> bool:
         """Records a periodic sample. True until `reset` once space is worth returning."""

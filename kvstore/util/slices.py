@@ -73,7 +73,7 @@ def spend(items: int, size: int = 0) -> None:
 
 
 async def pause(items: int) -> None:
-    """Between two passes over `items` items that cannot be sliced. After a long one, the next runs in another turn."""
+    """Charge a pass over `items` items that could not be sliced. After a long one, wait for room before going on."""
     if items > limits.SLICE_SMALL_ITEMS_MAX:
         spend(items)
         await take()
@@ -128,7 +128,8 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
     one chunk is copied at a time, so many connections can send the same pieces.
     """
     bytes_left = sum(map(len, pieces))
-    index = offset = 0
+    index = 0  # of the current piece
+    offset = 0  # within that piece
     while bytes_left:
         room = min(size, bytes_left)
         bytes_left -= room
@@ -140,7 +141,8 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
             room -= len(chunk[-1])
             offset += len(chunk[-1])
             if offset == len(pieces[index]):
-                index, offset = index + 1, 0
+                index += 1
+                offset = 0
         yield b"".join(chunk)
 
 
@@ -235,7 +237,7 @@ class Budget:
         return waiter
 
     def _may_run(self, waiter: _Waiter) -> bool:
-        """Work before it may have cost more than it announced. The waiter then keeps its place for the next turn."""
+        """Whether a woken waiter may run. If earlier work has cost more than announced, it waits for the next turn."""
         return waiter.is_head or self.spent < limits.TURN_ITEMS_MAX
 
     def _schedule_renewal(self) -> None:
@@ -271,5 +273,6 @@ def _budget() -> Budget:
     loop = asyncio.get_running_loop()
     budget = _BUDGETS.get(loop)
     if budget is None:
-        budget = _BUDGETS[loop] = Budget()
+        budget = Budget()
+        _BUDGETS[loop] = budget
     return budget

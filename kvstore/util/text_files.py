@@ -1,8 +1,8 @@
 """Decodes text files as editors save them: UTF-8 with or without a byte order mark, UTF-16, UTF-32, and Windows line
 ends. Every file that a setting or a command takes is read with this.
 
-What is none of these is refused: in which code page a file was saved cannot be told from its bytes. No message has any
-of the content, which may be a secret.
+Anything else is refused, because the bytes of a file do not reveal its code page. No message quotes the content, which
+may be a secret.
 """
 
 import codecs
@@ -123,10 +123,9 @@ def count_line_ends(text: str) -> int:
 
 def first_line(data: bytes) -> str:
     """The first line of text that starts with `data`, without its line end. Raises NotText."""
-    decoder = Decoder()
-    if len(data) < _HEAD_BYTES:
-        return LINE_END.split(decoder.decode(data, final=True), maxsplit=1)[0]
-    return LINE_END.split(decoder.decode(data), maxsplit=1)[0]
+    is_whole_file = len(data) < _HEAD_BYTES  # longer data may end within a character
+    text = Decoder().decode(data, final=is_whole_file)
+    return LINE_END.split(text, maxsplit=1)[0]
 
 
 def without_mark(data: bytes) -> bytes:
