@@ -188,9 +188,10 @@ def from_structured(body: bytes) -> CloudEvent:
 
     if encoded is not None:
         try:
-            return _checked(attributes, base64.b64decode(encoded, validate=True))
+            decoded = base64.b64decode(encoded, validate=True)
         except (TypeError, ValueError):
             raise NoCloudEvent("data_base64 is not valid base64") from None
+        return _checked(attributes, decoded)
     if data is None:
         return _checked(attributes, b"")
     if isinstance(data, str) and not _holds_json(attributes.get("datacontenttype", _JSON)):

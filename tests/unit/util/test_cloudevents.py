@@ -39,3 +39,12 @@ def test_lone_surrogate_in_json_data_round_trips() -> None:
 def test_invalid_cloud_event_is_refused(document: bytes) -> None:
     with pytest.raises(NoCloudEvent):
         from_structured(document)
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [({"id": None, "data_base64": "AA=="}, "id is missing"), ({"data_base64": "?"}, "not valid base64")],
+)
+def test_refusal_of_an_event_with_binary_data_names_the_faulty_field(fields: dict[str, object], problem: str) -> None:
+    with pytest.raises(NoCloudEvent, match=problem):
+        from_structured(json.dumps(EVENT | fields).encode())
