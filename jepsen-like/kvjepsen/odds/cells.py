@@ -55,13 +55,15 @@ def _evaluate_cell(
     confidence: float,
 ) -> dict[str, Any]:
     def belongs(trial: Trial) -> bool:
+        # A trial of a chosen subset (`p` is None) counts for every cell of its cluster size.
         return trial.n == layout.n if trial.p is None else (trial.p, trial.layout) == (p, layout)
 
-    own = [each for each in observations if belongs(each.trial)]
-    drawn = [each for each in own if each.trial.p is not None]
-    exhaustive = [each for each in own if each.trial.p is None]
-    has_all_subsets = {each.trial for each in exhaustive} == set(exhaustive_trials(layout.n))
-    used = drawn or exhaustive
+    in_cell = [observation for observation in observations if belongs(observation.trial)]
+    drawn = [observation for observation in in_cell if observation.trial.p is not None]
+    exhaustive = [observation for observation in in_cell if observation.trial.p is None]
+    has_all_subsets = {observation.trial for observation in exhaustive} == set(exhaustive_trials(layout.n))
+    evidence = drawn or exhaustive
+
     predicted = formulas(layout, p)
     cell: dict[str, Any] = {
         "n": layout.n,
@@ -72,24 +74,27 @@ def _evaluate_cell(
         "documented": predicted["documented"] if level == "quorum" else None,
         "exact": predicted[level],
         "from": "drawn" if drawn else "subsets",
-        "trials": len(used),
-        "successes": sum(each.served(level) for each in used),
-        "unknown": sum(each.outcomes[level] == "unknown" for each in used),
+        "trials": len(evidence),
+        "successes": sum(observation.served(level) for observation in evidence),
+        "unknown": sum(observation.outcomes[level] == "unknown" for observation in evidence),
         **dict.fromkeys(("observed", "ci95", "ci_family", "p_value_documented", "p_value_exact")),
-        "mismatches": sum(each.mismatch(level) for each in own),
+        "mismatches": sum(observation.mismatch(level) for observation in in_cell),
     }
+
     if drawn:
         cell |= _sample_statistics(cell, confidence)
     elif has_all_subsets:
         # A sum over only some subsets would estimate nothing: they are tried in order, those with few failures first.
-        found = weighted_estimate(exhaustive, layout, p, level)
-        cell |= {"observed": found.estimate, "ci95": list(found.interval)}
+        weighted = weighted_estimate(exhaustive, layout, p, level)
+        cell |= {"observed": weighted.estimate, "ci95": list(weighted.interval)}
     cell["verdict"] = _verdict(cell, has_all_subsets=has_all_subsets, has_unreached=any(map(belongs, unreached)))
     return cell
 
 
 def _sample_statistics(cell: dict[str, Any], confidence: float) -> dict[str, Any]:
-    successes, trials, documented = cell["successes"], cell["trials"], cell["documented"]
+    successes = cell["successes"]
+    trials = cell["trials"]
+    documented = cell["documented"]
     return {
         "observed": successes / trials,
         "ci95": list(clopper_pearson(successes, trials)),
@@ -104,6 +109,7 @@ def _verdict(cell: dict[str, Any], *, has_all_subsets: bool, has_unreached: bool
         return "refuted"
     if cell["observed"] is None:
         return "incomplete" if cell["trials"] or has_unreached else "untested"
+
     low, high = cell["ci_family"] or (cell["observed"], cell["observed"])
     if not low - _TOLERANCE <= cell["exact"] <= high + _TOLERANCE:
         return "refuted"
@@ -118,9 +124,10 @@ def weighted_estimate(exhaustive: Sequence[Observation], layout: Layout, p: floa
     """Estimate availability from trials of all subsets, grouped by the number of failed nodes in each zone."""
     zones = [set(zone) for zone in layout.nodes_by_zone()]
     groups: dict[tuple[int, ...], list[bool]] = {}
-    for each in exhaustive:
-        failures = tuple(len(zone.intersection(each.trial.failed)) for zone in zones)
-        groups.setdefault(failures, []).append(each.served(level))
+    for observation in exhaustive:
+        failures = tuple(len(zone.intersection(observation.trial.failed)) for zone in zones)
+        groups.setdefault(failures, []).append(observation.served(level))
+
     in_order = sorted(groups)  # so that rounding does not depend on the order in which the trials ended
     return post_stratified(
         weights=[_probability(failures, layout, p) for failures in in_order],

@@ -53,7 +53,7 @@ _READ_TIMEOUT_S: Final = 5.0
 
 def election_settings() -> dict[str, str]:
     """Return environment variables that pin the nodes' election timeouts to their defaults."""
-    return {each.env: str(each.default) for each in SETTINGS if each.name.startswith("election_ms_")}
+    return {setting.env: str(setting.default) for setting in SETTINGS if setting.name.startswith("election_ms_")}
 
 
 _FAULTS_BY_NAME: Final[dict[NodeFailure, ToggleFault]] = {"kill": Kill(), "pause": Pause(), "isolate": Isolate()}
@@ -71,7 +71,8 @@ class RealCluster:
 
     async def run_trial(self, trial: Trial) -> Observation:
         """Run one trial. Raises LocalError if the cluster is unhealthy before or after it."""
-        is_new, self._is_new = self._is_new, False
+        is_new = self._is_new
+        self._is_new = False
         return await run_trial(self, trial, self.fault, self.election_ms_max, new_cluster=is_new)
 
     @property
@@ -215,7 +216,9 @@ def real_cluster_factory(
         what = f"a cluster of {plural(n, 'node')}"
         with setting_up(what):
             directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
-        keep_logs, proxy = False, fault == "isolate" and n > 1
+
+        keep_logs = False
+        proxy = fault == "isolate" and n > 1
         try:
             with setting_up(what):
                 processes = await in_thread(
@@ -273,13 +276,14 @@ async def measure_failover(
     until = time.monotonic() + budget_s
     if len(results.failovers_s) >= rounds or budget_s <= 0:
         return
+
     try:
         async with open_cluster(n) as real_cluster:
-            measured = Failover(real_cluster.cluster, FAILOVER_WRITER_COUNT, FAILOVER_ATTEMPT_TIMEOUT_S, progress)
+            failover = Failover(real_cluster.cluster, FAILOVER_WRITER_COUNT, FAILOVER_ATTEMPT_TIMEOUT_S, progress)
             # One round at a time, so that the budget never interrupts a restart.
             while len(results.failovers_s) < rounds and time.monotonic() < until:
-                await measured.run(1, 0)
-                results.add_failover(n, measured.gaps_s["kill"][-1])
+                await failover.run(1, 0)
+                results.add_failover(n, failover.gaps_s["kill"][-1])
     except SetupFailed:
         raise
     except LocalError as error:

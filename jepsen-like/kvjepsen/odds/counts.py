@@ -10,8 +10,8 @@ from kvjepsen.odds.results import Observation
 def count_by_failures(observations: Sequence[Observation]) -> list[dict[str, Any]]:
     """The list `counts` of odds.json: a row for each cluster size and number of failed nodes."""
     groups: dict[tuple[int, int], list[Observation]] = {}
-    for each in observations:
-        groups.setdefault((each.trial.n, len(each.trial.failed)), []).append(each)
+    for observation in observations:
+        groups.setdefault((observation.trial.n, len(observation.trial.failed)), []).append(observation)
     return [_count(groups[key]) for key in sorted(groups)]
 
 
@@ -19,9 +19,13 @@ def count_by_zone(observations: Sequence[Observation], layouts: Sequence[Layout]
     """The list `zone_counts` of odds.json: a row for each zone, with the trials in which exactly its nodes failed."""
     rows = []
     # Layouts that differ only in `zone_p` have the same counts.
-    for layout in {each.zones: each for each in layouts if each.zones}.values():
+    for layout in {layout.zones: layout for layout in layouts if layout.zones}.values():
         for zone in layout.nodes_by_zone():
-            group = [each for each in observations if (each.trial.n, each.trial.failed) == (layout.n, zone)]
+            group = [
+                observation
+                for observation in observations
+                if (observation.trial.n, observation.trial.failed) == (layout.n, zone)
+            ]
             if group:
                 rows.append({"zones": list(layout.zones), "zone": list(zone), **_count(group)})
     return rows
@@ -29,12 +33,13 @@ def count_by_zone(observations: Sequence[Observation], layouts: Sequence[Layout]
 
 def _count(group: Sequence[Observation]) -> dict[str, Any]:
     """The row for trials that have the same cluster size and number of failed nodes."""
-    n, failed = group[0].trial.n, len(group[0].trial.failed)
+    n = group[0].trial.n
+    failed = len(group[0].trial.failed)
     return {
         "n": n,
         "failed": failed,
         "trials": len(group),
-        "served": {level: sum(each.served(level) for each in group) for level in LEVELS},
+        "served": {level: sum(observation.served(level) for observation in group) for level in LEVELS},
         "exact": {level: is_available(level, n, failed) for level in LEVELS},
         "documented": {"quorum": is_available_as_documented(n, failed)},
     }

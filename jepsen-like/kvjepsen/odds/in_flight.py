@@ -71,9 +71,9 @@ class InFlightWrites:
 
     def count(self) -> InFlightCount:
         """Count the writes, except those that had ended before the fault."""
-        writes = [each for each in self._writes if each.ended_s >= self._fault_began_s]
-        errors = Counter(each.attempt.code for each in writes if each.attempt.outcome != "acknowledged")
-        longest_s = max((each.ended_s - each.began_s for each in writes), default=0.0)
+        writes = [write for write in self._writes if write.ended_s >= self._fault_began_s]
+        errors = Counter(write.attempt.code for write in writes if write.attempt.outcome != "acknowledged")
+        longest_s = max((write.ended_s - write.began_s for write in writes), default=0.0)
         return InFlightCount(len(writes), errors.total(), round(longest_s, 3), dict(errors))
 
     def violations(self, versions: Mapping[str, int]) -> Iterator[str]:
@@ -106,10 +106,10 @@ class InFlightWrites:
 def total(counts: Sequence[InFlightCount]) -> InFlightCount:
     """The sum over several faults."""
     errors: Counter[str] = Counter()
-    for each in counts:
-        errors.update(each.errors)
-    longest_s = max((each.longest_wait_s for each in counts), default=0.0)
-    return InFlightCount(sum(each.writes for each in counts), errors.total(), longest_s, dict(errors))
+    for count in counts:
+        errors.update(count.errors)
+    longest_s = max((count.longest_wait_s for count in counts), default=0.0)
+    return InFlightCount(sum(count.writes for count in counts), errors.total(), longest_s, dict(errors))
 
 
 def describe(count: InFlightCount) -> str:

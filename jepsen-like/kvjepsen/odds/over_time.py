@@ -93,6 +93,7 @@ async def run_over_time(
     begun = loop.time()
     changes: list[NodeChange] = []
     probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
+
     jobs = [_apply_changes(cluster, draw_schedule(failure_model), changes, begun)]
     for position, level in enumerate(LEVELS):
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
@@ -102,8 +103,10 @@ async def run_over_time(
             for number in range(int(failure_model.seconds / probe_settings.interval_s))
         ]
         jobs.append(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun))
+
     async with Tasks("trial") as tasks:
         await asyncio.gather(*(tasks.start(job, awaited=True) for job in jobs))
+
     for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
         await cluster.restart(name)
     await wait_healthy(cluster)
@@ -111,17 +114,18 @@ async def run_over_time(
 
 
 async def _apply_changes(
-    cluster: RestartableCluster, schedule: Sequence[NodeChange], done: list[NodeChange], begun: float
+    cluster: RestartableCluster, planned: Sequence[NodeChange], applied: list[NodeChange], begun: float
 ) -> None:
     loop = asyncio.get_running_loop()
-    for change in schedule:
+    for change in planned:
         await asyncio.sleep(begun + change.at_s - loop.time())
+        # The recorded downtime lies within the real one: it ends before the restart, and begins after the kill.
         if change.up:
-            done.append(change._replace(at_s=loop.time() - begun))
+            applied.append(change._replace(at_s=loop.time() - begun))
             await cluster.restart(change.node)
         else:
             await cluster.fail([change.node], FAULT)
-            done.append(change._replace(at_s=loop.time() - begun))
+            applied.append(change._replace(at_s=loop.time() - begun))
 
 
 def _is_down(name: str, changes: Sequence[NodeChange]) -> bool:
@@ -137,10 +141,11 @@ async def _probe_level(
     begun: float,
 ) -> None:
     loop = asyncio.get_running_loop()
-    every, n = list(cluster.names), len(cluster.names)
+    names = list(cluster.names)
+    n = len(cluster.names)
 
     async def send_probe(number: int) -> None:
-        order = every[number % n :] + every[: number % n]
+        order = names[number % n :] + names[: number % n]
         since = loop.time()
         written = await write_with_retries(
             cluster.attempt,
@@ -161,7 +166,7 @@ async def _probe_level(
 
 async def _verify_probes(cluster: RestartableCluster, probes: dict[str, list[Probe]]) -> list[str]:
     # Receipts are not queried: they are kept for a bounded number of writes only.
-    waiting = [{level: each.written._replace(receipt=None)} for level in LEVELS for each in probes[level]]
+    waiting = [{level: probe.written._replace(receipt=None)} for level in LEVELS for probe in probes[level]]
     violations: list[str] = []
 
     async def verify_next() -> None:
@@ -189,6 +194,7 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
         *record.violations,
         *(line for level, result in levels.items() for line in _level_violations(level, result)),
     ]
+
     return {
         "n": failure_model.n,
         "mttf_s": failure_model.mttf_s,
@@ -207,13 +213,15 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
 
 
 def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
-    failure_model, probes = record.failure_model, record.probes[level]
+    failure_model = record.failure_model
+    probes = record.probes[level]
     expected = availability.outages(level, failure_model.n, failure_model.mttf_s, failure_model.mttr_s)
-    down = find_outages(record.changes, level, failure_model.n, failure_model.seconds)
-    down_s = sum(each.until_s - each.since_s for each in down)
-    began = sum(each.since_s > 0 for each in down)
-    up = [probe for probe in probes if not any(_overlaps(probe, each) for each in down)]
-    inside = [probe for probe in probes if any(_is_within(probe, each) for each in down)]
+    outages = find_outages(record.changes, level, failure_model.n, failure_model.seconds)
+    down_s = sum(outage.until_s - outage.since_s for outage in outages)
+    outages_begun = sum(outage.since_s > 0 for outage in outages)
+
+    while_up = [probe for probe in probes if not any(_overlaps(probe, outage) for outage in outages)]
+    while_down = [probe for probe in probes if any(_is_within(probe, outage) for outage in outages)]
     return {
         "formula": {
             "unavailability": expected.unavailability,
@@ -222,18 +230,18 @@ def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
         },
         "structural": {
             "unavailability": down_s / failure_model.seconds,
-            "outages": began,
+            "outages": outages_begun,
             # Downtime per outage that began during the run, so that frequency times duration is the downtime.
-            "mean_s": down_s / began if began else None,
+            "mean_s": down_s / outages_begun if outages_begun else None,
         },
         "probes": len(probes),
         "not_served": sum(not probe.served for probe in probes) / max(len(probes), 1),
-        "up": len(up),
-        "down": len(inside),
-        "between": len(probes) - len(up) - len(inside),
-        "served_while_down": sum(probe.served for probe in inside),
-        "failover_loss": sum(not probe.served for probe in up) / max(len(probes), 1),
-        "longest_loss_s": _longest_loss_s(up, probes, record.probe_settings.interval_s),
+        "up": len(while_up),
+        "down": len(while_down),
+        "between": len(probes) - len(while_up) - len(while_down),
+        "served_while_down": sum(probe.served for probe in while_down),
+        "failover_loss": sum(not probe.served for probe in while_up) / max(len(probes), 1),
+        "longest_loss_s": _longest_loss_s(while_up, probes, record.probe_settings.interval_s),
     }  # fmt: skip
 
 
@@ -249,12 +257,12 @@ def _level_violations(level: str, result: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _overlaps(probe: Probe, down: Outage) -> bool:
-    return probe.since_s < down.until_s and down.since_s < probe.until_s
+def _overlaps(probe: Probe, outage: Outage) -> bool:
+    return probe.since_s < outage.until_s and outage.since_s < probe.until_s
 
 
-def _is_within(probe: Probe, down: Outage) -> bool:
-    return down.since_s <= probe.since_s and probe.until_s <= down.until_s
+def _is_within(probe: Probe, outage: Outage) -> bool:
+    return outage.since_s <= probe.since_s and probe.until_s <= outage.until_s
 
 
 def _longest_loss_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:

@@ -52,12 +52,14 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
     yield from _notes(document)
     if document["cells"]:
         yield from _availability_section(document["cells"])
+
     if document.get("kinds"):
         yield tag("h2", "Every kind of request, at QUORUM")
         yield tag("p", "The plots and figures above count plain puts. These requests too must be served exactly when "
                        "a majority is alive. FIRST USES counts the trials in which a minority had failed in a cluster "
                        "that had never served such a request.")  # fmt: skip
         yield markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(document["kinds"])))
+
     if document.get("over_time"):
         yield tag("h2", "Random failures and repairs over time")
         yield tag("p", "What happened, and in brackets what the formulas for the steady state expect. Down, outages "
@@ -65,17 +67,19 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
         yield tag("p", "Not served is the share of writes, begun at fixed times, that were not acknowledged; failover "
                        "loss is the part of it for which enough nodes were alive.")  # fmt: skip
         yield markup.table(OVER_TIME_COLUMNS, _highlight_refuted(over_time_rows(document["over_time"])))
-        yield tag("ul", *(tag("li", over_time_line(each)) for each in document["over_time"]))
+        yield tag("ul", *(tag("li", over_time_line(run)) for run in document["over_time"]))
+
     if document["subsets"]:
         yield tag("h2", "The subsets")
         yield tag("p", "What was served when these nodes had failed. What should have been served and was not, or the "
                        "reverse, is marked.")  # fmt: skip
-        for n in sorted({each["n"] for each in document["subsets"]}):
-            of_n = [each for each in document["subsets"] if each["n"] == n]
-            wrong = sum(each["predicted"] != each["observed"] for each in of_n)
+        for n in sorted({row["n"] for row in document["subsets"]}):
+            of_n = [row for row in document["subsets"] if row["n"] == n]
+            wrong = sum(row["predicted"] != row["observed"] for row in of_n)
             tried = f"{len(of_n) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
             title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
             yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
+
     yield tag("h2", "Run it again")
     yield markup.verbatim(document["command"])
     yield markup.note(", ".join(f"{name} {value}" for name, value in document["versions"].items()))
@@ -87,10 +91,11 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
     if document["mutant"]:
         where += f" with the bug {document['mutant']}"
         headline += ", with an injected bug"
-    done = f"{plural(document['trials'], 'trial')} on {where}, fault {document['fault']}, seed {document['seed']}"
-    yield report.banner(BANNER_VERDICTS[document["verdict"]], headline, done)
-    found = conclusion(document["verdict"], document["documented_refuted"])
-    yield tag("p", f"{found.capitalize()}.", class_="reason")
+
+    subtitle = f"{plural(document['trials'], 'trial')} on {where}, fault {document['fault']}, seed {document['seed']}"
+    yield report.banner(BANNER_VERDICTS[document["verdict"]], headline, subtitle)
+    summary = conclusion(document["verdict"], document["documented_refuted"])
+    yield tag("p", f"{summary.capitalize()}.", class_="reason")
     yield from map(markup.verbatim, document["setup_failures"])
 
 
@@ -122,6 +127,7 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
             "miss one such interval in twenty. It must lie in the wider one that is corrected for the number of "
             "points (ci_family in odds.json)."
         )
+
     yield tag("div", *_panels(cells), class_="panels")
     for table in availability_tables(cells):
         yield tag("h3", table.title)
@@ -133,6 +139,7 @@ def _notes(document: dict[str, Any]) -> Iterator[Html | None]:
     if notes:
         yield tag("ul", *(tag("li", markup.verbatim(note) if "\n" in note else note) for note in notes))
     yield markup.truncation_note(len(notes), len(document["notes"]), "notes")
+
     if in_flight := document.get("in_flight"):
         yield tag("p", f"{in_flight_line(in_flight).capitalize()}.")
     if (failover := document["failover_s"]) is not None:
@@ -169,8 +176,9 @@ def _highlight_refuted(lines: Iterable[Sequence[str]]) -> Iterator[list[Child]]:
 
 def _subset_table(subsets: Sequence[dict[str, Any]]) -> Html:
     trials: dict[tuple[Any, ...], dict[str, dict[str, Any]]] = {}
-    for each in subsets:
-        trials.setdefault((tuple(each["failed"]), each["leader_failed"]), {})[each["level"]] = each
+    for row in subsets:
+        trials.setdefault((tuple(row["failed"]), row["leader_failed"]), {})[row["level"]] = row
+
     lines = [
         [
             ", ".join(failed) or "none",
@@ -182,6 +190,6 @@ def _subset_table(subsets: Sequence[dict[str, Any]]) -> Html:
     return markup.table(["failed", "leader", *LEVELS], lines)
 
 
-def _served_cell(found: dict[str, Any]) -> Html:
-    wrong = "wrong" if found["predicted"] != found["observed"] else None
-    return tag("span", "served" if found["observed"] else "not served", class_=wrong)
+def _served_cell(row: dict[str, Any]) -> Html:
+    wrong = "wrong" if row["predicted"] != row["observed"] else None
+    return tag("span", "served" if row["observed"] else "not served", class_=wrong)

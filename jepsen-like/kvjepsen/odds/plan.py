@@ -198,9 +198,11 @@ def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
     changes = []
     for name in node_names(failure_model.n):
         rng = random.Random(f"lives {failure_model.seed} {failure_model.n} {name}")
-        at_s, up = 0.0, rng.random() >= failure_model.p
+        at_s = 0.0
+        up = rng.random() >= failure_model.p
         if not up:
             changes.append(NodeChange(0.0, name, up=False))
+
         while (
             at_s := at_s + rng.expovariate(1 / (failure_model.mttf_s if up else failure_model.mttr_s))
         ) < failure_model.seconds:
@@ -212,7 +214,8 @@ def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
 def find_outages(changes: Sequence[NodeChange], level: str, n: int, seconds: float) -> list[Outage]:
     """Return the intervals in which `changes` leave too few nodes for `level`, except those of zero length."""
     intervals: list[Outage] = []
-    failed, since_s = 0, None
+    failed = 0
+    since_s = None
     for change in changes:
         failed += -1 if change.up else 1
         served = is_available(level, n, failed)

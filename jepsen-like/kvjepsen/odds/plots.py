@@ -16,7 +16,10 @@ from kvjepsen.report.markup import Html, coordinate, join, tag
 
 WIDTH: Final = 300.0
 HEIGHT: Final = 220.0
-_MARGIN_LEFT, _MARGIN_TOP, _MARGIN_RIGHT, _MARGIN_BOTTOM = 34.0, 10.0, 8.0, 36.0
+_MARGIN_LEFT = 34.0
+_MARGIN_TOP = 10.0
+_MARGIN_RIGHT = 8.0
+_MARGIN_BOTTOM = 36.0
 _CURVE_STEPS: Final = [step / 80 for step in range(81)]
 _AXIS_TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
 _ERROR_BAR_CAP: Final = 3.0
@@ -59,19 +62,24 @@ def render_svg(document: dict[str, Any]) -> str:
     """Render the QUORUM results of odds.json as an SVG file, with titled panels and a legend."""
     cells = [cell for cell in document["cells"] if cell["level"] == "quorum"]
     layouts = by_layout(cells)
-    above, below, row = 22.0, 24.0, HEIGHT + 22.0
+
+    title_height = 22.0
+    legend_height = 24.0
+    row_height = HEIGHT + 22.0
     panels = [
         tag(
             "g",
             tag("text", _title(layout), x=_MARGIN_LEFT, y=-4.0, class_="title"),
             draw_panel(layout, "quorum", layouts[layout]),
-            transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(above + at // _COLUMNS * row)})",
+            transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(title_height + at // _COLUMNS * row_height)})",
         )
         for at, layout in enumerate(layouts)
     ]
+
     # The legend needs the width of two panels.
-    width, height = WIDTH * min(max(len(layouts), 2), _COLUMNS), below + row * math.ceil(len(layouts) / _COLUMNS)
-    found = tag(
+    width = WIDTH * min(max(len(layouts), 2), _COLUMNS)
+    height = legend_height + row_height * math.ceil(len(layouts) / _COLUMNS)
+    svg = tag(
         "svg",
         tag("style", Html(STYLE)),
         tag("rect", width=width, height=height, fill="#fff"),
@@ -82,7 +90,7 @@ def render_svg(document: dict[str, Any]) -> str:
         width=width,
         height=height,
     )
-    return f"{found}\n"
+    return f"{svg}\n"
 
 
 def _title(layout: Layout) -> str:
@@ -98,13 +106,15 @@ def _legend(y: float, *, is_drawn: bool) -> Html:
         (_legend_line("documented"), "documented: no majority has failed", 210.0),
         (tag("circle", cx=12.0, cy=-3.0, r=3.0, class_=kind), evidence, 0.0),
     ]
-    drawn, x = [], _MARGIN_LEFT
-    for mark, text, room in marks:
-        drawn.append(
+
+    entries = []
+    x = _MARGIN_LEFT
+    for mark, text, width in marks:
+        entries.append(
             tag("g", mark, tag("text", text, x=30.0, y=0.0), transform=f"translate({coordinate(x)} {coordinate(y)})")
         )
-        x += room
-    return join(*drawn)
+        x += width
+    return join(*entries)
 
 
 def _legend_line(kind: str) -> Html:
@@ -119,6 +129,7 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
     documented_curve = [(p, row["documented"]) for p, row in rows.items()] if level == "quorum" else []
     if layout.n % 2 == 0 and documented_curve:
         parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
+
     for tick in _AXIS_TICKS:
         parts.append(
             tag(
@@ -133,6 +144,7 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
         parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y_coordinate(tick) + 3, class_="end"))
         parts.append(tag("text", f"{tick:g}", x=_x_coordinate(tick), y=HEIGHT - 22, class_="middle"))
     parts.append(tag("text", "chance that a node is down", x=_x_coordinate(0.5), y=HEIGHT - 8, class_="middle"))
+
     parts.append(tag("polyline", points=Html(_points(exact)), class_="exact"))
     if documented_curve:
         parts.append(tag("polyline", points=Html(_points(documented_curve)), class_="documented"))
@@ -141,11 +153,14 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
 
 
 def _draw_observation(cell: dict[str, Any]) -> Html:
-    x, y = _x_coordinate(cell["p"]), _y_coordinate(cell["observed"])
-    observed, exact = format_share(cell["observed"]), format_share(cell["exact"])
+    x = _x_coordinate(cell["p"])
+    y = _y_coordinate(cell["observed"])
+    observed = format_share(cell["observed"])
+    exact = format_share(cell["exact"])
     tooltip = tag("title", f"p = {cell['p']:g}: {observed} from {cell['trials']:,} trials, exact {exact}")
     if cell["from"] != "drawn":
         return tag("g", tooltip, tag("circle", cx=x, cy=y, r=3.0, class_="weighted"))
+
     low, high = map(_y_coordinate, cell["ci95"])
     caps = "".join(f"M{x - _ERROR_BAR_CAP:.1f} {end:.1f}H{x + _ERROR_BAR_CAP:.1f}" for end in (low, high))
     interval = tag("path", d=Html(f"M{x:.1f} {low:.1f}V{high:.1f}{caps}"), class_="interval")

@@ -93,6 +93,7 @@ def parse_observation(line: dict[str, Any]) -> Observation:
     kinds = dict(line.get("kinds", {}))
     if trial.id != line["id"] or not {*outcomes.values(), *kinds.values()} <= {"acknowledged", "refused", "unknown"}:
         raise ValueError(f"{line['id']} does not match the fields of its line")
+
     return Observation(
         trial,
         str(line["leader"]),
@@ -112,6 +113,7 @@ def lock_folder(folder: Path | None) -> Iterator[None]:
     if folder is None:
         yield
         return
+
     folder.mkdir(parents=True, exist_ok=True)
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -134,25 +136,27 @@ class TrialLog:
         self._path = path = None if folder is None else folder / TRIALS_FILE
         if path is None:
             return
+
         path.parent.mkdir(parents=True, exist_ok=True)
         data = path.read_bytes() if path.exists() else b""
-        complete = data[: data.rfind(b"\n") + 1]
-        if not complete:
+        complete_lines = data[: data.rfind(b"\n") + 1]
+        if not complete_lines:
             first_line = json.dumps(header).encode() + b"\n"
             if not first_line.startswith(data):
                 require_absent(path.parent, TRIALS_FILE)
             require_absent(path.parent, *_REPORT_FILES)
             path.write_bytes(first_line)
             return
+
         try:
-            stored_header, *lines = (json.loads(line) for line in complete.splitlines())
+            stored_header, *lines = (json.loads(line) for line in complete_lines.splitlines())
             if stored_header != header:
                 raise BadFolder(f"{path} holds results of {stored_header}, not of {header}; give another folder")
             load(lines)
         except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
-        if len(complete) < len(data):
-            os.truncate(path, len(complete))
+        if len(complete_lines) < len(data):
+            os.truncate(path, len(complete_lines))
 
     def append(self, line: dict[str, Any]) -> None:
         """Store one more line."""
@@ -172,6 +176,7 @@ class Results:
         self.fault = fault
         self.simulated = simulated
         self.mutant = mutant
+
         # Not stored: they describe the machine during this run, and the next run tries again.
         self.setup_failures: list[str] = []
         self.observations: list[Observation] = []
@@ -179,6 +184,7 @@ class Results:
         self.failovers_s: list[float] = []
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
+
         header: dict[str, Any] = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
         if mutant is not None:
             header["mutant"] = mutant
@@ -187,7 +193,7 @@ class Results:
     @property
     def done(self) -> set[str]:
         """The ids of the completed trials."""
-        return {each.trial.id for each in self.observations}
+        return {observation.trial.id for observation in self.observations}
 
     def add(self, each: Observation) -> None:
         """Store an observation."""
@@ -224,7 +230,7 @@ class Results:
 
     def _load(self, lines: list[dict[str, Any]]) -> None:
         problems = [str(line["problem"]) for line in lines if "problem" in line]
-        self.problems = [each for each in problems if not _STORED_SETUP_FAILURE.match(each)]
+        self.problems = [problem for problem in problems if not _STORED_SETUP_FAILURE.match(problem)]
         self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
         self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
         self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]

@@ -49,10 +49,12 @@ _R = TypeVar("_R")
 
 async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
     """Carry out a request on `node`, as the protocols do after parsing it."""
-    key, value = request.key.encode(), request.value.encode()
+    key = request.key.encode()
+    value = request.value.encode()
     if kind == READ:
         record = (await node.get(key, level=Level.QUORUM, timeout_s=request.left_s)).record
         return None if record is None else record.value
+
     op: Op
     match kind:
         case "ttl":
@@ -93,10 +95,12 @@ class SimulatedCluster:
         nodes = [node for name in self.names if (node := self._cluster.node(name)) is not None]
         if len(nodes) < len(self.names) or not self._cluster.linked():
             return Health(None, "not all nodes are connected")
+
         leaders = {(status.leader, status.term) for status in (node.engine.status() for node in nodes)}
         (leader, _), *others = leaders
         if others or leader is None:
             return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
+
         try:
             return assess_health(
                 [await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_TIMEOUT_S)]
@@ -171,8 +175,8 @@ class SimulatedCluster:
 
     async def exists(self, name: str, key: str) -> bool:
         def run(state: queries.State) -> bool:
-            types = (state.machine, state.machine.collections, state.machine.streams)
-            return any(each.get(key.encode()) is not None for each in types)
+            keyspaces = (state.machine, state.machine.collections, state.machine.streams)
+            return any(keyspace.get(key.encode()) is not None for keyspace in keyspaces)
 
         return await self._view(name, queries.Query("exists", permissions.any_user, run))
 

@@ -59,6 +59,7 @@ def availability_tables(cells: Sequence[dict[str, Any]]) -> Iterator[Table]:
     groups: dict[tuple[str, float], list[list[str]]] = {}
     for cell in cells:
         groups.setdefault((cell["from"], cell["zone_p"]), []).append(_availability_cells(cell))
+
     for (source, zone_p), rows in groups.items():
         if source == "drawn":
             title = "Availability in the random trials"
@@ -123,7 +124,7 @@ def over_time_line(each: dict[str, Any]) -> str:
     """Return a one-line summary of a run in which nodes failed and recovered at random times."""
     return (
         f"over time, n={each['n']}: {each['failures']} failures in {each['seconds']:g} s, MTTF {each['mttf_s']:g} s, "
-        f"MTTR {each['mttr_s']:g} s, {sum(found['probes'] for found in each['levels'].values()):,} writes"
+        f"MTTR {each['mttr_s']:g} s, {sum(result['probes'] for result in each['levels'].values()):,} writes"
     )
 
 
@@ -139,6 +140,7 @@ def summary_lines(document: dict[str, Any]) -> Iterator[str]:
     yield from notes[:_LISTED_NOTES_MAX]
     if len(notes) > _LISTED_NOTES_MAX:
         yield f"{plural(len(notes) - _LISTED_NOTES_MAX, 'more note')}; --out and -o json list all"
+
     yield from _kind_lines(document["kinds"])
     if in_flight := document.get("in_flight"):
         yield in_flight_line(in_flight)
@@ -146,6 +148,7 @@ def summary_lines(document: dict[str, Any]) -> Iterator[str]:
         median, p99, worst = (f"{failover[name]:.2f} s" for name in ("median", "p99", "worst"))
         rounds = failover["rounds"]
         yield f"failover, measured apart: no write for {median} (median of {rounds}), p99 {p99}, worst {worst}"
+
     yield from document["setup_failures"]
     if unreached := document["unreached"]:
         named = ", ".join(unreached[:LISTED_TRIALS_MAX])
@@ -153,6 +156,7 @@ def summary_lines(document: dict[str, Any]) -> Iterator[str]:
         yield f"not reached, not counted: {named}{more}; run it again with the same --out to go on"
     if any(cell["unknown"] for cell in document["cells"]):
         yield "writes that ended unknown count as not served; the cells of odds.json say how many there were"
+
     effort = f"{document['seconds']:.0f} s"
     if document["trials"]:
         effort = f"{plural(document['trials'], 'trial')}, {effort}"

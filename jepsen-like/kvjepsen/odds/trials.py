@@ -81,12 +81,13 @@ def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
 class _TrialQueue:
     """The remaining trials, by cluster size."""
 
-    def __init__(self, plan: Sequence[Trial], results: Results, each: Callable[[Observation], None]) -> None:
+    def __init__(self, plan: Sequence[Trial], results: Results, on_result: Callable[[Observation], None]) -> None:
         self.setup_failures: dict[int, list[str]] = {}
         self._waiting: dict[int, deque[Trial]] = {}
         self._workers: Counter[int] = Counter()
         self._results = results
-        self._on_result = each
+        self._on_result = on_result
+
         done = results.done
         for trial in plan:
             if trial.id not in done:
@@ -97,15 +98,16 @@ class _TrialQueue:
 
         The worker calls `release_size` when it has finished with that size.
         """
-        left = {
+        remaining = {
             n: trials
             for n, trials in self._waiting.items()
             if trials and len(self.setup_failures.get(n, ())) < _SETUP_FAILURES_MAX
         }
-        if not left:
+        if not remaining:
             return None
+
         # Trials with more nodes take longer, and a size with few trials left is not worth another cluster.
-        chosen = max(left, key=lambda n: n * len(left[n]) / (1 + self._workers[n]))
+        chosen = max(remaining, key=lambda n: n * len(remaining[n]) / (1 + self._workers[n]))
         self._workers[chosen] += 1
         return chosen
 
@@ -170,19 +172,21 @@ class Health(NamedTuple):
 
 def assess_health(views: Sequence[ClusterView | None]) -> Health:
     """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
-    complete = [view for view in views if view is not None]
-    if len(complete) < len(views) or not complete:
-        return Health(None, f"{plural(len(views) - len(complete), 'node does', 'nodes do')} not answer")
-    leaders = {(view.leader, view.term) for view in complete}
-    leader = complete[0].leader
+    answers = [view for view in views if view is not None]
+    if len(answers) < len(views) or not answers:
+        return Health(None, f"{plural(len(views) - len(answers), 'node does', 'nodes do')} not answer")
+
+    leaders = {(view.leader, view.term) for view in answers}
+    leader = answers[0].leader
     if len(leaders) > 1 or leader is None:
         return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
-    floor = max(view.commit_index for view in complete)
-    for view in complete:
+
+    commit_index = max(view.commit_index for view in answers)
+    for view in answers:
         for member in view.members:
             if not (member.voter and member.reachable):
                 return Health(None, f"{view.node} does not reach {member.name} as a voter")
-            if (member.applied_index or 0) < floor or member.intents_pending:
+            if (member.applied_index or 0) < commit_index or member.intents_pending:
                 return Health(None, f"{member.name} has not caught up")
     return Health(leader)
 
@@ -276,7 +280,8 @@ async def run_trial(
     """
     loop = asyncio.get_running_loop()
     begun = loop.time()
-    order, key_prefix = _nodes_to_try(cluster, trial, fault), f"odds/{trial.id}"
+    order = _nodes_to_try(cluster, trial, fault)
+    key_prefix = f"odds/{trial.id}"
     leader = await _place_leader(cluster, trial)
     survivors = [name for name in order if name not in trial.failed] if trial.failed else []
 
@@ -300,11 +305,11 @@ async def run_trial(
     return Observation(
         trial,
         leader,
-        {level: each.outcome for level, each in written.items()},
+        {level: write.outcome for level, write in written.items()},
         violations,
         round(loop.time() - begun, 2),
-        kinds={kind: each.outcome for kind, each in attempts.items()},
-        errors={kind: each.code for kind, each in attempts.items() if each.code and trial.has_quorum},
+        kinds={kind: attempt.outcome for kind, attempt in attempts.items()},
+        errors={kind: attempt.code for kind, attempt in attempts.items() if attempt.code and trial.has_quorum},
         new_cluster=new_cluster,
         in_flight=in_flight.count() if trial.fails_minority else None,
     )
@@ -354,26 +359,27 @@ def _nodes_to_try(cluster: TrialCluster, trial: Trial, fault: NodeFailure) -> li
 
 
 async def _write_at_each_level(cluster: TrialCluster, order: list[str], key_prefix: str) -> dict[str, WriteOutcome]:
-    every, quorum = await asyncio.gather(
+    at_all, at_quorum = await asyncio.gather(
         *(write_with_retries(cluster.attempt, order, level, key_prefix, DEADLINE_S) for level in ("all", "quorum"))
     )
-    one = await write_with_retries(cluster.attempt, order, "one", key_prefix, DEADLINE_S)
-    return {"one": one, "quorum": quorum, "all": every}
+    at_one = await write_with_retries(cluster.attempt, order, "one", key_prefix, DEADLINE_S)
+    return {"one": at_one, "quorum": at_quorum, "all": at_all}
 
 
 async def verify_writes(cluster: TrialCluster, written: dict[str, WriteOutcome]) -> list[str]:
     """Check that acknowledged writes are present, rejected ones absent, and receipts committed. Return violations."""
     violations: list[str] = []
-    for level, each in written.items():
-        if each.outcome == "unknown":
+    for level, write in written.items():
+        if write.outcome == "unknown":
             continue
-        found = await _read_with_retries(cluster, each.key, partial(cluster.read, key=each.key))
-        if each.outcome == "acknowledged" and found != each.value:
-            violations.append(f"{level}: {each.key} was acknowledged and is {'gone' if found is None else 'altered'}")
-        if each.outcome == "refused" and found is not None:
-            violations.append(f"{level}: {each.key} was refused as not applied, and is there")
-        if each.receipt is not None and (state := await _wait_for_receipt(cluster, each.receipt)) != "committed":
-            violations.append(f"{level}: {each.key} has a receipt that says {state}")
+
+        value = await _read_with_retries(cluster, write.key, partial(cluster.read, key=write.key))
+        if write.outcome == "acknowledged" and value != write.value:
+            violations.append(f"{level}: {write.key} was acknowledged and is {'gone' if value is None else 'altered'}")
+        if write.outcome == "refused" and value is not None:
+            violations.append(f"{level}: {write.key} was refused as not applied, and is there")
+        if write.receipt is not None and (state := await _wait_for_receipt(cluster, write.receipt)) != "committed":
+            violations.append(f"{level}: {write.key} has a receipt that says {state}")
     return violations
 
 
@@ -389,12 +395,14 @@ async def _verify_kinds(
     """Check that acknowledged writes are present, rejected ones absent, and reads returned the value of `put`."""
 
     async def violation(kind: str, attempt: Attempt) -> str | None:
-        acknowledged, key = attempt.outcome == "acknowledged", kind_key(key_prefix, kind)
+        acknowledged = attempt.outcome == "acknowledged"
+        key = kind_key(key_prefix, kind)
         if kind_of(kind) == READ:
             stale = acknowledged and put.outcome == "acknowledged" and attempt.value != put.value
             return f"{kind}: {put.key} was acknowledged, and was then read as {attempt.value!r}" if stale else None
         if attempt.outcome == "unknown":
             return None
+
         if kind_of(kind) == SETTING:
             present = await _read_with_retries(cluster, key, cluster.setting) == setting_value(key)
         else:

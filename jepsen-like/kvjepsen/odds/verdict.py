@@ -64,19 +64,21 @@ def evaluate(
     `unreached` lists planned trials that did not run, and `problems` the clusters that broke in any run.
     `over_time` has the results of `evaluate_over_time`. Exhaustive trials are weighted for each of `layouts`.
     """
-    ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})
+    ps = sorted({*ps, *(observation.trial.p for observation in observations if observation.trial.p is not None)})
     layouts = _tried_layouts(observations, layouts)
     cells = evaluate_cells(observations, unreached, layouts, ps)
     counts = count_by_failures(observations)
     kinds = _kind_rows(observations, unreached)
-    in_flight = [each.in_flight for each in observations if each.in_flight is not None]
+    in_flight = [observation.in_flight for observation in observations if observation.in_flight is not None]
+
     mismatches = list(_mismatch_notes(observations))
-    violations = [f"{each.trial.id}: {line}" for each in observations for line in each.wrong]
-    violations += [f"over time, n={each['n']}: {line}" for each in over_time for line in each["wrong"]]
+    violations = [f"{observation.trial.id}: {line}" for observation in observations for line in observation.wrong]
+    violations += [f"over time, n={run['n']}: {line}" for run in over_time for line in run["wrong"]]
     verdicts = {row["verdict"] for row in (*cells, *kinds, *over_time)}
     refuted = bool(mismatches or violations or problems) or "refuted" in verdicts
     incomplete = bool(unreached or setup_failures) or "incomplete" in verdicts or not (observations or over_time)
     verdict: Verdict = "refuted" if refuted else "incomplete" if incomplete else "confirmed"
+
     notes = [
         *problems,
         *mismatches,
@@ -100,9 +102,9 @@ def evaluate(
 
 def _tried_layouts(observations: Sequence[Observation], requested: Sequence[Layout]) -> list[Layout]:
     """The layouts to report: those requested whose size has trials, and those of earlier runs in the same folder."""
-    sizes = {each.trial.n for each in observations}
+    sizes = {observation.trial.n for observation in observations}
     layouts = {layout for layout in requested if layout.n in sizes}
-    layouts |= {each.trial.layout for each in observations if each.trial.p is not None}
+    layouts |= {observation.trial.layout for observation in observations if observation.trial.p is not None}
     layouts |= {Layout(n) for n in sizes - {layout.n for layout in layouts}}
     return sorted(layouts, key=lambda layout: (layout.n, len(layout.zones), layout))
 
@@ -110,15 +112,15 @@ def _tried_layouts(observations: Sequence[Observation], requested: Sequence[Layo
 def _subset_rows(observations: Sequence[Observation]) -> list[dict[str, Any]]:
     return [
         {
-            "n": each.trial.n,
-            "failed": list(each.trial.failed),
-            "leader_failed": each.trial.leader_failed,
+            "n": observation.trial.n,
+            "failed": list(observation.trial.failed),
+            "leader_failed": observation.trial.leader_failed,
             "level": level,
-            "predicted": each.served(level) != each.mismatch(level),
-            "observed": each.served(level),
+            "predicted": observation.served(level) != observation.mismatch(level),
+            "observed": observation.served(level),
         }
-        for each in observations
-        if each.trial.p is None
+        for observation in observations
+        if observation.trial.p is None
         for level in LEVELS
     ]
 
@@ -126,37 +128,38 @@ def _subset_rows(observations: Sequence[Observation]) -> list[dict[str, Any]]:
 def _kind_rows(observations: Sequence[Observation], unreached: Sequence[Trial]) -> list[dict[str, Any]]:
     """Return one row per protocol and kind. `first_uses` counts its trials on new clusters with a minority failed."""
     rows = []
-    mismatches = Counter(name for each in observations for name in each.mismatched_kinds())
-    for name in dict.fromkeys(name for each in observations for name in each.kinds):
-        tried = [each for each in observations if name in each.kinds]
-        first_uses = sum(each.new_cluster and each.trial.fails_minority for each in tried)
+    mismatches = Counter(name for observation in observations for name in observation.mismatched_kinds())
+    for name in dict.fromkeys(name for observation in observations for name in observation.kinds):
+        tried = [observation for observation in observations if name in observation.kinds]
+        first_uses = sum(observation.new_cluster and observation.trial.fails_minority for observation in tried)
         verdict = "incomplete" if unreached else "confirmed" if first_uses else "inconclusive"
         protocol, _, kind = name.partition("/")
         rows.append({
             "protocol": protocol, "kind": kind, "trials": len(tried),
-            "successes": sum(each.kinds[name] == "acknowledged" for each in tried), "first_uses": first_uses,
+            "successes": sum(observation.kinds[name] == "acknowledged" for observation in tried), "first_uses": first_uses,
             "mismatches": mismatches[name], "verdict": "refuted" if mismatches[name] else verdict,
         })  # fmt: skip
     return rows
 
 
 def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
-    for each in observations:
-        trial = each.trial
+    for observation in observations:
+        trial = observation.trial
         when = f"when {len(trial.failed)} of {trial.n} fail"
-        for level in filter(each.mismatch, LEVELS):
+        for level in filter(observation.mismatch, LEVELS):
             yield (
-                f"MISMATCH {trial.id}: {level} must {'not ' * each.served(level)}be served {when}, "
-                f"and was {each.outcomes[level]} (leader {each.leader})"
+                f"MISMATCH {trial.id}: {level} must {'not ' * observation.served(level)}be served {when}, "
+                f"and was {observation.outcomes[level]} (leader {observation.leader})"
             )
+
         by_result: dict[str, list[str]] = {}
-        for kind in each.mismatched_kinds():
-            error = f" with {each.errors[kind]}" if kind in each.errors else ""
-            by_result.setdefault(f"{each.kinds[kind]}{error}", []).append(kind)
+        for kind in observation.mismatched_kinds():
+            error = f" with {observation.errors[kind]}" if kind in observation.errors else ""
+            by_result.setdefault(f"{observation.kinds[kind]}{error}", []).append(kind)
         for result, kinds in by_result.items():
             were = "was" if len(kinds) == 1 else "were"
             yield (
-                f"MISMATCH {trial.id}{' on a new cluster' * each.new_cluster}: {', '.join(kinds)} must "
+                f"MISMATCH {trial.id}{' on a new cluster' * observation.new_cluster}: {', '.join(kinds)} must "
                 f"{'not ' * (not trial.has_quorum)}be served {when}, and {were} {result}"
             )
 
@@ -166,28 +169,32 @@ def _gap_notes(
 ) -> Iterator[str]:
     """Yield notes on what the trials have not shown."""
     for n in sorted({cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}):
-        tried = sum(each.trial.n == n and each.trial.p is None for each in observations)
+        tried = sum(observation.trial.n == n and observation.trial.p is None for observation in observations)
         yield f"n={n}: only {tried} of the {len(exhaustive_trials(n))} trials of all subsets have run"
     if inconclusive := sum(cell["verdict"] == "inconclusive" for cell in cells):
         yield f"{plural(inconclusive, 'row has', 'rows have')} too few trials to confirm a figure; raise --trials"
-    if earlier := sum(not each.kinds for each in observations):
+    if earlier := sum(not observation.kinds for observation in observations):
         yield f"{plural(earlier, 'trial')} of an earlier version sent only plain puts; a new --out sends every kind"
-    for each in over_time:
-        if each["untried"]:
-            yield f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}"
-        if not each["failures"]:
-            yield f"over time, n={each['n']}: no node failed; raise --over-time, or lower --mttf"
+
+    for run in over_time:
+        if run["untried"]:
+            yield f"over time, n={run['n']}: never enough nodes for {', '.join(run['untried'])}"
+        if not run["failures"]:
+            yield f"over time, n={run['n']}: no node failed; raise --over-time, or lower --mttf"
 
 
 def _tie_notes(counts: Sequence[dict[str, Any]], cells: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield notes on where the trials contradict the documented formula."""
     for row in counts:
-        n, failed, trials = row["n"], row["failed"], row["trials"]
+        n = row["n"]
+        failed = row["failed"]
+        trials = row["trials"]
         if 2 * failed == n:
             yield (
                 f"n={n}: the documented formula counts {failed} failed of {n} as available; "
                 f"QUORUM was not served in {trials - row['served']['quorum']} of {trials} such trials"
             )
+
     for cell in cells:
         p_value = cell["p_value_documented"]
         if p_value is not None and p_value < P_VALUE_MAX:

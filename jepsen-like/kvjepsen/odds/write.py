@@ -93,23 +93,25 @@ async def try_nodes(
     loop = asyncio.get_running_loop()
     until = loop.time() + deadline_s
     attempts: list[Attempt] = []
-    settled = 0
+    hopeless_rounds = 0
 
     async def begin(name: str) -> Attempt:
         return await attempt(name, max(until - loop.time(), 0.001))
 
-    while names and settled < _PERMANENT_ERROR_ROUNDS:
+    while names and hopeless_rounds < _PERMANENT_ERROR_ROUNDS:
         this_round = await _try_each_node(begin, names, next_node_after_s)
         attempts += this_round
         if this_round[-1].outcome == "acknowledged":
             return this_round[-1]
-        all_settled = all(each.outcome == "refused" and each.code in _PERMANENT_ERRORS for each in this_round)
-        settled = settled + 1 if all_settled else 0
+
+        is_hopeless = all(result.outcome == "refused" and result.code in _PERMANENT_ERRORS for result in this_round)
+        hopeless_rounds = hopeless_rounds + 1 if is_hopeless else 0
         if loop.time() + _ROUND_PAUSE_S >= until:
             break
         await asyncio.sleep(_ROUND_PAUSE_S)
-    unknown = any(each.outcome == "unknown" for each in attempts)
-    codes = [each.code for each in attempts if each.code not in (CONNECTION_REFUSED, NO_RESPONSE)]
+
+    unknown = any(result.outcome == "unknown" for result in attempts)
+    codes = [result.code for result in attempts if result.code not in (CONNECTION_REFUSED, NO_RESPONSE)]
     code = statistics.mode(codes) if codes else NO_RESPONSE if unknown else CONNECTION_REFUSED
     return Attempt("unknown" if unknown else "refused", code)
 
@@ -120,15 +122,15 @@ async def _try_each_node(
     """Try each node once, stopping at the first acknowledgement, which is then the last attempt in the list."""
     open_tasks: set[asyncio.Future[Attempt]] = set()
     ended: list[Attempt] = []
-    waiting = list(names)
+    untried = list(names)
     async with Tasks("attempts") as attempts:
-        while waiting or open_tasks:
-            if waiting:
-                open_tasks.add(attempts.start(begin(waiting.pop(0)), awaited=True))
+        while untried or open_tasks:
+            if untried:
+                open_tasks.add(attempts.start(begin(untried.pop(0)), awaited=True))
             done, open_tasks = await asyncio.wait(
-                open_tasks, timeout=next_node_after_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                open_tasks, timeout=next_node_after_s if untried else None, return_when=asyncio.FIRST_COMPLETED
             )
-            ended += sorted((task.result() for task in done), key=lambda each: each.outcome == "acknowledged")
+            ended += sorted((task.result() for task in done), key=lambda result: result.outcome == "acknowledged")
             if ended and ended[-1].outcome == "acknowledged":
                 break
     return ended

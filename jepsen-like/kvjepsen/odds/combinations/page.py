@@ -38,30 +38,34 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
     if problems := results.problem_lines(document):
         yield tag("h2", "Failed checks")
         yield tag("ul", *(tag("li", line) for line in problems))
+
     yield tag("h2", "The longest pause of writes at QUORUM")
     yield markup.paragraph(
         "Each bar is a combination; point at it for its faults. L is the first leader, and F1 a follower. ",
         f"Blue: a majority works, and may pause for {plan.PAUSE_S_MAX:g} s, or {plan.SLOW_DISK_PAUSE_S_MAX:g} s if it ",
         f"needs a slow disk. Grey: none works; these are watched for {SHORT_WATCH_S:g} s. Red: a check failed.",
     )
+
     for (n, faults), group in results.by_size(document).items():
-        group.sort(key=lambda each: (not each["predicted"]["quorum"], -quorum_pause_s(each)))
+        group.sort(key=lambda combination: (not combination["predicted"]["quorum"], -quorum_pause_s(combination)))
         yield tag("h3", f"{plural(n, 'node')}, {plural(faults, 'fault')}")
         yield _chart(group)
-        longest = [each for each in group[:_LONGEST_LISTED] if each["predicted"]["quorum"]]
-        items = (tag("li", _label(each)) for each in longest)
+        longest = [combination for combination in group[:_LONGEST_LISTED] if combination["predicted"]["quorum"]]
+        items = (tag("li", _label(combination)) for combination in longest)
         yield tag("details", tag("summary", "The longest with a working majority"), tag("ol", *items))
 
 
 def _chart(combinations: Sequence[dict[str, Any]]) -> Html:
     # The bars are drawn one unit wide and then scaled, because they can be narrower than coordinates are precise.
     scale = (_WIDTH - _MARGIN_LEFT) / len(combinations)
-    bars = (_bar(place, each) for place, each in enumerate(combinations))
+    bars = (_bar(place, combination) for place, combination in enumerate(combinations))
     shapes = [tag("g", *bars, transform=f"translate({coordinate(_MARGIN_LEFT)}) scale({scale:.5f} 1)")]
+
     for seconds in range(0, int(WATCH_S) + 1, 5):
         y = _y_coordinate(seconds)
         shapes.append(tag("line", x1=_MARGIN_LEFT, x2=_WIDTH, y1=y, y2=y))
         shapes.append(tag("text", f"{seconds} s", x=0.0, y=y + 4))
+
     box = f"0 0 {coordinate(_WIDTH)} {coordinate(_HEIGHT)}"
     return tag("svg", *shapes, viewBox=box, class_="pauses", role="img", aria_label="Longest pause by combination")
 
@@ -72,6 +76,7 @@ def _bar(place: int, combination: dict[str, Any]) -> Html:
         kind = "wrong"
     elif combination["predicted"]["quorum"]:
         kind = "working"
+
     top = _y_coordinate(min(quorum_pause_s(combination), WATCH_S))
     height = _y_coordinate(0) - top
     return tag("rect", tag("title", _label(combination)), x=place, y=top, width=1, height=height, class_=kind)

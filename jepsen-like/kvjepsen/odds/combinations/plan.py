@@ -81,6 +81,7 @@ def predict(combination: Combination, level: str) -> Prediction:
         return Prediction(True, PAUSE_S_MAX)
     if combination.has_connected_group(needed, {WELL, SLOW}):
         return Prediction(True, SLOW_DISK_PAUSE_S_MAX)
+
     can_sync = [node for node in range(combination.n) if combination.state_of(node) not in (KILLED, FROZEN, HUNG)]
     if len(can_sync) < needed:
         return Prediction(False)
@@ -107,9 +108,10 @@ def plan_combinations(n: int, faults_max: int, seed: int, sample: int = 0) -> li
                 plan += [Combination(n, order, together=False) for order in permutations(faults)]
             elif count > 2:
                 plan.append(Combination(n, tuple(rng.sample(faults, count)), together=False))
+
     if not sample:
         return plan
-    largest = [each for each in plan if len(each.faults) == faults_max]
+    largest = [combination for combination in plan if len(combination.faults) == faults_max]
     rng.shuffle(largest)  # so that a larger sample contains a smaller one, and can resume it
     return largest[:sample]
 
@@ -119,6 +121,7 @@ def _fault_sets(n: int, count: int) -> Iterator[tuple[ComponentFault, ...]]:
     single_faults = [ComponentFault((node,), kind) for node in range(n) for kind in NODE_FAULTS]
     single_faults += [ComponentFault(link, CUT) for link in combinations(range(n), 2)]
     single_faults += [ComponentFault(link, ONE_WAY) for link in permutations(range(n), 2)]
+
     numberings = [(0, *followers) for followers in permutations(range(1, n))]
     seen: set[frozenset[ComponentFault]] = set()
     for faults in combinations(single_faults, count):

@@ -37,11 +37,11 @@ class CombinationResults:
         self._log = TrialLog(folder, header, self._load)
 
     def _load(self, lines: list[dict[str, Any]]) -> None:
-        self._by_id = {each.id: each for each in msgspec.convert(lines, list[Result])}
+        self._by_id = {result.id: result for result in msgspec.convert(lines, list[Result])}
 
     def remaining(self, plan: Sequence[Combination]) -> list[Combination]:
         """The combinations of `plan` that have no result yet."""
-        return [each for each in plan if each.id not in self._by_id]
+        return [combination for combination in plan if combination.id not in self._by_id]
 
     def run(self, plan: Sequence[Combination], *, jobs: int, budget_s: float, each: Callable[[], None]) -> None:
         """Run the remaining combinations of `plan` for at most `budget_s` real seconds. `each` follows each one."""
@@ -60,14 +60,17 @@ class CombinationResults:
 
     def document(self, plan: Sequence[Combination], command: str) -> dict[str, Any]:
         """The contents of odds.json."""
-        tried = [_describe(each, self._by_id[each.id]) for each in plan if each.id in self._by_id]
-        unreached = [each.id for each in self.remaining(plan)]
-        if any(each["problems"] for each in tried):
+        tried = [
+            _describe(combination, self._by_id[combination.id]) for combination in plan if combination.id in self._by_id
+        ]
+        unreached = [combination.id for combination in self.remaining(plan)]
+        if any(combination["problems"] for combination in tried):
             verdict = "refuted"
         elif unreached:
             verdict = "incomplete"
         else:
             verdict = "confirmed"
+
         return {
             "verdict": verdict,
             "command": command,
@@ -87,8 +90,8 @@ def _describe(combination: Combination, result: Result) -> dict[str, Any]:
 def by_size(document: dict[str, Any]) -> dict[tuple[int, int], list[dict[str, Any]]]:
     """The combinations of odds.json, by their numbers of nodes and of faults."""
     groups: dict[tuple[int, int], list[dict[str, Any]]] = {}
-    for each in document["combinations"]:
-        groups.setdefault((each["n"], each["faults"]), []).append(each)
+    for combination in document["combinations"]:
+        groups.setdefault((combination["n"], combination["faults"]), []).append(combination)
     return groups
 
 
@@ -101,16 +104,20 @@ def table_rows(document: dict[str, Any]) -> list[list[str]]:
     """The rows below COLUMNS. The pause is that of QUORUM, in the combinations with a working majority."""
     rows = []
     for (n, faults), group in by_size(document).items():
-        pauses_s = [quorum_pause_s(each) for each in group if each["predicted"]["quorum"]]
+        pauses_s = [quorum_pause_s(combination) for combination in group if combination["predicted"]["quorum"]]
         longest = f"{max(pauses_s):.1f} s" if pauses_s else "-"
-        wrong = sum(bool(each["problems"]) for each in group)
+        wrong = sum(bool(combination["problems"]) for combination in group)
         rows.append([str(cell) for cell in (n, faults, len(group), len(pauses_s), longest, wrong)])
     return rows
 
 
 def problem_lines(document: dict[str, Any]) -> list[str]:
     """One line for each combination that failed a check."""
-    return [f"{each['id']}: {'; '.join(each['problems'])}" for each in document["combinations"] if each["problems"]]
+    return [
+        f"{combination['id']}: {'; '.join(combination['problems'])}"
+        for combination in document["combinations"]
+        if combination["problems"]
+    ]
 
 
 def conclusion(document: dict[str, Any]) -> str:

@@ -69,7 +69,8 @@ class _Request:
 def run_combination(combination: Combination, seed: int) -> Result:
     """Run `combination`. The result depends only on the arguments. Raises SetupFailed."""
     silence_logs()
-    names, cluster_seed = node_names(combination.n), f"{seed} {combination.id}"
+    names = node_names(combination.n)
+    cluster_seed = f"{seed} {combination.id}"
     with closing(SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=SEGMENT_BYTES)) as cluster:
         cluster.periodic_checks = True
         trial = _Trial(cluster, combination)
@@ -89,6 +90,7 @@ class _Trial:
         self._combination = combination
         self._has_working_majority = bool(predict(combination, "quorum").served)
         self._names = list(cluster.names)  # by the number of the node
+
         self._running = set(range(combination.n))
         self._writes: list[_Request] = []
         self._reads: list[_Request] = []
@@ -142,6 +144,7 @@ class _Trial:
             offsets_s = [0.0 if fault.kind == plan.FULL else _FILL_S for fault in faults]
         else:
             offsets_s = [place * FAULT_INTERVAL_S for place in range(len(faults))]
+
         # A hung sync cannot be cut short, so it ends by itself just after the checks.
         hung_until_s = self._time.now + max(offsets_s) + watch_s + _POLL_S
         for offset_s, fault in zip(offsets_s, faults, strict=True):
@@ -194,6 +197,7 @@ class _Trial:
     async def _write(self, node: int, level: str) -> bool:
         write = _Request(node, level, b"%d" % len(self._writes), self._time.now)
         self._writes.append(write)
+
         put = partial(SimNode.put, key=write.key, value=b"v", level=Level(level), timeout_s=_TIMEOUT_S)
         try:
             await self._cluster.call(self._names[node], put)
@@ -209,6 +213,7 @@ class _Trial:
     async def _read(self, node: int) -> None:
         read = _Request(node, "quorum", self._newest_key, self._time.now)
         self._reads.append(read)
+
         get = partial(SimNode.get, key=read.key, level=Level.QUORUM, timeout_s=_TIMEOUT_S)
         with suppress(*ATTEMPT_ERRORS):
             answer = await self._cluster.call(self._names[node], get)
@@ -220,10 +225,11 @@ class _Trial:
     # -- checks
 
     def _check_level(self, level: str, last_fault_s: float) -> None:
-        writes = [each for each in self._writes if each.level == level and each.began_s > last_fault_s]
-        served_s = sorted(each.ended_s for each in writes if each.ended_s and each.outcome == "acknowledged")
+        writes = [write for write in self._writes if write.level == level and write.began_s > last_fault_s]
+        served_s = sorted(write.ended_s for write in writes if write.ended_s and write.outcome == "acknowledged")
         pause_s = max(later - earlier for earlier, later in pairwise([last_fault_s, *served_s, self._time.now]))
         self.result.pauses_s[level] = round(pause_s, 2)
+
         prediction = predict(self._combination, level)
         if prediction.served and not served_s:
             self.report(f"level {level} was not served")
@@ -239,19 +245,23 @@ class _Trial:
 
     def _check_readiness(self, node: int) -> None:
         """Compare what `node` says about itself with its last reads."""
-        now_s, reason = self._time.now, self._node(node).ready()
+        now_s = self._time.now
+        reason = self._node(node).ready()
         previously_not_ready_s = self._not_ready_s[node]
         if reason is not None:
             self._not_ready_s[node] = now_s
+
         # It may have been able to serve until just before the next read was sent, hence one round more.
         since_s = now_s - ADMIT_S - _ROUND_S
         if since_s < self._clients_began_s:
             return
-        reads = [each for each in self._reads if each.node == node and each.began_s >= since_s]
-        answered = [each for each in reads if each.outcome == "acknowledged"]
-        prompt = [each for each in answered if each.duration_s(now_s) <= _PROMPT_S]
+
+        reads = [read for read in self._reads if read.node == node and read.began_s >= since_s]
+        answered = [read for read in reads if read.outcome == "acknowledged"]
+        prompt = [read for read in answered if read.duration_s(now_s) <= _PROMPT_S]
         if self._not_ready_s[node] < since_s and not answered:
             self.report(f"{node_label(node)} is ready, but answers no read")
+
         # A fault may have struck since the last read, so the node must have said the same before that read.
         stays_not_ready = reason is not None and previously_not_ready_s >= reads[-1].began_s
         if stays_not_ready and prompt == reads and not self._has_overdue_disk(node):

@@ -45,7 +45,7 @@ class DiskLossResults:
         self._log = TrialLog(folder, {"disk_losses": _FILE_FORMAT_VERSION, **self._options}, self._load)
 
     def _load(self, lines: list[dict[str, Any]]) -> None:
-        self._by_id = {each.id: each for each in msgspec.convert(lines, list[Result])}
+        self._by_id = {result.id: result for result in msgspec.convert(lines, list[Result])}
 
     @property
     def remaining(self) -> list[DiskLoss]:
@@ -63,20 +63,20 @@ class DiskLossResults:
         except SetupFailed as error:
             self._setup_failures.append(str(error))
 
-    def _simulate(self, jobs: int, until: float, each: Callable[[], None]) -> None:
+    def _simulate(self, jobs: int, until: float, on_result: Callable[[], None]) -> None:
         run = partial(simulate_disk_loss, seed=self._seed)
         for result in map_simulations(run, self.remaining, jobs=jobs, batch_size=_BATCH_SIZE, mutant=self._mutant):
             self._add(result)
-            each()
+            on_result()
             if time.monotonic() >= until:
                 return
 
-    async def _run_real(self, until: float, each: Callable[[], None], progress: Callable[[str], None]) -> None:
+    async def _run_real(self, until: float, on_result: Callable[[], None], progress: Callable[[str], None]) -> None:
         for _, losses in groupby(self.remaining, key=lambda loss: (loss.n, loss.encrypted)):
             async with aclosing(run_on_real_cluster(list(losses), progress, self._mutant)) as results:
                 async for result in results:
                     self._add(result)
-                    each()
+                    on_result()
                     if time.monotonic() >= until:
                         return
 

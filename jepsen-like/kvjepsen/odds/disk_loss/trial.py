@@ -100,7 +100,7 @@ async def write_with_known_holders(cluster: RestartableCluster) -> list[Write]:
     for first in range(len(voters) - size + 1):
         write = await _write_on(cluster, voters[first : first + size], f"quorum/{first + 1}", "quorum")
         # Each of these nodes has received all earlier entries too.
-        writes = [each._replace(holders=each.holders | write.holders) for each in (*writes, write)]
+        writes = [earlier._replace(holders=earlier.holders | write.holders) for earlier in (*writes, write)]
 
     for name in cluster.names:
         writes.append(await _write_on(cluster, [name], f"one/{name}", "one"))
@@ -113,11 +113,11 @@ async def observe(cluster: TrialCluster, serving: Sequence[str], loss: DiskLoss,
         await _put(cluster, name, f"afterwards/{name}", "quorum")
         await _retry(partial(cluster.read, name, f"one/{name}"))  # waits for the handoff of its pending write
 
-    found = []
+    survivals = []
     for key, level, holders in writes:
         value = await _retry(partial(cluster.read, serving[0], key))
-        found.append(Survival(key, level, promised=not holders.issubset(loss.lost), observed=value == key.encode()))
-    return Result(loss.id, tuple(found))
+        survivals.append(Survival(key, level, promised=not holders.issubset(loss.lost), observed=value == key.encode()))
+    return Result(loss.id, tuple(survivals))
 
 
 async def _write_on(cluster: RestartableCluster, names: Sequence[str], key: str, level: str) -> Write:
