@@ -163,9 +163,8 @@ class RealCluster:
         return base64.b64decode(_require_ok(response).json()["value_base64"])
 
     async def receipt(self, name: str, receipt: str) -> str:
-        return str(
-            _require_ok(await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_TIMEOUT_S)).json()["state"]
-        )
+        response = await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_TIMEOUT_S)
+        return str(_require_ok(response).json()["state"])
 
     async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> HttpResponse:
         try:

@@ -19,7 +19,8 @@ def count_by_zone(observations: Sequence[Observation], layouts: Sequence[Layout]
     """The list `zone_counts` of odds.json: a row for each zone, with the trials in which exactly its nodes failed."""
     rows = []
     # Layouts that differ only in `zone_p` have the same counts.
-    for layout in {layout.zones: layout for layout in layouts if layout.zones}.values():
+    layout_by_zones = {layout.zones: layout for layout in layouts if layout.zones}
+    for layout in layout_by_zones.values():
         for zone in layout.nodes_by_zone():
             group = [
                 observation

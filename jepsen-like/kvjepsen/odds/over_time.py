@@ -129,7 +129,8 @@ async def _apply_changes(
 
 
 def _is_down(name: str, changes: Sequence[NodeChange]) -> bool:
-    return not [change.up for change in changes if change.node == name][-1]
+    own_changes = [change for change in changes if change.node == name]
+    return not own_changes[-1].up
 
 
 async def _probe_level(
@@ -195,6 +196,12 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
         *(line for level, result in levels.items() for line in _level_violations(level, result)),
     ]
 
+    if violations:
+        verdict = "refuted"
+    elif untried or not failures:
+        verdict = "incomplete"
+    else:
+        verdict = "confirmed"
     return {
         "n": failure_model.n,
         "mttf_s": failure_model.mttf_s,
@@ -208,7 +215,7 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
         "levels": levels,
         "wrong": violations,
         "untried": untried,
-        "verdict": "refuted" if violations else "incomplete" if untried or not failures else "confirmed",
+        "verdict": verdict,
     }
 
 
@@ -268,8 +275,9 @@ def _is_within(probe: Probe, outage: Outage) -> bool:
 def _longest_loss_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
     """Return the duration of the longest streak of probes that failed although enough nodes were alive."""
     lost = {probe.since_s for probe in up if not probe.served}
-    longest = run = 0
+    longest = 0
+    streak = 0
     for probe in probes:
-        run = run + 1 if probe.since_s in lost else 0
-        longest = max(longest, run)
+        streak = streak + 1 if probe.since_s in lost else 0
+        longest = max(longest, streak)
     return longest * probe_s

@@ -70,15 +70,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html | None]:
         yield tag("ul", *(tag("li", over_time_line(run)) for run in document["over_time"]))
 
     if document["subsets"]:
-        yield tag("h2", "The subsets")
-        yield tag("p", "What was served when these nodes had failed. What should have been served and was not, or the "
-                       "reverse, is marked.")  # fmt: skip
-        for n in sorted({row["n"] for row in document["subsets"]}):
-            of_n = [row for row in document["subsets"] if row["n"] == n]
-            wrong = sum(row["predicted"] != row["observed"] for row in of_n)
-            tried = f"{len(of_n) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
-            title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
-            yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
+        yield from _subsets_section(document["subsets"])
 
     yield tag("h2", "Run it again")
     yield markup.verbatim(document["command"])
@@ -132,6 +124,18 @@ def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
     for table in availability_tables(cells):
         yield tag("h3", table.title)
         yield markup.table(table.columns, _highlight_refuted(table.rows))
+
+
+def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
+    yield tag("h2", "The subsets")
+    yield tag("p", "What was served when these nodes had failed. What should have been served and was not, or the "
+                   "reverse, is marked.")  # fmt: skip
+    for n in sorted({row["n"] for row in subsets}):
+        rows = [row for row in subsets if row["n"] == n]
+        wrong = sum(row["predicted"] != row["observed"] for row in rows)
+        tried = f"{len(rows) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
+        title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
+        yield tag("details", tag("summary", title), _subset_table(rows), open="" if wrong else None)
 
 
 def _notes(document: dict[str, Any]) -> Iterator[Html | None]:

@@ -1,4 +1,4 @@
-"""Plans availability trials, with their expected results, and schedules of random node failures. Does no I/O."""
+"""Plans availability trials, with their expected results, and random node failures over time. Does no I/O."""
 
 import random
 from collections.abc import Sequence
@@ -114,14 +114,14 @@ def exhaustive_trials(n: int) -> list[Trial]:
 
     There are 2 (2^n - 1) of them.
     """
-    every = node_names(n)
-    return [
-        Trial(n, failed, inside)
-        for size in range(n + 1)
-        for failed in combinations(every, size)
-        for inside in (False, True)
-        if (failed if inside else size < n)
-    ]
+    trials = []
+    for size in range(n + 1):
+        for failed in combinations(node_names(n), size):
+            if size < n:
+                trials.append(Trial(n, failed, leader_failed=False))
+            if size > 0:
+                trials.append(Trial(n, failed, leader_failed=True))
+    return trials
 
 
 def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
@@ -154,11 +154,11 @@ def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, see
     return plan
 
 
-# Schedules in which each node fails and recovers after exponentially distributed times, and their outages. Pure.
+# Plans in which each node fails and recovers after exponentially distributed times, and their outages. Pure.
 #
-# A schedule starts in the steady state: each node is initially down with probability MTTR / (MTTF + MTTR), and since
+# Such a plan starts in the steady state: each node is initially down with probability MTTR / (MTTF + MTTR), and since
 # the distribution is memoryless, the first interval is like any other. So the shares and frequencies in
-# `kvstore.availability` are the expected values for every schedule, however short.
+# `kvstore.availability` are the expected values for every plan, however short.
 
 
 class FailureModel(NamedTuple):
@@ -194,7 +194,7 @@ class Outage(NamedTuple):
 
 
 def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
-    """Draw the times at which nodes fail and recover, in time order. The same model gives the same schedule."""
+    """Draw the times at which nodes fail and recover, in time order. The same model gives the same times."""
     changes = []
     for name in node_names(failure_model.n):
         rng = random.Random(f"lives {failure_model.seed} {failure_model.n} {name}")
@@ -203,9 +203,11 @@ def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
         if not up:
             changes.append(NodeChange(0.0, name, up=False))
 
-        while (
-            at_s := at_s + rng.expovariate(1 / (failure_model.mttf_s if up else failure_model.mttr_s))
-        ) < failure_model.seconds:
+        while True:
+            mean_s = failure_model.mttf_s if up else failure_model.mttr_s
+            at_s += rng.expovariate(1 / mean_s)
+            if at_s >= failure_model.seconds:
+                break
             up = not up
             changes.append(NodeChange(at_s, name, up))
     return sorted(changes)

@@ -66,15 +66,12 @@ def render_svg(document: dict[str, Any]) -> str:
     title_height = 22.0
     legend_height = 24.0
     row_height = HEIGHT + 22.0
-    panels = [
-        tag(
-            "g",
-            tag("text", _title(layout), x=_MARGIN_LEFT, y=-4.0, class_="title"),
-            draw_panel(layout, "quorum", layouts[layout]),
-            transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(title_height + at // _COLUMNS * row_height)})",
-        )
-        for at, layout in enumerate(layouts)
-    ]
+    panels = []
+    for index, (layout, layout_cells) in enumerate(layouts.items()):
+        row, column = divmod(index, _COLUMNS)
+        position = f"translate({coordinate(column * WIDTH)} {coordinate(title_height + row * row_height)})"
+        title = tag("text", _title(layout), x=_MARGIN_LEFT, y=-4.0, class_="title")
+        panels.append(tag("g", title, draw_panel(layout, "quorum", layout_cells), transform=position))
 
     # The legend needs the width of two panels.
     width = WIDTH * min(max(len(layouts), 2), _COLUMNS)
@@ -131,17 +128,9 @@ def draw_panel(layout: Layout, level: str, cells: Iterable[dict[str, Any]]) -> H
         parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
 
     for tick in _AXIS_TICKS:
-        parts.append(
-            tag(
-                "line",
-                x1=_x_coordinate(0),
-                x2=_x_coordinate(1),
-                y1=_y_coordinate(tick),
-                y2=_y_coordinate(tick),
-                class_="grid",
-            )
-        )
-        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y_coordinate(tick) + 3, class_="end"))
+        y = _y_coordinate(tick)
+        parts.append(tag("line", x1=_x_coordinate(0), x2=_x_coordinate(1), y1=y, y2=y, class_="grid"))
+        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=y + 3, class_="end"))
         parts.append(tag("text", f"{tick:g}", x=_x_coordinate(tick), y=HEIGHT - 22, class_="middle"))
     parts.append(tag("text", "chance that a node is down", x=_x_coordinate(0.5), y=HEIGHT - 8, class_="middle"))
 

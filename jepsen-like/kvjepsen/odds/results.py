@@ -133,7 +133,8 @@ class TrialLog:
         self, folder: Path | None, header: dict[str, Any], load: Callable[[list[dict[str, Any]]], None]
     ) -> None:
         """Pass the stored lines to `load`. Raises BadFolder if they have another header, or `load` rejects them."""
-        self._path = path = None if folder is None else folder / TRIALS_FILE
+        path = None if folder is None else folder / TRIALS_FILE
+        self._path = path
         if path is None:
             return
 
@@ -142,7 +143,7 @@ class TrialLog:
         complete_lines = data[: data.rfind(b"\n") + 1]
         if not complete_lines:
             first_line = json.dumps(header).encode() + b"\n"
-            if not first_line.startswith(data):
+            if not first_line.startswith(data):  # no header that was cut short, so it is a file of the user's
                 require_absent(path.parent, TRIALS_FILE)
             require_absent(path.parent, *_REPORT_FILES)
             path.write_bytes(first_line)

@@ -95,7 +95,7 @@ def _kind_lines(kinds: Sequence[dict[str, Any]]) -> Iterator[str]:
     for row in kinds:
         groups.setdefault((row["protocol"], row["verdict"]), []).append(row["kind"])
     for (protocol, verdict), names in groups.items():
-        why = ", since no minority of a new cluster failed" * (verdict == "inconclusive")
+        why = ", since no minority of a new cluster failed" if verdict == "inconclusive" else ""
         yield f"{protocol} at quorum ({', '.join(names)}): {verdict}{why}"
 
 
@@ -103,21 +103,24 @@ def over_time_rows(over_time: Sequence[dict[str, Any]]) -> list[list[str]]:
     """Return one row per run and level, matching OVER_TIME_COLUMNS: observed values next to expected ones."""
     return [
         [
-            str(each["n"]),
+            str(run["n"]),
             level,
-            *(_observed_and_expected(found["structural"][name], found["formula"][name], digits)
-              for name, digits in (("unavailability", 4), ("outages", 1), ("mean_s", 1))),
-            format_share(found["not_served"]),
-            format_share(found["failover_loss"]),
-            each["verdict"],
+            _observed_and_expected(result, "unavailability", digits=4),
+            _observed_and_expected(result, "outages", digits=1),
+            _observed_and_expected(result, "mean_s", digits=1),
+            format_share(result["not_served"]),
+            format_share(result["failover_loss"]),
+            run["verdict"],
         ]
-        for each in over_time
-        for level, found in each["levels"].items()
-    ]  # fmt: skip
+        for run in over_time
+        for level, result in run["levels"].items()
+    ]
 
 
-def _observed_and_expected(value: float | None, expected: float, digits: int) -> str:
-    return f"{'-' if value is None else f'{value:.{digits}f}'} ({expected:.{digits}f})"
+def _observed_and_expected(result: dict[str, Any], figure: str, digits: int) -> str:
+    observed = result["structural"][figure]
+    observed_text = "-" if observed is None else f"{observed:.{digits}f}"
+    return f"{observed_text} ({result['formula'][figure]:.{digits}f})"
 
 
 def over_time_line(each: dict[str, Any]) -> str:

@@ -340,6 +340,7 @@ async def wait_healthy(cluster: TrialCluster) -> str:
 
 
 async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
+    """Move leadership into or out of the nodes that will fail, as the trial says. Return the leader."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     wanted = [name for name in cluster.names if (name in trial.failed) == trial.leader_failed]
     while (leader := await wait_healthy(cluster)) not in wanted:

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple
 from kvjepsen.odds.cells import evaluate_cells
 from kvjepsen.odds.counts import contradicts, count_by_failures, count_by_zone
 from kvjepsen.odds.in_flight import total
-from kvjepsen.odds.plan import LEVELS, Layout, NodeFailure, Trial, exhaustive_trials
+from kvjepsen.odds.plan import LEVELS, Layout, NodeFailure, Trial, exhaustive_trials, is_available
 from kvjepsen.odds.results import Observation
 from kvstore.util.plurals import plural
 
@@ -75,9 +75,13 @@ def evaluate(
     violations = [f"{observation.trial.id}: {line}" for observation in observations for line in observation.wrong]
     violations += [f"over time, n={run['n']}: {line}" for run in over_time for line in run["wrong"]]
     verdicts = {row["verdict"] for row in (*cells, *kinds, *over_time)}
-    refuted = bool(mismatches or violations or problems) or "refuted" in verdicts
-    incomplete = bool(unreached or setup_failures) or "incomplete" in verdicts or not (observations or over_time)
-    verdict: Verdict = "refuted" if refuted else "incomplete" if incomplete else "confirmed"
+    verdict: Verdict
+    if mismatches or violations or problems or "refuted" in verdicts:
+        verdict = "refuted"
+    elif unreached or setup_failures or "incomplete" in verdicts or not (observations or over_time):
+        verdict = "incomplete"
+    else:
+        verdict = "confirmed"
 
     notes = [
         *problems,
@@ -116,7 +120,7 @@ def _subset_rows(observations: Sequence[Observation]) -> list[dict[str, Any]]:
             "failed": list(observation.trial.failed),
             "leader_failed": observation.trial.leader_failed,
             "level": level,
-            "predicted": observation.served(level) != observation.mismatch(level),
+            "predicted": is_available(level, observation.trial.n, len(observation.trial.failed)),
             "observed": observation.served(level),
         }
         for observation in observations
@@ -132,13 +136,25 @@ def _kind_rows(observations: Sequence[Observation], unreached: Sequence[Trial]) 
     for name in dict.fromkeys(name for observation in observations for name in observation.kinds):
         tried = [observation for observation in observations if name in observation.kinds]
         first_uses = sum(observation.new_cluster and observation.trial.fails_minority for observation in tried)
-        verdict = "incomplete" if unreached else "confirmed" if first_uses else "inconclusive"
+        if mismatches[name]:
+            verdict = "refuted"
+        elif unreached:
+            verdict = "incomplete"
+        else:
+            verdict = "confirmed" if first_uses else "inconclusive"
+
         protocol, _, kind = name.partition("/")
-        rows.append({
-            "protocol": protocol, "kind": kind, "trials": len(tried),
-            "successes": sum(observation.kinds[name] == "acknowledged" for observation in tried), "first_uses": first_uses,
-            "mismatches": mismatches[name], "verdict": "refuted" if mismatches[name] else verdict,
-        })  # fmt: skip
+        rows.append(
+            {
+                "protocol": protocol,
+                "kind": kind,
+                "trials": len(tried),
+                "successes": sum(observation.kinds[name] == "acknowledged" for observation in tried),
+                "first_uses": first_uses,
+                "mismatches": mismatches[name],
+                "verdict": verdict,
+            }
+        )
     return rows
 
 
@@ -147,8 +163,9 @@ def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
         trial = observation.trial
         when = f"when {len(trial.failed)} of {trial.n} fail"
         for level in filter(observation.mismatch, LEVELS):
+            must = "must not" if observation.served(level) else "must"
             yield (
-                f"MISMATCH {trial.id}: {level} must {'not ' * observation.served(level)}be served {when}, "
+                f"MISMATCH {trial.id}: {level} {must} be served {when}, "
                 f"and was {observation.outcomes[level]} (leader {observation.leader})"
             )
 
@@ -156,12 +173,12 @@ def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
         for kind in observation.mismatched_kinds():
             error = f" with {observation.errors[kind]}" if kind in observation.errors else ""
             by_result.setdefault(f"{observation.kinds[kind]}{error}", []).append(kind)
+
+        where = " on a new cluster" if observation.new_cluster else ""
+        must = "must" if trial.has_quorum else "must not"
         for result, kinds in by_result.items():
             were = "was" if len(kinds) == 1 else "were"
-            yield (
-                f"MISMATCH {trial.id}{' on a new cluster' * observation.new_cluster}: {', '.join(kinds)} must "
-                f"{'not ' * (not trial.has_quorum)}be served {when}, and {were} {result}"
-            )
+            yield f"MISMATCH {trial.id}{where}: {', '.join(kinds)} {must} be served {when}, and {were} {result}"
 
 
 def _gap_notes(

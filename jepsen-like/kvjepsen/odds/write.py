@@ -112,7 +112,12 @@ async def try_nodes(
 
     unknown = any(result.outcome == "unknown" for result in attempts)
     codes = [result.code for result in attempts if result.code not in (CONNECTION_REFUSED, NO_RESPONSE)]
-    code = statistics.mode(codes) if codes else NO_RESPONSE if unknown else CONNECTION_REFUSED
+    if codes:
+        code = statistics.mode(codes)
+    elif unknown:
+        code = NO_RESPONSE
+    else:
+        code = CONNECTION_REFUSED
     return Attempt("unknown" if unknown else "refused", code)
 
 

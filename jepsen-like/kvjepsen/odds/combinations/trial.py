@@ -84,6 +84,8 @@ def run_combination(combination: Combination, seed: int) -> Result:
 
 
 class _Trial:
+    """One combination on one cluster. Nodes are identified by their numbers in `plan`."""
+
     def __init__(self, cluster: SimCluster, combination: Combination) -> None:
         self._cluster = cluster
         self._time = cluster.time
@@ -108,7 +110,7 @@ class _Trial:
         self._cluster.start_all()
         await self._wait_until_all_serve()
         self.is_set_up = True
-        self._names.sort(key=lambda name: name != self._cluster.leader())
+        self._names.sort(key=lambda name: name != self._cluster.leader())  # the leader becomes node 0
         clients = self._cluster.tasks.start(self._run_clients())
 
         watch_s = WATCH_S if self._has_working_majority else SHORT_WATCH_S

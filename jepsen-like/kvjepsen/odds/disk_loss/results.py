@@ -53,7 +53,7 @@ class DiskLossResults:
         return [loss for loss in self._plan if loss.id not in self._by_id]
 
     def run(self, *, jobs: int, budget_s: float, each: Callable[[], None], progress: Callable[[str], None]) -> None:
-        """Run the remaining trials for at most `budget_s` real seconds. `each` follows each one."""
+        """Run the remaining trials for at most `budget_s` real seconds. Calls `each` after each trial."""
         until = time.monotonic() + budget_s
         try:
             if self._simulated:
