@@ -140,6 +140,7 @@ class Bystander:
             outcome = await self._send(request)
             if outcome.error is not None or outcome.took_s > _RECOVERED_FACTOR * took_s + _RECOVERED_EXTRA_S:
                 return str(outcome)
+
         try:
             buffered = await read_metric(self._target, "kv_buffer_bytes")
         except _FAILURES as error:

@@ -73,13 +73,15 @@ async def _read_watch_responses(stream: AsyncGenerator[Any, None], *, created: i
 async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key with many watches."""
     async with client_with_keys(target) as writer, _open_clients(target) as clients, AsyncExitStack() as stack:
-        each = watches // CLIENTS
-        streams = [await stack.enter_async_context(aclosing(_open_watches(client, [0] * each))) for client in clients]
-        await run_concurrently(_read_watch_responses(stream, created=each) for stream in streams)
+        per_client = watches // CLIENTS
+        streams = [
+            await stack.enter_async_context(aclosing(_open_watches(client, [0] * per_client))) for client in clients
+        ]
+        await run_concurrently(_read_watch_responses(stream, created=per_client) for stream in streams)
 
         async def run() -> None:
             await writer.put(key(0), random.randbytes(100_000))
-            await run_concurrently(_read_watch_responses(stream, events=each) for stream in streams)
+            await run_concurrently(_read_watch_responses(stream, events=per_client) for stream in streams)
 
         yield run
 
@@ -127,11 +129,13 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
 async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
     """Read key ranges at old revisions, after many keys have changed."""
     async with client_with_keys(target, CLIENTS) as writer, _open_clients(target) as clients:
-        then = await current_revision(writer) + 1
+        past_revision = await current_revision(writer) + 1
         await put_keys(writer, range(count))
 
         async def run() -> None:
-            requests = [rpc_pb2.RangeRequest(**_WHOLE_RANGE, revision=then - number % 2) for number in range(CLIENTS)]
+            requests = [
+                rpc_pb2.RangeRequest(**_WHOLE_RANGE, revision=past_revision - number % 2) for number in range(CLIENTS)
+            ]
             first, *_ = await run_concurrently(map(_call, clients, ["Range"] * CLIENTS, requests))
             expect_equal("records of the past", len(first.kvs), CLIENTS)
 
@@ -162,19 +166,22 @@ async def _prepare_leases(target: Target, count: int) -> AsyncIterator[Run]:
     async with client_with_keys(target), _open_clients(target) as clients:
         client = clients[0]
         leases = await run_in_batches(count, lambda _: _call(client, "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=600)))
-        large = leases[0].ID
+        large_lease_id = leases[0].ID
         await run_in_batches(
-            count, lambda n: _call(client, "Put", rpc_pb2.PutRequest(key=key(n).encode(), lease=large))
+            count, lambda n: _call(client, "Put", rpc_pb2.PutRequest(key=key(n).encode(), lease=large_lease_id))
         )
 
         async def run() -> None:
             listed = await _call_from_all_clients(clients, "LeaseLeases", rpc_pb2.LeaseLeasesRequest())
-            expect_equal("unlisted leases", {each.ID for each in leases} - {each.ID for each in listed.leases}, set())
-            lease = await _call_from_all_clients(
-                clients, "LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=large, keys=True)
+            expect_equal(
+                "unlisted leases", {lease.ID for lease in leases} - {lease.ID for lease in listed.leases}, set()
             )
-            expect_equal("keys of a lease", len(lease.keys), count)
-            await _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=large))
+
+            large_lease = await _call_from_all_clients(
+                clients, "LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=large_lease_id, keys=True)
+            )
+            expect_equal("keys of a lease", len(large_lease.keys), count)
+            await _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=large_lease_id))
 
         yield run
         await run_in_batches(

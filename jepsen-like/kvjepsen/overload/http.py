@@ -88,13 +88,17 @@ async def open_api(target: Target) -> AsyncIterator[_Api]:
 
 async def _read_events(watch: aiohttp.ClientResponse, kind: bytes, count: int) -> None:
     """Read a watch's response until `count` complete events of this kind have arrived, then close it."""
-    mark, seen, tail = b"event: %b\n" % kind, 0, b""
+    mark = b"event: %b\n" % kind
+    seen = 0
+    tail = b""
     async for chunk in watch.content.iter_any():
         data = tail + chunk
         seen += data.count(mark)
+        # A mark may be split between two chunks. The tail is too short to hold a whole one, so none counts twice.
         tail = data[1 - len(mark) :]
         if seen >= count and data.endswith(b"\n\n"):
             break
+
     watch.close()
     expect_equal("events of a watch", seen, count)
 
@@ -163,6 +167,7 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
             page = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
             records = (await api.from_all_clients("GET", page))["records"]
             expect_equal("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
+
             await run_concurrently(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
             for lines in await run_concurrently(
                 api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2)
@@ -180,6 +185,7 @@ async def _prepare_batch(target: Target, count: int) -> AsyncIterator[Run]:
         async def run() -> None:
             puts = [{"op": "put", "key": key(number), "value": "v" * 1_000} for number in range(count)]
             written = await api.json("POST", "/v1/batch", {"ops": puts})
+
             gets = [{"op": "get", "key": key(number)} for number in range(count)]
             read = await api.from_all_clients("POST", "/v1/batch", {"ops": gets})
             expect_equal("errors", [result for result in written["results"] + read["results"] if "code" in result], [])
@@ -226,16 +232,19 @@ async def _append_events(api: _Api, streams: list[str]) -> None:
 async def _prepare_stream(target: Target, count: int) -> AsyncIterator[Run]:
     """Read, consume and acknowledge as many events as one request allows. Then trim and remove the stream."""
     async with open_api(target) as api:
-        path, limit = f"/v1/streams/{_STREAM_KEY}", min(count, limits.EVENTS_AT_ONCE_MAX)
+        path = f"/v1/streams/{_STREAM_KEY}"
+        limit = min(count, limits.EVENTS_AT_ONCE_MAX)
         await _append_events(api, [_STREAM_KEY] * count)
         await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
 
         async def run() -> None:
             expect_equal("events", len((await api.from_all_clients("GET", f"{path}?limit={limit}"))["events"]), limit)
+
             consumer = {"group": "g", "consumer": "c", "limit": limit}
             events = (await api.json("POST", f"{path}/consume", consumer))["events"]
             await api.from_all_clients("GET", f"{path}/info")
             await api.read("POST", f"{path}/acknowledge", {"group": "g", "ids": [event["id"] for event in events]})
+
             await api.read("PUT", f"{path}/bounds", {"events": count // 2, "discard": True})
             await _append_events(api, [_STREAM_KEY])
             await api.read("DELETE", path)

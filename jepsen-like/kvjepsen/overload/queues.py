@@ -78,6 +78,7 @@ def _send_before_reading(target: Target, command: tuple[bytes, ...], count: int,
         if access.token is not None:
             client.sendall(hiredis.pack_command(("AUTH", access.token)))  # type: ignore[arg-type]
             expect_equal("AUTH", replies.readline(), b"+OK\r\n")
+
         client.sendall(hiredis.pack_command(command) * count)  # type: ignore[arg-type]
         for _ in range(count):
             expect_equal("a reply", replies.read(len(reply)), reply)
@@ -86,7 +87,8 @@ def _send_before_reading(target: Target, command: tuple[bytes, ...], count: int,
 @asynccontextmanager
 async def _long_pipeline(target: Target, count: int) -> AsyncIterator[Run]:
     """One client sends many commands before it reads the first reply."""
-    name, value = key(0).ljust(100, "k").encode(), b"v" * 200
+    name = key(0).ljust(100, "k").encode()
+    value = b"v" * 200
     async with client_with_keys(target) as client:
         await client.put(name, value)
         yield lambda: asyncio.to_thread(_send_before_reading, target, (b"GET", name), count, b"$200\r\n%b\r\n" % value)
@@ -95,7 +97,8 @@ async def _long_pipeline(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _message_burst(target: Target, count: int) -> AsyncIterator[Run]:
     """One client publishes small messages to many subscribers, as fast as it may."""
-    channel, message = b"overload", b"m" * 20
+    channel = b"overload"
+    message = b"m" * 20
     burst_bytes = _BURST_MESSAGES * len(hiredis.pack_command((b"message", channel, message)))  # type: ignore[arg-type]
     with connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: Subscriber.open(target, stack))
@@ -106,7 +109,7 @@ async def _message_burst(target: Target, count: int) -> AsyncIterator[Run]:
                 await pipeline(publisher, [(b"PUBLISH", channel, message)] * _BURST_PIPELINE_COMMANDS)
 
         async def run() -> None:
-            await run_concurrently([publish(), *(each.skip(burst_bytes) for each in subscribers)])
+            await run_concurrently([publish(), *(subscriber.skip(burst_bytes) for subscriber in subscribers)])
 
         yield run
 
@@ -147,6 +150,7 @@ async def _idle_connections(target: Target, count: int) -> AsyncIterator[Run]:
                         api = await pool.enter_async_context(open_api(target))
                         await api.read("GET", f"/v1/kv/{key(0)}", accept="*/*")
                 grown = await read_metric(target, "process_resident_memory_bytes") - before
+
             if grown > count * _IDLE_CONNECTION_BYTES_MAX + _OTHER_GROWTH_BYTES_MAX:
                 raise WrongReply(f"{count} idle connections have made the node grow by {grown:,.0f} bytes")
 

@@ -78,6 +78,7 @@ async def pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any
 
 def _expand_template(template: str, size: int, numbers: range | None = None) -> Command:
     part = max(1, min(size // 10, _POP_ELEMENTS_MAX))
+
     arguments: list[str] = []
     for word in template.format(all=size, half=size // 2, part=part, bound=f"m{part:07}").split():
         if "#" not in word:
@@ -124,8 +125,10 @@ def _collection_operation(
         async with empty_database(target) as writer:
             for template in fill:
                 for commands in _fill_pipelines(template, size):
-                    for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # batched, to share commits
-                        await pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
+                    for first in range(0, len(commands), _TRANSACTION_COMMANDS):  # batched, to share commits
+                        await pipeline(
+                            writer, [(b"MULTI",), *commands[first : first + _TRANSACTION_COMMANDS], (b"EXEC",)]
+                        )
 
             async def run() -> None:
                 with ExitStack() as stack:
@@ -258,6 +261,7 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
             expect_equal(
                 "replies to EXEC", len((await pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count
             )
+
             script = b"for n = 1, tonumber(ARGV[1]) do redis.call('HSET', KEYS[1], n, n) end return 1"
             (digest,) = await pipeline(client, [(b"SCRIPT", b"LOAD", script)])
             for call in ((b"EVAL", script), (b"EVALSHA", digest)):
@@ -390,6 +394,7 @@ class Subscriber:
         context = None if access.tls is None else access.tls.context()
         reader, writer = await asyncio.open_connection(*parsed(target.redis), ssl=context)
         stack.callback(writer.close)
+
         subscriber = cls(reader, writer)
         if access.token is not None:
             await subscriber.send((b"AUTH", access.token.encode()), 1)
@@ -448,6 +453,7 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
                 await subscriber.send(_expand_template("SUBSCRIBE c#", count), count)
                 await pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
                 await subscriber.send((b"UNSUBSCRIBE",), count)
+
                 await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), 1)
                 await pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
                 await subscriber.read(count)

@@ -171,7 +171,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Child]], class_: str = ""
 def verbatim(text: str) -> Html:
     """A block that shows `text` in full, with its line breaks. The caller bounds its length."""
     size = limits.REPORT_TEXT_CHARS_MAX  # longer text would be truncated, so each line is passed in pieces
-    lines = (join(line[at : at + size] for at in range(0, len(line), size)) for line in text.splitlines())
+    lines = (join(line[start : start + size] for start in range(0, len(line), size)) for line in text.splitlines())
     return tag("pre", tag("code", Html("\n".join(lines))), class_="command")
 
 
@@ -180,7 +180,7 @@ def paragraph(*text: Any) -> Html:
     return tag("p", join(*text))
 
 
-def _format_value(shown: Any, chars_max: int) -> str:
-    if shown is None:
+def _format_value(value: Any, chars_max: int) -> str:
+    if value is None:
         return "nothing"
-    return printable(shown if isinstance(shown, str) else repr(shown), chars_max)
+    return printable(value if isinstance(value, str) else repr(value), chars_max)

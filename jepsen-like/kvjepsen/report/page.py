@@ -46,8 +46,10 @@ def banner(verdict: RunVerdict, headline: str, title: str) -> Html:
 
 def findings_to_show(results: Results) -> list[tuple[Check, FindingRecord]]:
     """Return the findings to show in detail, in the order of their checks."""
-    every = [(check, finding) for check in results.checks if check.verdict == "invalid" for finding in check.findings]
-    return every[: limits.REPORT_WINDOWS_MAX]
+    findings = [
+        (check, finding) for check in results.checks if check.verdict == "invalid" for finding in check.findings
+    ]
+    return findings[: limits.REPORT_WINDOWS_MAX]
 
 
 def _headline(results: Results) -> str:
@@ -67,15 +69,16 @@ def _verdict_reasons(run: Run) -> Iterator[Html]:
     if results.problem is not None:
         yield tag("p", tag("strong", "The run was aborted: "), results.problem, class_="reason")
     for number, (check, finding) in enumerate(findings_to_show(results), 1):
-        where = tag("a", f"see finding {number}", href=f"#finding-{number}")
-        yield tag("p", tag("strong", f"{check.name}: "), finding.problem, " (", where, ")", class_="reason")
+        link = tag("a", f"see finding {number}", href=f"#finding-{number}")
+        yield tag("p", tag("strong", f"{check.name}: "), finding.problem, " (", link, ")", class_="reason")
     for reason in results.vacuous[: limits.REPORT_WINDOWS_MAX]:
         yield tag("p", tag("strong", "Vacuous: "), reason, class_="reason")
+
     undecided = [check.name for check in results.checks if check.verdict == "unknown"]
     if undecided:
         message = f"{markup.name_list(undecided)}. There was nothing to check, or the check exceeded its bounds."
         yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
-    if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
+    if untested := [*(skipped.fault for skipped in results.skipped), *results.not_reached]:
         yield tag("p", tag("strong", "Never injected: "), markup.name_list(untested), class_="reason")
     if run.history_error is not None:
         yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
@@ -100,10 +103,11 @@ def _summary_sentence(results: Results) -> str:
         if results.faults
         else "while no fault was injected"
     )
+
     counts = results.operations
-    done = counts.ok + counts.fail + counts.info
+    total = counts.ok + counts.fail + counts.info
     return (
-        f"A cluster of {plural(len(results.nodes), 'node')} received {plural(done, 'operation')} from "
+        f"A cluster of {plural(len(results.nodes), 'node')} received {plural(total, 'operation')} from "
         f"concurrent clients in {results.seconds:,.0f} seconds, {faults}. Every request and every "
         "response was recorded, and then checked against the store's guarantees."
     )
@@ -141,6 +145,7 @@ def draw_checks(run: Run) -> Html:
     checks = run.results.checks
     if not checks:
         return markup.note("Nothing was checked.")
+
     order = list(_CHECK_LABELS)
     shown = sorted(checks, key=lambda check: order.index(check.verdict))[: limits.REPORT_ROWS_MAX]
     rows = [
@@ -189,6 +194,7 @@ def _fault_table(run: Run) -> Html:
     faults = sorted(run.results.faults, key=lambda fault: fault.from_ns)
     if not faults:
         return markup.paragraph("No fault was injected.")
+
     kinds = Counter(fault.fault for fault in faults)
     summary = markup.name_list(f"{kind} ({times:,})" for kind, times in kinds.most_common())
     shown = faults[: limits.REPORT_ROWS_MAX]
@@ -221,10 +227,11 @@ def _fault_label(fault: FaultRecord) -> str:
 
 
 def _skipped_table(run: Run) -> Html:
-    skipped = [[each.fault, each.why] for each in run.results.skipped]
+    skipped = [[record.fault, record.why] for record in run.results.skipped]
     skipped += [[name, "the run ended before its turn"] for name in run.results.not_reached]
     if not skipped:
         return markup.paragraph("Every requested fault was injected.")
+
     shown = skipped[: limits.REPORT_ROWS_MAX]
     table = markup.table(["skipped", "why"], shown)
     return join(
@@ -239,8 +246,9 @@ def _capability_table(run: Run) -> Html | None:
     probed = run.results.capabilities[: limits.REPORT_ROWS_MAX]
     if not probed:
         return None
-    rows = [[each.name, "yes" if each.available else "no", each.why or "-"] for each in probed]
-    missing = sum(not each.available for each in probed)
+
+    rows = [[capability.name, "yes" if capability.available else "no", capability.why or "-"] for capability in probed]
+    missing = sum(not capability.available for capability in probed)
     summary = f"Capabilities of this machine: {len(probed) - missing} of {len(probed)}"
     return tag("details", tag("summary", summary), markup.table(["capability", "available", "why not"], rows))
 
@@ -258,8 +266,8 @@ def draw_outcomes(run: Run) -> Html:
 
 def _workload_table(run: Run) -> Html:
     totals = run.results.operations
-    kept = list(totals.by_workload.items())[: limits.REPORT_ROWS_MAX]
-    rows = [_outcome_row(workload, counts) for workload, counts in kept]
+    workloads = list(totals.by_workload.items())[: limits.REPORT_ROWS_MAX]
+    rows = [_outcome_row(workload, counts) for workload, counts in workloads]
     if len(rows) != 1:
         rows.append(_outcome_row("all", totals))
     head = ["workload", "succeeded", "refused", "unknown outcome"]
@@ -278,6 +286,7 @@ def _phase_table(run: Run) -> Html | None:
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
         rows.append([phase.name, markup.statistic(succeeded), *_latency_percentiles(started)])
+
     head = ["phase", "succeeded", "median latency", "99th percentile", "slowest"]
     return markup.table(head, rows, "figures") if rows else None
 
@@ -320,7 +329,8 @@ def draw_level_one(run: Run) -> Html:
     checks = [check for check in run.results.checks if check.check in _LEVEL_ONE_CHECKS][: limits.REPORT_ROWS_MAX]
     if not outcomes and not checks:
         return markup.note("No operation of this run used level ONE.")
-    written = markup.table(
+
+    writes_table = markup.table(
         ["writes at ONE", "how many"],
         [[text, f"{outcomes[outcome]:,}"] for outcome, text in _ONE_OUTCOME_LABELS.items()],
         "figures",
@@ -330,7 +340,7 @@ def draw_level_one(run: Run) -> Html:
             "A write at ONE is acknowledged by one disk and replicated later; a read at ONE is served from one node's "
             "local state. A superseded write or a slightly stale read violates no guarantee."
         ),
-        written if outcomes else None,
+        writes_table if outcomes else None,
         *(_counts_table(check) for check in checks),
     )
 
@@ -386,7 +396,7 @@ def document(title: str, *content: Child, style: str = "", script: str = "") -> 
 
 
 def _sections(run: Run) -> list[Html]:
-    broken = findings_to_show(run.results)
+    findings = findings_to_show(run.results)
     sections = [
         _section("timeline", "Timeline of the nodes and the faults", timeline.draw_tracks(run)),
         _section("promised", "Checks", draw_checks(run)),
@@ -403,13 +413,14 @@ def _sections(run: Run) -> list[Html]:
         _section("one", "Level ONE: late, superseded, stale", draw_level_one(run)),
         _section("again", "Run it again", *_replay_section(run)),
     ]
-    if broken:
-        shown = [
-            timeline.draw_timeline(run, check, finding, number) for number, (check, finding) in enumerate(broken, 1)
+
+    if findings:
+        timelines = [
+            timeline.draw_timeline(run, check, finding, number) for number, (check, finding) in enumerate(findings, 1)
         ]
         total = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
         sections.insert(
-            0, _section("broken", "Violations", *shown, markup.truncation_note(len(shown), total, "findings"))
+            0, _section("broken", "Violations", *timelines, markup.truncation_note(len(timelines), total, "findings"))
         )
     return sections
 

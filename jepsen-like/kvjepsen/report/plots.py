@@ -60,12 +60,13 @@ class TimeAxis(NamedTuple):
         """Draw grid lines from `top` to `bottom`, with time labels below."""
         whole_s = (self.end_ns - self.start_ns) / 1e9
         step = next((step for step in _TIME_AXIS_STEPS_S if whole_s / step <= _TICKS_MAX), whole_s / _TICKS_MAX)
-        drawn = []
+
+        shapes = []
         for count in range(int(whole_s / step) + 1):
             x = self.x(self.start_ns + round(count * step * 1e9))
-            drawn.append(tag("path", d=Html(f"M{x:.1f} {top:.1f}V{bottom:.1f}"), class_="grid"))
-            drawn.append(tag("text", _time_label(count * step, step), x=x, y=bottom + 15, class_="tick middle"))
-        return join(*drawn)
+            shapes.append(tag("path", d=Html(f"M{x:.1f} {top:.1f}V{bottom:.1f}"), class_="grid"))
+            shapes.append(tag("text", _time_label(count * step, step), x=x, y=bottom + 15, class_="tick middle"))
+        return join(*shapes)
 
 
 class ValueAxis(NamedTuple):
@@ -87,12 +88,12 @@ class ValueAxis(NamedTuple):
 
     def draw(self, ticks: list[tuple[float, str]]) -> Html:
         """Draw a grid line and a label for each tick."""
-        drawn = []
+        shapes = []
         for value, label in ticks:
             y = self.y(value)
-            drawn.append(tag("path", d=Html(f"M{PLOT_LEFT_X:.0f} {y:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid"))
-            drawn.append(tag("text", label, x=PLOT_LEFT_X - 8, y=y + 4, class_="tick end"))
-        return join(*drawn)
+            shapes.append(tag("path", d=Html(f"M{PLOT_LEFT_X:.0f} {y:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid"))
+            shapes.append(tag("text", label, x=PLOT_LEFT_X - 8, y=y + 4, class_="tick end"))
+        return join(*shapes)
 
 
 def round_up(value: float) -> float:
@@ -144,43 +145,53 @@ def draw_fault_strip(
     run: Run, x: Callable[[int], float], top: float, faults: Iterable[FaultRecord]
 ) -> tuple[Html, float]:
     """Draw a labelled bar for each fault, stacking those that overlap. Return the markup and its bottom y."""
-    lanes: list[float] = []
-    drawn: list[Html] = []
+    lane_ends: list[float] = []
+    shapes: list[Html] = []
     hidden = 0
     for fault in sorted(faults, key=lambda fault: fault.from_ns):
         left, right = _fault_x_range(run, fault, x)
         label = _fault_label(fault)
-        length = _CHAR_WIDTH * len(label) + 8
-        if right - left >= length:
-            placement, begins, ends = "inside", left, right
-        elif right + length < PLOT_RIGHT_X:
-            placement, begins, ends = "behind", left, right + length
+        label_width = _CHAR_WIDTH * len(label) + 8
+        if right - left >= label_width:
+            placement = "inside"
+            begins = left
+            ends = right
+        elif right + label_width < PLOT_RIGHT_X:
+            placement = "behind"
+            begins = left
+            ends = right + label_width
         else:
-            placement, begins, ends = "before", left - length, right
-        lane = next((lane for lane, until in enumerate(lanes) if until + 4 <= begins), len(lanes))
-        if lane >= _LANES_MAX or len(drawn) >= limits.REPORT_ROWS_MAX:
+            placement = "before"
+            begins = left - label_width
+            ends = right
+
+        # Use the first lane that is free by then, or add one.
+        lane = next((lane for lane, until in enumerate(lane_ends) if until + 4 <= begins), len(lane_ends))
+        if lane >= _LANES_MAX or len(shapes) >= limits.REPORT_ROWS_MAX:
             hidden += 1
             continue
-        lanes[lane : lane + 1] = [ends]
-        drawn.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
-    bottom = top + LANE_HEIGHT * len(lanes)
+        lane_ends[lane : lane + 1] = [ends]
+        shapes.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
+
+    bottom = top + LANE_HEIGHT * len(lane_ends)
     if hidden:
         text = f"and {plural(hidden, 'fault')} more; see the table of faults"
-        drawn.append(tag("text", text, x=PLOT_RIGHT_X, y=bottom + 12, class_="label end quiet"))
+        shapes.append(tag("text", text, x=PLOT_RIGHT_X, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
-    return join(*drawn), bottom
+    return join(*shapes), bottom
 
 
 def draw_phases(run: Run, x: Callable[[int], float], top: float) -> Html:
     """Draw the phases of the run as a labelled ruler."""
-    drawn = []
+    shapes = []
     for phase in run.results.phases[: limits.REPORT_ROWS_MAX]:
-        left, right = x(phase.from_ns), x(run.end_of(phase))
+        left = x(phase.from_ns)
+        right = x(run.end_of(phase))
         line = Html(f"M{left + 1:.1f} {top + 4:.1f}v-4H{right - 1:.1f}v4")
-        drawn.append(tag("path", d=line, class_="bracket"))
+        shapes.append(tag("path", d=line, class_="bracket"))
         if right - left > _CHAR_WIDTH * len(phase.name):
-            drawn.append(tag("text", phase.name, x=(left + right) / 2, y=top + 14, class_="label middle quiet"))
-    return join(*drawn)
+            shapes.append(tag("text", phase.name, x=(left + right) / 2, y=top + 14, class_="label middle quiet"))
+    return join(*shapes)
 
 
 def _fault_x_range(run: Run, fault: FaultRecord, x: Callable[[int], float]) -> tuple[float, float]:
@@ -204,13 +215,13 @@ def _fault_label(fault: FaultRecord) -> str:
 
 def _fault_bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
     left, right = extent
-    seen = "; ".join(fault.effects) or "no observed effect"
-    at = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
+    effects = "; ".join(fault.effects) or "no observed effect"
+    label_x = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
     return tag(
         "g",
-        tag("title", f"{fault.title or fault.fault} {', '.join(fault.nodes)}: {seen}"),
+        tag("title", f"{fault.title or fault.fault} {', '.join(fault.nodes)}: {effects}"),
         tag("rect", x=left, y=y + 1, width=right - left, height=14.0, rx=2.0, class_="fault"),
-        tag("text", label, x=at, y=y + 12, class_=f"label {placement}"),
+        tag("text", label, x=label_x, y=y + 12, class_=f"label {placement}"),
     )
 
 
@@ -239,18 +250,21 @@ class Point(NamedTuple):
 
 def draw_latency(run: Run) -> Html:
     """Render the latency scatter plot, with labelled bars for the faults above it."""
-    timed = [(op, latency_ms(op)) for op in run.history.operations]
-    known = [(op, latency) for op, latency in timed if latency is not None]
-    if not known:
+    latencies = [(op, latency_ms(op)) for op in run.history.operations]
+    answered = [(op, latency) for op, latency in latencies if latency is not None]
+    if not answered:
         return markup.note("No operation was answered, so there is no latency to draw.")
+
     axis = TimeAxis.for_run(run)
     faults, top = draw_fault_strip(run, axis.x, _LATENCY_TOP, run.results.faults)
     top += 8
-    scale = _latency_axis([latency for _, latency in known], top)
+    scale = _latency_axis([latency for _, latency in answered], top)
+
     marks: dict[Outcome, list[Point]] = {outcome: [] for outcome in OUTCOMES}
-    for op, latency in known:
+    for op, latency in answered:
         marks[op.outcome].append(Point(axis.x(op.t_ns or 0), scale.y(latency)))
-    drawn, shown = _downsample(marks)
+    sampled_marks, mark_count = _downsample(marks)
+
     svg = svg_figure(
         "Latency of each operation over time, logarithmic",
         scale.bottom + 44,
@@ -260,13 +274,14 @@ def draw_latency(run: Run) -> Html:
             [(ms, markup.format_milliseconds(ms)) for ms in _LATENCY_AXIS_TICKS_MS if scale.low <= ms <= scale.high]
         ),
         axis.draw(top, scale.bottom),
-        *(_outcome_marks(outcome, points) for outcome, points in drawn.items()),
+        *(_outcome_marks(outcome, points) for outcome, points in sampled_marks.items()),
         draw_phases(run, axis.x, scale.bottom + 22),
         timed=axis,
     )
-    unanswered = len(timed) - len(known)
-    last = sum(op.client == FINAL for op, _ in known)
-    return join(svg, legend(), _latency_caption(shown, len(known), last, unanswered))
+
+    unanswered = len(latencies) - len(answered)
+    final_reads = sum(op.client == FINAL for op, _ in answered)
+    return join(svg, legend(), _latency_caption(mark_count, len(answered), final_reads, unanswered))
 
 
 def latency_ms(op: Operation) -> float | None:
@@ -300,16 +315,19 @@ def _downsample(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[P
 
     Overlapping marks are merged. If that is not enough, only every n-th is kept, and rare outcomes are thinned last.
     """
-    kept: dict[Outcome, list[Point]] = {}
+    sampled: dict[Outcome, list[Point]] = {}
     room = limits.REPORT_POINTS_MAX
     distinct = {outcome: _merge_overlapping(points) for outcome, points in marks.items()}
-    for left, outcome in zip((3, 2, 1), sorted(distinct, key=lambda outcome: len(distinct[outcome])), strict=True):
+    for outcomes_left, outcome in zip(
+        (3, 2, 1), sorted(distinct, key=lambda outcome: len(distinct[outcome])), strict=True
+    ):
         points = distinct[outcome]
-        step = -(-len(points) // max(1, room // left))
-        kept[outcome] = points[:: max(1, step)]
-        room -= len(kept[outcome])
+        step = -(-len(points) // max(1, room // outcomes_left))
+        sampled[outcome] = points[:: max(1, step)]
+        room -= len(sampled[outcome])
+
     # Frequent outcomes are drawn first, so that they do not cover the rare ones.
-    return {outcome: kept[outcome] for outcome in OUTCOMES}, sum(map(len, kept.values()))
+    return {outcome: sampled[outcome] for outcome in OUTCOMES}, sum(map(len, sampled.values()))
 
 
 def _merge_overlapping(points: Iterable[Point]) -> list[Point]:
@@ -322,17 +340,21 @@ def _outcome_marks(outcome: Outcome, points: Sequence[Point]) -> Html:
     return tag("path", d=Html("".join(f"M{x:.1f} {y:.1f}{shape}" for x, y in points)), class_=f"mark {outcome}")
 
 
-def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> Html:
-    operations_text = plural(answered, "answered operation") + (f" ({last:,} of them final reads)" if last else "")
-    drawn = (
+def _latency_caption(shown: int, answered: int, final_reads: int, unanswered: int) -> Html:
+    operations_text = plural(answered, "answered operation") + (
+        f" ({final_reads:,} of them final reads)" if final_reads else ""
+    )
+    drawn_text = (
         f"All {operations_text} are drawn."
         if shown == answered
         else f"{shown:,} marks stand for {operations_text}: those that would cover each "
         "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
         "picture has the true shares."
     )
-    never = f" {plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
-    return markup.note(drawn, never, " Grey: at least one fault was active.")
+    unanswered_text = (
+        f" {plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
+    )
+    return markup.note(drawn_text, unanswered_text, " Grey: at least one fault was active.")
 
 
 # The throughput plot: responses per second, stacked by outcome.
@@ -348,13 +370,16 @@ def draw_throughput(run: Run) -> Html:
     buckets = _count_per_bucket(run, axis, width_s)
     rates = {outcome: [number / width_s for number in buckets[outcome]] for outcome in OUTCOMES}
     totals = [sum(column) for column in zip(*rates.values(), strict=True)]
+
     high = round_up(max(totals, default=0))
     scale = ValueAxis(0, high, _THROUGHPUT_TOP, _THROUGHPUT_BOTTOM)
-    layers, below = [], [0.0] * len(totals)
+    layers = []
+    below = [0.0] * len(totals)
     for outcome, rate in rates.items():
-        above = [low + more for low, more in zip(below, rate, strict=True)]
+        above = [low + height for low, height in zip(below, rate, strict=True)]
         layers.append(_stacked_area(axis, scale, width_s, below, above, outcome))
         below = above
+
     svg = svg_figure(
         "Operations answered in each second, stacked by outcome",
         _THROUGHPUT_BOTTOM + 44,
@@ -387,6 +412,7 @@ def _stacked_area(
 ) -> Html | None:
     if list(below) == list(above):
         return None
+
     edges = [axis.x(axis.start_ns + round(at * width_s * 1e9)) for at in range(len(above) + 1)]
     upper_edge = "".join(f"L{edges[at]:.1f} {scale.y(v):.1f}H{edges[at + 1]:.1f}" for at, v in enumerate(above))
     lower_edge = "".join(

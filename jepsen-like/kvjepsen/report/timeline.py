@@ -45,17 +45,19 @@ def select_window(run: Run, finding: FindingRecord) -> Window:
     numbers = set(finding.ops)
     witness = [run.by_line[i] for i in sorted(numbers) if i in run.by_line]
     observations = [observation for observation in run.history.observations if observation.i in numbers]
-    kept = _first_and_last(witness, limits.REPORT_WINDOW_OPS_MAX)
+    drawn_witness = _first_and_last(witness, limits.REPORT_WINDOW_OPS_MAX)
     if not witness:
         return Window([], [], observations[: limits.REPORT_WINDOW_OPS_MAX], 0)
+
     keys = {op.key for op in witness}
     low, high = _time_span(witness)
     near = [op for op in run.history.operations if op.key in keys and op.i not in numbers and _overlaps(op, low, high)]
-    room = limits.REPORT_WINDOW_OPS_MAX - len(kept)
-    anchors = sorted(i for op in kept for i in (op.i, op.answered))
+
+    room = limits.REPORT_WINDOW_OPS_MAX - len(drawn_witness)
+    anchors = sorted(i for op in drawn_witness for i in (op.i, op.answered))
     nearest = sorted(near, key=lambda op: _distance(op, anchors))[: max(0, room)]
-    hidden = len(witness) - len(kept) + len(near) - len(nearest)
-    return Window(kept, nearest, observations[: limits.REPORT_WINDOW_OPS_MAX], hidden)
+    hidden = len(witness) - len(drawn_witness) + len(near) - len(nearest)
+    return Window(drawn_witness, nearest, observations[: limits.REPORT_WINDOW_OPS_MAX], hidden)
 
 
 class CompressedTimeAxis:
@@ -68,26 +70,29 @@ class CompressedTimeAxis:
         self._moments = sorted(set(moments))
         widths = [0.0]
         for before, after in zip(self._moments, self._moments[1:], strict=False):
+            # The distance between two moments grows with the logarithm of the time between them.
             widths.append(widths[-1] + 1 + math.log10(1 + (after - before) / 1e5))
         unit = (right - left) / (widths[-1] or 1.0)
         self._xs = [left + unit * width for width in widths]
 
     def x(self, t_ns: int) -> float:
         """Return the x coordinate of a time, interpolating between the given moments and clamping at the edges."""
-        at = bisect.bisect_left(self._moments, t_ns)
-        if at == 0 or at == len(self._moments):
-            return self._xs[min(at, len(self._moments) - 1)]
-        before, after = self._moments[at - 1], self._moments[at]
+        index = bisect.bisect_left(self._moments, t_ns)
+        if index == 0 or index == len(self._moments):
+            return self._xs[min(index, len(self._moments) - 1)]
+
+        before = self._moments[index - 1]
+        after = self._moments[index]
         share = (t_ns - before) / (after - before)
-        return self._xs[at - 1] + share * (self._xs[at] - self._xs[at - 1])
+        return self._xs[index - 1] + share * (self._xs[index] - self._xs[index - 1])
 
     def ticks(self, apart: float) -> list[int]:
         """Return moments to label, at least `apart` pixels from each other."""
-        kept: list[int] = []
+        ticks: list[int] = []
         for moment, x in zip(self._moments, self._xs, strict=True):
-            if not kept or x - self.x(kept[-1]) >= apart:
-                kept.append(moment)
-        return kept
+            if not ticks or x - self.x(ticks[-1]) >= apart:
+                ticks.append(moment)
+        return ticks
 
 
 def operation_times(operations: Iterable[Operation]) -> list[int]:
@@ -97,9 +102,10 @@ def operation_times(operations: Iterable[Operation]) -> list[int]:
 
 def _time_span(operations: Iterable[Operation]) -> tuple[int, int]:
     all_moments = operation_times(operations) or [0]
-    low, high = min(all_moments), max(all_moments)
-    around = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (high - low)))
-    return low - around, high + around
+    low = min(all_moments)
+    high = max(all_moments)
+    margin = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (high - low)))
+    return low - margin, high + margin
 
 
 def _overlaps(op: Operation, low: int, high: int) -> bool:
@@ -109,8 +115,8 @@ def _overlaps(op: Operation, low: int, high: int) -> bool:
 
 def _distance(op: Operation, anchors: Sequence[int]) -> int:
     """Return the number of events between the operation's invocation and the nearest event of the witness."""
-    at = bisect.bisect_left(anchors, op.i)
-    return min(abs(op.i - anchor) for anchor in anchors[max(0, at - 1) : at + 1])
+    index = bisect.bisect_left(anchors, op.i)
+    return min(abs(op.i - anchor) for anchor in anchors[max(0, index - 1) : index + 1])
 
 
 def _first_and_last(operations: Sequence[Operation], most: int) -> list[Operation]:
@@ -147,16 +153,16 @@ class BarLayout(NamedTuple):
 
 def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -> Html:
     """Render one finding: its description, timeline and table."""
-    seen = select_window(run, finding)
+    window = select_window(run, finding)
     parts = [
         tag("h3", f"{number}. {finding.problem}"),
         markup.paragraph(f"{check.name}: {finding.kind}", f", {markup.key_name(finding.key)}" if finding.key else None),
     ]
-    if seen.operations:
-        parts += [_draw_window(run, seen), _caption(seen), _witness_table(run, seen.witness)]
-    if seen.observations:
-        parts.append(_observations(run, seen))
-    if not seen.operations and not seen.observations:
+    if window.operations:
+        parts += [_draw_window(run, window), _caption(window), _witness_table(run, window.witness)]
+    if window.observations:
+        parts.append(_observations(run, window))
+    if not window.operations and not window.observations:
         parts.append(markup.note("No single operation in the history is a witness."))
     return tag("section", *parts, class_="finding", id=f"finding-{number}")
 
@@ -164,26 +170,29 @@ def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -
 def _draw_window(run: Run, window: Window) -> Html:
     all_moments = operation_times(window.operations)
     # Leave room at both ends: an operation with unknown outcome extends past the last response.
-    low, high = min(all_moments), max(all_moments)
+    low = min(all_moments)
+    high = max(all_moments)
     scale = CompressedTimeAxis([*all_moments, low - 1_000_000, high + 1_000_000], _TIMELINE_LEFT_X)
     faults = [fault for fault in run.results.faults if fault.from_ns <= high and run.end_of(fault) >= low]
     strip, y = plots.draw_fault_strip(run, scale.x, _LANES_TOP, faults)
+
     witness = {op.i for op in window.witness}
-    drawn: list[Html] = []
+    shapes: list[Html] = []
     for key in dict.fromkeys(op.key for op in window.operations):
         y += 22
-        drawn.append(tag("text", markup.key_name(key), x=4.0, y=y - 4, class_="label strong"))
+        shapes.append(tag("text", markup.key_name(key), x=4.0, y=y - 4, class_="label strong"))
         of_key = [op for op in window.operations if op.key == key]
         for client in _clients(of_key, witness):
             lane, y = _client_lane(client, [op for op in of_key if op.session == client], scale, y + 3, witness)
-            drawn.append(lane)
+            shapes.append(lane)
+
     return svg_figure(
         f"Operations on {', '.join(markup.key_name(op.key) for op in window.witness[:1])} by client over time",
         y + 30,
         plots.shade_faults(run, scale.x, _LANES_TOP, y) if faults else None,
         _time_axis_ticks(run, scale, y),
         strip,
-        *drawn,
+        *shapes,
     )
 
 
@@ -197,15 +206,16 @@ def _client_lane(
     client: int | str, operations: Sequence[Operation], scale: CompressedTimeAxis, top: float, witness: set[int]
 ) -> tuple[Html, float]:
     """Draw one client's operations, using extra rows where labels would overlap."""
-    rows: list[float] = []
+    row_ends: list[float] = []
     line = tag("path", d=Html(f"M4 {top:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid")
-    drawn = [line, tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + 14, class_="label end")]
+    shapes = [line, tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + 14, class_="label end")]
     for op in operations:
         layout = _lay_out_bar(op, scale)
-        row = next((row for row, until in enumerate(rows) if until + 6 <= layout.begins), len(rows))
-        rows[row : row + 1] = [layout.ends]
-        drawn.append(_operation_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
-    return join(*drawn), top + 4 + _ROW_HEIGHT * len(rows)
+        # Use the first row that is free by then, or add one.
+        row = next((row for row, until in enumerate(row_ends) if until + 6 <= layout.begins), len(row_ends))
+        row_ends[row : row + 1] = [layout.ends]
+        shapes.append(_operation_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
+    return join(*shapes), top + 4 + _ROW_HEIGHT * len(row_ends)
 
 
 def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
@@ -222,12 +232,14 @@ def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
 
 
 def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
-    op, middle = layout.op, y + _ROW_HEIGHT / 2
+    op = layout.op
+    middle = y + _ROW_HEIGHT / 2
     tail = None
     if op.outcome == "info":
         # It may take effect at any later time, so its line extends to the right edge.
         line = Html(f"M{layout.right:.1f} {middle:.1f}H{PLOT_RIGHT_X:.0f}")
         tail = tag("path", d=line, class_="tail info")
+
     anchor = layout.left - 4 if layout.before else layout.right + 4
     return tag(
         "g",
@@ -248,13 +260,13 @@ def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
 
 
 def _time_axis_ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
-    drawn = []
+    shapes = []
     for moment in scale.ticks(apart=78):
         x = scale.x(moment)
-        drawn.append(tag("path", d=Html(f"M{x:.1f} {_LANES_TOP:.1f}V{bottom:.1f}"), class_="grid"))
+        shapes.append(tag("path", d=Html(f"M{x:.1f} {_LANES_TOP:.1f}V{bottom:.1f}"), class_="grid"))
         place = "middle" if x < PLOT_RIGHT_X - 30 else "end"
-        drawn.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
-    return join(*drawn)
+        shapes.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
+    return join(*shapes)
 
 
 def _caption(window: Window) -> Html:
@@ -280,8 +292,13 @@ def _witness_table(run: Run, witness: Sequence[Operation]) -> Html:
 
 def _observations(run: Run, window: Window) -> Html:
     rows = [
-        [str(each.i), each.node, _precise_time(run, each.t_ns), ", ".join(f"{k} {v}" for k, v in each.view.items())]
-        for each in window.observations
+        [
+            str(observation.i),
+            observation.node,
+            _precise_time(run, observation.t_ns),
+            ", ".join(f"{name} {value}" for name, value in observation.view.items()),
+        ]
+        for observation in window.observations
     ]
     return markup.table(["line", "node", "at", "reported state"], rows)
 
@@ -326,28 +343,31 @@ def draw_tracks(run: Run) -> Html:
     observations = run.history.observations
     if not observations:
         return markup.note("The nodes were not observed in this run.")
+
     axis = TimeAxis.for_run(run)
     by_node = _segments_by_node(run, observations)
-    drawn = [
+    shapes = [
         _labelled_lane("leader", _leader_segments(run, observations), axis, _MARGIN_TOP, "leading"),
         _labelled_lane("term", _term_segments(run, observations), axis, _MARGIN_TOP + _LANE_HEIGHT, "term"),
     ]
     top = _MARGIN_TOP + 2 * _LANE_HEIGHT + 6
     for node, segments in by_node.items():
-        drawn += [_node_lane(node, segments, axis, top), _fault_markers(run, node, axis, top)]
+        shapes += [_node_lane(node, segments, axis, top), _fault_markers(run, node, axis, top)]
         top += _LANE_HEIGHT
+
     svg = svg_figure(
         "Leader, term and state of each node over time",
         top + 44,
         plots.shade_faults(run, axis.x, _MARGIN_TOP, top),
         axis.draw(_MARGIN_TOP, top),
-        *drawn,
+        *shapes,
         plots.draw_phases(run, axis.x, top + 22),
         timed=axis,
     )
-    meaning = [tag("span", _legend_swatch(state), text) for state, text in STATES.items()]
+
+    legend = [tag("span", _legend_swatch(state), text) for state, text in STATES.items()]
     aimed = tag("span", _legend_swatch("aimed"), "a fault aimed at this node")
-    return join(svg, tag("p", *meaning, aimed, class_="legend"))
+    return join(svg, tag("p", *legend, aimed, class_="legend"))
 
 
 def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
@@ -356,8 +376,8 @@ def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str
     for observation in observations:
         if "role" in observation.view and observation.t_ns is not None:
             observed.setdefault(observation.node, []).append(observation)
-    kept = list(observed)[: limits.REPORT_NODES_MAX]
-    return {node: _state_segments(observed[node], run.end_ns) for node in kept}
+    nodes = list(observed)[: limits.REPORT_NODES_MAX]
+    return {node: _state_segments(observed[node], run.end_ns) for node in nodes}
 
 
 def _state_segments(observed: Sequence[Observation], end_ns: int) -> list[Segment]:
@@ -377,7 +397,8 @@ def _leader_segments(run: Run, observations: Iterable[Observation]) -> list[Segm
     leading: dict[str, int] = {}
     changes: list[tuple[int, str]] = []
     for observation in observations:
-        role, term = observation.view.get("role", ""), observation.view.get("term")
+        role = observation.view.get("role", "")
+        term = observation.view.get("term")
         if role == "leader" and isinstance(term, int):
             leading[observation.node] = term
         elif role != "":
@@ -407,14 +428,16 @@ def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segmen
 
 def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
     """Draw a lane of segments, each labelled with its state if the label fits."""
-    drawn = [_lane_name(name, top)]
-    last = PLOT_LEFT_X - 1
+    shapes = [_lane_name(name, top)]
+    drawn_until = PLOT_LEFT_X - 1
     for segment in segments:
-        left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
-        if right - last < _TRACK_WIDTH_MIN:
+        left = axis.x(segment.from_ns)
+        right = axis.x(segment.to_ns)
+        if right - drawn_until < _TRACK_WIDTH_MIN:
             continue  # too narrow to see, and thousands of these would bloat the page
-        last = right
-        drawn.append(
+        drawn_until = right
+
+        shapes.append(
             tag(
                 "g",
                 tag("title", f"{name} {segment.state}, {markup.format_seconds(segment.from_ns - axis.start_ns)}"),
@@ -429,7 +452,7 @@ def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: 
                 _label_if_fits(segment.state, left, right, top + 11),
             )
         )
-    return join(*drawn)
+    return join(*shapes)
 
 
 def _label_if_fits(text: str, left: float, right: float, y: float) -> Html | None:
@@ -444,25 +467,27 @@ def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: floa
     """
     y = top + _BAR_HEIGHT / 2
     paths: dict[str, list[str]] = defaultdict(list)
-    last: dict[str, float] = {}
+    drawn_until: dict[str, float] = {}
     for segment in segments:
-        left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
-        if right - last.get(segment.state, 0.0) < _TRACK_WIDTH_MIN:
+        left = axis.x(segment.from_ns)
+        right = axis.x(segment.to_ns)
+        if right - drawn_until.get(segment.state, 0.0) < _TRACK_WIDTH_MIN:
             continue
-        last[segment.state] = right
+        drawn_until[segment.state] = right
         paths[segment.state].append(f"M{left:.1f} {y:.1f}H{max(right, left + _TRACK_WIDTH_MIN):.1f}")
+
     lanes = [tag("path", d=Html("".join(paths[state])), class_=f"state {state}") for state in STATES if state in paths]
     return join(_lane_name(node, top), *lanes)
 
 
 def _fault_markers(run: Run, node: str, axis: TimeAxis, top: float) -> Html:
     y = top + _BAR_HEIGHT + 2.5
-    drawn = []
+    shapes = []
     for fault in [fault for fault in run.results.faults if node in fault.nodes][: limits.REPORT_ROWS_MAX]:
         left = axis.x(fault.from_ns)
         line = Html(f"M{left:.1f} {y:.1f}H{max(left + 2, axis.x(run.end_of(fault))):.1f}")
-        drawn.append(tag("path", tag("title", fault.title or fault.fault), d=line, class_="state aimed"))
-    return join(*drawn)
+        shapes.append(tag("path", tag("title", fault.title or fault.fault), d=line, class_="state aimed"))
+    return join(*shapes)
 
 
 def _lane_name(name: str, top: float) -> Html:
