@@ -113,11 +113,9 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
     async with client_with_keys(target, count), _open_clients(target) as clients:
 
         async def run() -> None:
-            expect_equal(
-                "records",
-                len((await _call_from_all_clients(clients[:4], "Range", rpc_pb2.RangeRequest(**_WHOLE_RANGE))).kvs),
-                count,
-            )
+            response = await _call_from_all_clients(clients[:4], "Range", rpc_pb2.RangeRequest(**_WHOLE_RANGE))
+            expect_equal("records", len(response.kvs), count)
+
             for limit in (0, count // 3):
                 request = rpc_pb2.RangeRequest(**_WHOLE_RANGE, sort_target="MOD", sort_order="DESCEND", limit=limit)
                 expect_equal("sorted records", len((await _call(clients[0], "Range", request)).kvs), limit or count)
@@ -149,11 +147,9 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 
         async def run() -> None:
             read = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(**_WHOLE_RANGE))])
-            expect_equal(
-                "records",
-                len((await _call_from_all_clients(clients, "Txn", read)).responses[0].response_range.kvs),
-                count,
-            )
+            result = await _call_from_all_clients(clients, "Txn", read)
+            expect_equal("records", len(result.responses[0].response_range.kvs), count)
+
             deleted = await _call(clients[0], "DeleteRange", rpc_pb2.DeleteRangeRequest(**_WHOLE_RANGE, prev_kv=True))
             expect_equal("deleted records", len(deleted.prev_kvs), count)
 

@@ -42,7 +42,10 @@ class _Api:
 
     async def open(self, method: str, path: str, body: Any = None, accept: str = JSON) -> aiohttp.ClientResponse:
         """Send a request, and return the response without reading its body. Raises WrongReply for an error status."""
-        path += f"{'&' if '?' in path else '?'}timeout_ms={TIMEOUT_S * 1000:.0f}" if path.startswith("/v1/") else ""
+        if path.startswith("/v1/"):
+            separator = "&" if "?" in path else "?"
+            path += f"{separator}timeout_ms={TIMEOUT_S * 1000:.0f}"
+
         response = await self._session.request(method, path, json=body, headers={"Accept": accept})
         if not response.ok:
             cause = from_problem(await response.json()) if response.content_type == "application/problem+json" else None
@@ -59,7 +62,8 @@ class _Api:
 
     async def from_all_clients(self, method: str, path: str, body: Any = None) -> Any:
         """Sends the request from several clients at once. Returns one of the JSON responses."""
-        return json.loads((await run_concurrently(self.read(method, path, body) for _ in range(CLIENTS)))[0])
+        bodies = await run_concurrently(self.read(method, path, body) for _ in range(CLIENTS))
+        return json.loads(bodies[0])
 
     async def get_without_timeout(self, path: str) -> None:
         """Send a GET request to a route that has no timeout parameter."""
@@ -169,9 +173,8 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
             expect_equal("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
 
             await run_concurrently(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
-            for lines in await run_concurrently(
-                api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2)
-            ):
+            streamed = (api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2))
+            for lines in await run_concurrently(streamed):
                 expect_equal("lines of a range", lines.count(b"\n"), count)
 
         yield run
@@ -293,9 +296,8 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
         await api.read("POST", "/v1/batch", {"ops": puts})
 
         async def run() -> None:
-            expect_equal(
-                "keys of a lease", len((await api.from_all_clients("GET", f"/v1/leases/{lease}"))["keys"]), count
-            )
+            description = await api.from_all_clients("GET", f"/v1/leases/{lease}")
+            expect_equal("keys of a lease", len(description["keys"]), count)
             expect_equal("deleted keys", (await api.json("DELETE", f"/v1/leases/{lease}"))["deleted"], count)
 
         yield run

@@ -40,6 +40,7 @@ _OTHER_GROWTH_BYTES_MAX: Final = 32 << 20  # the node has other clients, and its
 @asynccontextmanager
 async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
     """While `count` clients keep the node busy, as many new ones connect at a steady rate."""
+    connecting = asyncio.Semaphore(CONNECTING_MAX)  # TLS handshakes at that rate can fill a core by themselves
     async with empty_database(target) as writer:
         await pipeline(writer, [(b"HSET", b"h", *(b"%d" % number for number in range(20)))])
 
@@ -62,14 +63,14 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
                 await run_concurrently(map(read, range(count)))
                 await visits
 
-        connecting = asyncio.Semaphore(CONNECTING_MAX)  # TLS handshakes at that rate can fill a core by themselves
         yield run
 
 
 def _send_before_reading(target: Target, command: tuple[bytes, ...], count: int, reply: bytes) -> None:
     """Use a blocking socket as redis-py does; a transport of asyncio would read while it sends."""
     assert target.redis is not None
-    (host, port), access = parsed(target.redis), target.access
+    host, port = parsed(target.redis)
+    access = target.access
     with ExitStack() as stack:
         client = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         if access.tls is not None:

@@ -73,10 +73,12 @@ async def pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any
 
 # Operations that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{half}` for
 # half and `{part}` for a tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it
-# separates arguments.
+# separates arguments. With the size 2, "HSET h m#,v" becomes "HSET h m0000000 v m0000001 v".
 
 
 def _expand_template(template: str, size: int, numbers: range | None = None) -> Command:
+    if numbers is None:
+        numbers = range(min(size, _ARGUMENTS_MAX))
     part = max(1, min(size // 10, _POP_ELEMENTS_MAX))
 
     arguments: list[str] = []
@@ -84,7 +86,7 @@ def _expand_template(template: str, size: int, numbers: range | None = None) -> 
         if "#" not in word:
             arguments.append(word)
             continue
-        for number in range(min(size, _ARGUMENTS_MAX)) if numbers is None else numbers:
+        for number in numbers:
             arguments += word.replace("#", f"{number:07}").split(",")
     return tuple(argument.encode() for argument in arguments)
 
@@ -112,12 +114,13 @@ def _collection_operation(
     `fill` writes the data. Several clients then send each of `reads` at once, and one client sends `writes`. Above the
     typical size, the server may refuse a command as too large.
     """
+    typical_size, size_max = sizes
 
     async def send(client: RedisClient, template: str, size: int) -> None:
         try:
             await client.one(*_expand_template(template, size), timeout_s=TIMEOUT_S)
         except KvError as error:
-            if size <= sizes[0] or not isinstance(error, TooLarge):
+            if size <= typical_size or not isinstance(error, TooLarge):
                 raise WrongReply(f"{template}: {error}") from error
 
     @asynccontextmanager
@@ -141,7 +144,7 @@ def _collection_operation(
             yield run
 
     covers = dict.fromkeys(template.removeprefix("each ").split()[0] for template in (*fill, *reads, *writes))
-    return Operation(name, "redis", tuple(covers), *sizes, load)
+    return Operation(name, "redis", tuple(covers), typical_size, size_max, load)
 
 
 def _split_commands(text: str) -> list[str]:
@@ -258,9 +261,8 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 
         async def run() -> None:
             writes = [(b"SET", b"k%d" % number, b"v") for number in range(count)]
-            expect_equal(
-                "replies to EXEC", len((await pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count
-            )
+            *_, exec_replies = await pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)])
+            expect_equal("replies to EXEC", len(exec_replies), count)
 
             script = b"for n = 1, tonumber(ARGV[1]) do redis.call('HSET', KEYS[1], n, n) end return 1"
             (digest,) = await pipeline(client, [(b"SCRIPT", b"LOAD", script)])

@@ -32,14 +32,10 @@ def printable(text: str, chars_max: int = limits.REPORT_TEXT_CHARS_MAX) -> str:
     Right-to-left marks and the like are escaped too, so a value cannot change how the text around it reads.
     """
     text = _truncate(text, chars_max)
-    raw = (
-        text.encode("utf-8", "surrogateescape")
-        if _has_only_byte_surrogates(text)
-        else text.encode("utf-8", "backslashreplace")
-    )
-    shown = raw.decode("utf-8", "backslashreplace")
-    # Truncate again, because escaping makes the text longer.
-    return _truncate("".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in shown), chars_max)
+    errors = "surrogateescape" if _has_only_byte_surrogates(text) else "backslashreplace"
+    valid_text = text.encode("utf-8", errors).decode("utf-8", "backslashreplace")
+    escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in valid_text)
+    return _truncate(escaped, chars_max)  # again, because escaping makes the text longer
 
 
 def tag(name: str, /, *children: Child, **attributes: str | float | None) -> Html:
@@ -125,7 +121,9 @@ def format_milliseconds(ms: float) -> str:
     """Format a duration with about three significant digits: 0.12 ms, 4.5 ms, 320 ms, 2.40 s."""
     if ms >= 1_000:
         return f"{ms / 1_000:.2f} s"
-    return f"{ms:.2f} ms" if ms < 1 else f"{ms:.1f} ms" if ms < 100 else f"{ms:.0f} ms"
+    if ms < 1:
+        return f"{ms:.2f} ms"
+    return f"{ms:.1f} ms" if ms < 100 else f"{ms:.0f} ms"
 
 
 def statistic(number: Any) -> str:

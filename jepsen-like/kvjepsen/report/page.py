@@ -97,12 +97,11 @@ def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str)
 
 def _summary_sentence(results: Results) -> str:
     kinds = len({fault.fault for fault in results.faults})
-    faults = (
-        f"while {plural(len(results.faults), 'fault')} of {plural(kinds, 'kind')} "
-        f"{'was' if len(results.faults) == 1 else 'were'} injected"
-        if results.faults
-        else "while no fault was injected"
-    )
+    if results.faults:
+        were = "was" if len(results.faults) == 1 else "were"
+        faults = f"while {plural(len(results.faults), 'fault')} of {plural(kinds, 'kind')} {were} injected"
+    else:
+        faults = "while no fault was injected"
 
     counts = results.operations
     total = counts.ok + counts.fail + counts.info

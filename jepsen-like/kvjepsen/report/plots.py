@@ -80,10 +80,11 @@ class ValueAxis(NamedTuple):
 
     def y(self, value: float) -> float:
         """Return the y coordinate of a value, clamped to the edge."""
-        low, high, at = self.low, self.high, value
         if self.logarithmic:
-            low, high, at = math.log10(low), math.log10(high), math.log10(max(value, low))
-        share = (at - low) / (high - low)
+            log_low = math.log10(self.low)
+            share = (math.log10(max(value, self.low)) - log_low) / (math.log10(self.high) - log_low)
+        else:
+            share = (value - self.low) / (self.high - self.low)
         return self.bottom - min(1.0, max(0.0, share)) * (self.bottom - self.top)
 
     def draw(self, ticks: list[tuple[float, str]]) -> Html:
@@ -302,11 +303,9 @@ def _legend_entry(outcome: Outcome, meaning: str) -> Html:
 
 
 def _latency_axis(latencies: Sequence[float], top: float) -> ValueAxis:
-    low = max(
-        (ms for ms in _LATENCY_AXIS_TICKS_MS if ms <= max(min(latencies), _LATENCY_AXIS_TICKS_MS[0])),
-        default=_LATENCY_AXIS_TICKS_MS[0],
-    )
-    high = min((ms for ms in _LATENCY_AXIS_TICKS_MS if ms >= max(latencies)), default=_LATENCY_AXIS_TICKS_MS[-1])
+    ticks = _LATENCY_AXIS_TICKS_MS
+    low = max((ms for ms in ticks if ms <= min(latencies)), default=ticks[0])
+    high = min((ms for ms in ticks if ms >= max(latencies)), default=ticks[-1])
     return ValueAxis(low, max(high, 10 * low), top, top + _PLOT_HEIGHT, logarithmic=True)
 
 
@@ -318,11 +317,11 @@ def _downsample(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[P
     sampled: dict[Outcome, list[Point]] = {}
     room = limits.REPORT_POINTS_MAX
     distinct = {outcome: _merge_overlapping(points) for outcome, points in marks.items()}
-    for outcomes_left, outcome in zip(
-        (3, 2, 1), sorted(distinct, key=lambda outcome: len(distinct[outcome])), strict=True
-    ):
+    rarest_first = sorted(distinct, key=lambda outcome: len(distinct[outcome]))
+    for outcome in rarest_first:
         points = distinct[outcome]
-        step = -(-len(points) // max(1, room // outcomes_left))
+        outcomes_left = len(distinct) - len(sampled)
+        step = math.ceil(len(points) / max(1, room // outcomes_left))
         sampled[outcome] = points[:: max(1, step)]
         room -= len(sampled[outcome])
 
@@ -395,7 +394,7 @@ def draw_throughput(run: Run) -> Html:
 
 
 def _bucket_s(whole_s: float) -> int:
-    return max(1, -(-int(whole_s + 1) // limits.REPORT_BUCKETS_MAX))
+    return max(1, math.ceil(int(whole_s + 1) / limits.REPORT_BUCKETS_MAX))
 
 
 def _count_per_bucket(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, list[int]]:
@@ -413,9 +412,9 @@ def _stacked_area(
     if list(below) == list(above):
         return None
 
-    edges = [axis.x(axis.start_ns + round(at * width_s * 1e9)) for at in range(len(above) + 1)]
-    upper_edge = "".join(f"L{edges[at]:.1f} {scale.y(v):.1f}H{edges[at + 1]:.1f}" for at, v in enumerate(above))
-    lower_edge = "".join(
-        f"L{edges[at + 1]:.1f} {scale.y(below[at]):.1f}H{edges[at]:.1f}" for at in range(len(below))[::-1]
-    )
+    # The outline runs along the top of the buckets from left to right, and back along their bottom.
+    edges = [axis.x(axis.start_ns + round(bucket * width_s * 1e9)) for bucket in range(len(above) + 1)]
+    buckets = list(zip(edges[:-1], edges[1:], below, above, strict=True))
+    upper_edge = "".join(f"L{left:.1f} {scale.y(top):.1f}H{right:.1f}" for left, right, _, top in buckets)
+    lower_edge = "".join(f"L{right:.1f} {scale.y(bottom):.1f}H{left:.1f}" for left, right, bottom, _ in buckets[::-1])
     return tag("path", d=Html(f"M{upper_edge[1:]}{lower_edge}Z"), class_=f"area {outcome}")

@@ -140,7 +140,10 @@ _LANES_TOP: Final = 8.0
 
 
 class BarLayout(NamedTuple):
-    """An operation's bar and label, and the horizontal extent of both."""
+    """An operation's bar, from `left` to `right`, and its label, which is `before` the bar or behind it.
+
+    Together they extend from `begins` to `ends`.
+    """
 
     op: Operation
     left: float
@@ -223,12 +226,14 @@ def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
     right = PLOT_RIGHT_X if op.answered_ns is None else max(left + _BAR_WIDTH_MIN, scale.x(op.answered_ns))
     node = f", {op.node}" if op.node else ""
     label = f"{requested(op, markup.short_value)}: {answered(op, markup.short_value)}{node}"
-    length = _CHAR_WIDTH * len(label) + 6
-    ends = right + length
-    before = ends > PLOT_RIGHT_X
+    label_width = _CHAR_WIDTH * len(label) + 6
+
+    label_before = right + label_width > PLOT_RIGHT_X
+    begins = left - label_width if label_before else left
+    ends = right if label_before else right + label_width
     if op.outcome == "info":
-        return BarLayout(op, left, right, label, before, left - length if before else left, PLOT_RIGHT_X)
-    return BarLayout(op, left, right, label, before, left - length if before else left, right if before else ends)
+        ends = PLOT_RIGHT_X  # its dashed line extends to the edge
+    return BarLayout(op, left, right, label, label_before, begins, ends)
 
 
 def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
@@ -291,15 +296,10 @@ def _witness_table(run: Run, witness: Sequence[Operation]) -> Html:
 
 
 def _observations(run: Run, window: Window) -> Html:
-    rows = [
-        [
-            str(observation.i),
-            observation.node,
-            _precise_time(run, observation.t_ns),
-            ", ".join(f"{name} {value}" for name, value in observation.view.items()),
-        ]
-        for observation in window.observations
-    ]
+    rows = []
+    for observation in window.observations:
+        state = ", ".join(f"{name} {value}" for name, value in observation.view.items())
+        rows.append([str(observation.i), observation.node, _precise_time(run, observation.t_ns), state])
     return markup.table(["line", "node", "at", "reported state"], rows)
 
 
@@ -421,9 +421,14 @@ def _term_segments(run: Run, observations: Iterable[Observation]) -> list[Segmen
 
 def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segment]:
     """Convert (time, state) changes to intervals. Repeated states are merged, and intervals without a state omitted."""
-    kept = [change for at, change in enumerate(changes) if at == 0 or changes[at - 1][1] != change[1]]
-    ends = [*(began for began, _ in kept), end_ns][1:]
-    return [Segment(began, end, state) for (began, state), end in zip(kept, ends, strict=True) if state]
+    segments: list[Segment] = []
+    for t_ns, state in changes:
+        if segments and segments[-1].state == state:
+            continue
+        if segments:
+            segments[-1] = segments[-1]._replace(to_ns=t_ns)
+        segments.append(Segment(t_ns, end_ns, state))
+    return [segment for segment in segments if segment.state]
 
 
 def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
