@@ -165,8 +165,9 @@ async def test_answered_write_waits_for_no_election(follower, attempt):
 
 
 @pytest.mark.parametrize("level", [Level.QUORUM, Level.ALL])
-async def test_leader_gives_up_on_all_in_time_to_name_the_missing_voters(follower, level):
+async def test_follower_outwaits_the_leader_at_all_to_learn_the_missing_voters(follower, level):
     await follower.forward(level=level)
 
-    is_early = follower.call.call_args.args[2].timeout_ms < follower.context.timeout_ms_until(DEADLINE_S)
-    assert is_early == (level is Level.ALL)
+    _leader, _method, request, response_deadline = follower.call.call_args.args
+    assert request.timeout_ms == follower.context.timeout_ms_until(DEADLINE_S)
+    assert (response_deadline > DEADLINE_S) == (level is Level.ALL)
