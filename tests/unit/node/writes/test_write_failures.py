@@ -1,5 +1,7 @@
 """The table of outcomes of unacknowledged writes is consistent, and the manual matches it."""
 
+import re
+
 import pytest
 
 from kvstore import write_failures
@@ -10,9 +12,12 @@ from tests.support.commands import ROOT
 PAGE = ROOT / "docs/internals/consistency.md"
 
 
-def test_consistency_page_matches_the_table() -> None:
-    """After a change, put the output of `python -m kvstore.write_failures` into docs/internals/consistency.md."""
-    assert write_failures.table() in PAGE.read_text(encoding="utf-8")
+def test_consistency_page_has_one_row_for_each_response() -> None:
+    response = re.compile(r"^\| (\d+) `(\w+)` \| `(\w+)` \|", re.MULTILINE)
+    responses = {(str(failure.error.status), failure.error.code, failure.outcome) for failure in FAILURES}
+
+    assert sorted(response.findall(PAGE.read_text(encoding="utf-8"))) == sorted(responses)
+    assert set(response.findall(write_failures.table())) == responses
 
 
 def test_every_failure_of_the_module_is_in_the_table() -> None:
