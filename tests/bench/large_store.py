@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from kvcluster.supervisor import PROGRAM
 from kvcluster.topology import HOST, free_ports
+from kvstore import __version__
 from tests.bench.clusters import etcd
 from tests.bench.support import markdown
 from tests.bench.support.processes import NotAvailable, Servers, rss_mib, wait_for
@@ -341,7 +342,9 @@ def main() -> None:
         raise SystemExit(str(error)) from None
     rows.sort(key=lambda row: titles.index(row[0]))
 
-    caption = f"One run with {options.megabytes:,} MB in values of {options.value_bytes:,} bytes; "
+    caption = (
+        f"kvstore {__version__}; one run with {options.megabytes:,} MB in values of {options.value_bytes:,} bytes; "
+    )
     caption += f"a disk wrote {rate:.0f} MB/s."
     header = ["meanwhile", "system", "remarks", "s", "longest put, ms", "longest get, ms", "errors", "elections"]
     text = f"{caption}\n\n{markdown.table(header, rows, text_columns=3)}"
