@@ -437,7 +437,7 @@ def _removal_reported_early() -> Any:
 
 def _busy_port_reused() -> Any:
     """A new instance is started on a port that an old one holds, so the old one answers its health checks."""
-    return mock.patch.object(ports, "choose", lambda wanted, *_: wanted)
+    return mock.patch.object(ports, "choose", lambda wanted, **_: wanted)
 
 
 def _late_crashes_do_not_count() -> Any:
