@@ -19,22 +19,22 @@ from kvstore.state.effects import operations
 
 def delivery_counts_as_acknowledged() -> Patch:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
-    give = stream_store._consume_new
+    original = stream_store._consume_new
 
     def deliver_and_acknowledge(moment: Any, stream: Any, group: Any, request: stream_actions.ReadNew) -> OpResult:
-        return give(moment, stream, group, replace(request, no_ack=1))
+        return original(moment, stream, group, replace(request, no_ack=1))
 
     return mock.patch.object(stream_store, "_consume_new", deliver_and_acknowledge)
 
 
 def events_appended_twice() -> Patch:
     """A retried append adds its event again, despite its idempotency key."""
-    once = operations._apply_exactly_once
+    original = operations._apply_exactly_once
 
     def apply_without_deduplication(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
         if isinstance(op, ChangeStream):
             return operations.EFFECTS[ChangeStream].apply(contents, entry, "", op)
-        return once(contents, entry, op, name)
+        return original(contents, entry, op, name)
 
     return mock.patch.object(operations, "_apply_exactly_once", apply_without_deduplication)
 

@@ -15,10 +15,10 @@ from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 
 def _scaled_deadlines(factor: float) -> Patch:
-    after = Deadlines.after
+    original = Deadlines.after
 
     def scaled(self: Deadlines, ttl_ms: int, *arguments: Any, **options: Any) -> int:
-        return after(self, int(ttl_ms * factor), *arguments, **options)
+        return original(self, int(ttl_ms * factor), *arguments, **options)
 
     return mock.patch.object(Deadlines, "after", scaled)
 
@@ -35,11 +35,12 @@ def late_deadlines() -> Patch:
 
 def downtime_for_all_keys() -> Patch:
     """The cluster's downtime also shortens the time to live of keys that were written after that downtime."""
-    ms = Deadlines._due_ms
+    original = Deadlines._due_ms
 
     def credited(self: Deadlines, deadline: int) -> int:
         return min(
-            ms(self, deadline), deadline % (1 << 42) - max((e.downtime_ms for e in self._ended.values()), default=0)
+            original(self, deadline),
+            deadline % (1 << 42) - max((e.downtime_ms for e in self._ended.values()), default=0),
         )
 
     return mock.patch.object(Deadlines, "_due_ms", credited)

@@ -80,7 +80,8 @@ def level_one_needs_a_leader() -> Patch:
 @contextmanager
 def first_use_needs_all_members() -> Iterator[None]:
     """A leader raises the feature level no further than its writes have required, as version 0.11 did."""
-    allows, lowest = FeatureLevel.allows, Announcements.lowest
+    allows = FeatureLevel.allows
+    lowest = Announcements.lowest
     required: WeakKeyDictionary[Announcements, int] = WeakKeyDictionary()
 
     def note_required_level(self: FeatureLevel, ops: Sequence[Op]) -> bool:
@@ -112,7 +113,7 @@ def recovery_takes_the_longest_log() -> Patch:
     """A recovery takes the longest log, whatever its term. It needs --fault destroy."""
 
     def merge_longest(survivors: Sequence[Survivor]) -> MergedLog:
-        return merge_logs([max(survivors, key=lambda each: each.last.index)])
+        return merge_logs([max(survivors, key=lambda survivor: survivor.last.index)])
 
     return mock.patch.object(log_replay, "merge_logs", merge_longest)
 

@@ -16,10 +16,11 @@ from kvstore.state.datatypes.collection_store import Collections
 
 def stale_listing() -> Patch:
     """KEYS and SCAN in a transaction or script that writes list what the node has applied, which may be behind."""
-    names = View.names
+    original = View.names
 
     def unnoticed(self: View, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
-        maybe_stale, listed = self.maybe_stale, list(names(self, prefix, after))
+        maybe_stale = self.maybe_stale
+        listed = list(original(self, prefix, after))
         self.maybe_stale = maybe_stale
         return iter(listed)
 

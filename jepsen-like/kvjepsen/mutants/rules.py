@@ -50,17 +50,18 @@ def truncate_without_conflict() -> Iterator[None]:
 
     Each acknowledgement also moves the leader's next index back. The published PySyncObj has this bug.
     """
-    normalise, reply = rules.normalise_append, Leadership.on_append_reply
+    normalise = rules.normalise_append
+    on_append_reply = Leadership.on_append_reply
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
-        fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
-        if isinstance(fit, rules.RejectedAppend) or prev < log[0].index:
-            return fit
+        result = normalise(log, commit, prev, prev_term, entries, leader_commit)
+        if isinstance(result, rules.RejectedAppend) or prev < log[0].index:
+            return result
         new = [LogEntry(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
-        return rules.AcceptedAppend(prev, prev_term, new, fit.matched, fit.commit)
+        return rules.AcceptedAppend(prev, prev_term, new, result.matched, result.commit)
 
     def handle_reply(self: Leadership, peer: str, message: AppendReply) -> None:
-        reply(self, peer, message)
+        on_append_reply(self, peer, message)
         if message.success and peer in self.progress:
             self.progress[peer].next = message.index + 1
 
@@ -76,10 +77,10 @@ def commit_beyond_match() -> Patch:
     normalise = rules.normalise_append
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
-        fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
-        if isinstance(fit, rules.RejectedAppend):
-            return fit
-        return msgspec.structs.replace(fit, commit=min(leader_commit, max(log[-1].index, fit.matched)))
+        result = normalise(log, commit, prev, prev_term, entries, leader_commit)
+        if isinstance(result, rules.RejectedAppend):
+            return result
+        return msgspec.structs.replace(result, commit=min(leader_commit, max(log[-1].index, result.matched)))
 
     return mock.patch.object(rules, "normalise_append", normalise_append)
 
@@ -104,10 +105,10 @@ def no_fsync() -> Patch:
 
 def counted_before_fsync() -> Patch:
     """A leader counts its own copy of an entry before it is synced, as the published PySyncObj does."""
-    committed = rules.new_commit_index
+    original = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
-        return committed(log, commit, term, [log[-1].index, *held[1:]])
+        return original(log, commit, term, [log[-1].index, *held[1:]])
 
     return mock.patch.object(rules, "new_commit_index", count_own_log)
 
@@ -128,14 +129,15 @@ def in_place_rewrite() -> Patch:
 @contextmanager
 def vote_forgotten() -> Iterator[None]:
     """Term and vote are not persisted, as in PySyncObj up to 0.3.15."""
-    header = segments.state_header
+    original = segments.state_header
 
     def set_term(self: Journal, term: int, voted_for: str | None) -> None:
-        self._term, self._voted_for = term, voted_for
+        self._term = term
+        self._voted_for = voted_for
         self._group.any = True  # after the next sync they count as durable, although no record has them
 
     def state_header(*arguments: Any) -> Any:
-        return header(*arguments)._replace(term=0, voted_for=None)
+        return original(*arguments)._replace(term=0, voted_for=None)
 
     with (
         mock.patch.object(Journal, "set_term", set_term),
@@ -184,17 +186,19 @@ def cleared_log() -> Patch:
 
 def repeated_snapshots() -> Patch:
     """Send every installed snapshot again. A correct node tolerates this; it triggers the bug `late-snapshot`."""
-    reply = Leadership.on_snapshot_reply
+    original = Leadership.on_snapshot_reply
 
     def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
         progress = self.progress.get(peer)
         sending = None if progress is None else progress.snapshot
         if not message.done or sending is None or sending.info.index != message.index:
-            reply(self, peer, message)
+            original(self, peer, message)
             return
+
         info = sending.info
         data = sending.file.pread(info.size, 0)
-        reply(self, peer, message)
+        original(self, peer, message)
+
         self.is_heartbeat_due = True
         self.replicate()
         self._seq += 1
@@ -209,7 +213,8 @@ def late_snapshot() -> Iterator[None]:
     receive = Follower.on_snapshot_chunk
 
     def handle_message(self: Follower, peer: str, message: SnapshotChunk) -> None:
-        core, log = self._context.core, self._context.journal
+        core = self._context.core
+        log = self._context.journal
         if message.term >= core.term and message.index <= core.commit_index:
             core.commit_index = log._commit_index = message.index - 1
         receive(self, peer, message)

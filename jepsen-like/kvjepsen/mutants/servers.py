@@ -169,7 +169,8 @@ def lost_tail() -> Patch:
 
     def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
         journal = original(*arguments, **keywords)
-        first, last = journal.entries[0].index, journal.last_index
+        first = journal.entries[0].index
+        last = journal.last_index
         if keywords.get("segment_bytes") and last - _LOST_TAIL_ENTRIES > first:
             journal._commit_index = min(journal._commit_index, last - _LOST_TAIL_ENTRIES)
             journal.truncate(last - _LOST_TAIL_ENTRIES + 1)
@@ -227,8 +228,8 @@ def pages_at_different_revisions() -> Patch:
     """Each page of a range is read at the latest revision, instead of at that of the first page."""
 
     def cursor(options: Any, page: Any) -> Any:
-        at = original(options, page)
-        return None if at is None else at._replace(revision=0)
+        next_page = original(options, page)
+        return None if next_page is None else next_page._replace(revision=0)
 
     original = kv._cursor
     return mock.patch.object(kv, "_cursor", cursor)
@@ -295,7 +296,8 @@ def delete_undone() -> Iterator[None]:
         return write(contents, *arguments, **options)
 
     deleted: list[list[Any]] = []
-    write_tombstone, write = changes.write_tombstone, changes.write
+    write_tombstone = changes.write_tombstone
+    write = changes.write
     with (
         mock.patch.object(changes, "write_tombstone", remember_and_bury),
         mock.patch.object(changes, "write", faulty_write),

@@ -28,10 +28,10 @@ def worker_keeps_role() -> Patch:
         if not isinstance(self.store, Replica):
             return present
         if self.store.auth.users[caller.user].roles:
-            kept[self, caller.user] = present
-        return kept.get((self, caller.user), present)
+            last_granted[self, caller.user] = present
+        return last_granted.get((self, caller.user), present)
 
-    kept: dict[tuple[Authenticator, str], Rights] = {}
+    last_granted: dict[tuple[Authenticator, str], Rights] = {}
     original = Authenticator.rights
     return mock.patch.object(Authenticator, "rights", rights)
 
