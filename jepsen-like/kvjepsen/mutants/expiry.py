@@ -38,10 +38,8 @@ def downtime_for_all_keys() -> Patch:
     original = Deadlines._due_ms
 
     def credited(self: Deadlines, deadline: int) -> int:
-        return min(
-            original(self, deadline),
-            deadline % (1 << 42) - max((e.downtime_ms for e in self._ended.values()), default=0),
-        )
+        downtime_ms = max((ended.downtime_ms for ended in self._ended.values()), default=0)
+        return min(original(self, deadline), deadline % (1 << 42) - downtime_ms)
 
     return mock.patch.object(Deadlines, "_due_ms", credited)
 

@@ -42,14 +42,13 @@ def half_quorum() -> Patch:
     async def execute(self: Writes, group: WriteGroup) -> list[Written | KvError]:
         voters = len(self._context.engine.configuration.voters)
         alive = voters - len(self._context.leaders.unreachable())
+        results = await original(self, group)
+        if group.level is not Level.QUORUM or 2 * alive != voters:
+            return results
+
+        success = Written(OpResult(APPLIED, 1, 1), alive, alive)
         return [
-            Written(OpResult(APPLIED, 1, 1), alive, alive)
-            if isinstance(fate, KvError)
-            and group.level is Level.QUORUM
-            and fate.outcome == "not_applied"
-            and 2 * alive == voters
-            else fate
-            for fate in await original(self, group)
+            success if isinstance(result, KvError) and result.outcome == "not_applied" else result for result in results
         ]
 
     return mock.patch.object(Writes, "execute", execute)

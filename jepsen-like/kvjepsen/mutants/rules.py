@@ -216,7 +216,8 @@ def late_snapshot() -> Iterator[None]:
         core = self._context.core
         log = self._context.journal
         if message.term >= core.term and message.index <= core.commit_index:
-            core.commit_index = log._commit_index = message.index - 1
+            core.commit_index = message.index - 1
+            log._commit_index = message.index - 1
         receive(self, peer, message)
 
     with mock.patch.object(Follower, "on_snapshot_chunk", handle_message), repeated_snapshots(), _without_assertions():

@@ -4,7 +4,7 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -277,25 +277,32 @@ def short_leases() -> Patch:
     return mock.patch.object(LeaseTimers, "renew", renew)
 
 
+@dataclass
+class _DeletedRecord:
+    key: bytes
+    record: Any
+    writes_left: int = 5
+
+
 @contextmanager
 def delete_undone() -> Iterator[None]:
     """A deleted key reappears after five more writes."""
 
     def remember_and_bury(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
-            deleted.append([key, old, 5])
+            deleted.append(_DeletedRecord(key, old))
         write_tombstone(contents, revision, key, old, *others)
 
     def faulty_write(contents: Contents, *arguments: Any, **options: Any) -> Any:
         for entry in list(deleted):
-            entry[2] -= 1
-            if entry[2] <= 0:
+            entry.writes_left -= 1
+            if entry.writes_left <= 0:
                 deleted.remove(entry)
-                if contents.records.get(entry[0]) is None:
-                    contents.records.put(entry[0], entry[1])
+                if contents.records.get(entry.key) is None:
+                    contents.records.put(entry.key, entry.record)
         return write(contents, *arguments, **options)
 
-    deleted: list[list[Any]] = []
+    deleted: list[_DeletedRecord] = []
     write_tombstone = changes.write_tombstone
     write = changes.write
     with (
@@ -309,11 +316,14 @@ def keys_swapped() -> Patch:
     """One write in forty stores the value of the previous write, which was to another key."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any, **options: Any) -> Any:
-        affected = before and _is_affected(key, value, _SWAPPED_ONE_IN)
-        stored_value, before[:] = (before[0] if affected else value), [value]
+        nonlocal previous_value
+        stored_value = value
+        if previous_value is not None and _is_affected(key, value, _SWAPPED_ONE_IN):
+            stored_value = previous_value
+        previous_value = value
         return original(contents, revision, key, stored_value, *others, **options)
 
-    before: list[bytes] = []
+    previous_value: bytes | None = None
     original = changes.write
     return mock.patch.object(changes, "write", faulty_write)
 
@@ -337,11 +347,12 @@ def most_fsyncs_skipped() -> Patch:
     """After start-up, a node skips nine syncs in ten, so its latest acknowledged writes are not durable."""
 
     def sync(file: OsFile) -> None:
-        syncs[0] += 1
-        if syncs[0] < _STARTUP_SYNCS or syncs[0] % 10 == 0:
+        nonlocal syncs
+        syncs += 1
+        if syncs < _STARTUP_SYNCS or syncs % 10 == 0:
             original(file)
 
-    syncs = [0]
+    syncs = 0
     original = OsFile.sync
     return mock.patch.object(OsFile, "sync", sync)
 
@@ -350,13 +361,14 @@ def non_monotonic_reads() -> Patch:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
     def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
-        reads[0] += 1
-        if not reads[0] % 2:
+        nonlocal reads
+        reads += 1
+        if reads % 2 == 0:
             return original(self, done, count)
         done(self._engine.applied_index, None)
         return True
 
-    reads = [0]
+    reads = 0
     original = QuorumReads.request
     return mock.patch.object(QuorumReads, "request", request)
 
@@ -438,5 +450,5 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     ),
 }
 
-# Mutants that random runs have not exposed so far. kvjepsen.directed forces a schedule that does.
+# Mutants that random runs have not exposed so far. kvjepsen.directed forces a sequence of events that does.
 DIRECTED_MUTANTS: Final = ("older-term-commit",)
