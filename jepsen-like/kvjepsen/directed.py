@@ -1,11 +1,11 @@
-"""Reproduces figure 8 of the Raft paper with real processes, a schedule that random faults almost never produce.
+"""Reproduces figure 8 of the Raft paper with real processes, a scenario that random faults almost never produce.
 
 The rule under test: a leader must not commit an entry from an older term by counting replicas.
 
     python -m kvjepsen.figure8
     python -m kvjepsen.figure8 --mutant older-term-commit     must fail
 
-There are five nodes. kvjepsen.programs.fault_agent restricts which entries leaders send, to force this schedule:
+There are five nodes. kvjepsen.programs.fault_agent restricts which entries leaders send, to force these steps:
 
 (a) n1 leads and replicates a write to n2 only. n1 is killed and n2 is paused.
 (b) One of the other three is elected. It appends its own entry at the same index, sends it to no peer, and is killed.
@@ -54,7 +54,7 @@ _SECOND_NODE: Final = "n2"
 
 @dataclass
 class Figure8Result:
-    """The result of running the figure 8 schedule `times` times.
+    """The result of running the figure 8 scenario `times` times.
 
     - `shown`: the rounds in which node n2 returned the uncommitted write to a reader.
     - `copies`: the number of nodes that held that write, summed over all rounds.
@@ -77,14 +77,14 @@ class Figure8Result:
 
 
 async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Figure8Result:
-    """Run the schedule `times` times, stopping after the first round with a finding.
+    """Run the scenario `times` times, stopping after the first round with a finding.
 
     `cluster` must have five ready nodes that run kvjepsen.programs.fault_agent or kvjepsen.programs.mutant_server.
     """
     outcome = Figure8Result()
     try:
         for number in range(times):
-            await _Schedule(cluster, outcome, number, progress).run()
+            await _Round(cluster, outcome, number, progress).run()
             outcome.times += 1
             if outcome.findings:
                 break
@@ -93,7 +93,7 @@ async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda l
     return outcome
 
 
-class _Schedule:
+class _Round:
     """One round of steps (a) to (d)."""
 
     def __init__(self, cluster: Cluster, outcome: Figure8Result, number: int, progress: Progress) -> None:
@@ -249,7 +249,7 @@ def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:
 
 
 def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress: Progress) -> Figure8Result:
-    """Run the schedule on a new five-node cluster, optionally with a mutant. Keep data and logs unless it passes."""
+    """Run the scenario on a new five-node cluster, optionally with a mutant. Keep data and logs unless it passes."""
     require_absent(directory, FILE_NAME)
     env = {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
     program = fault_agent.PROGRAM if mutant is None else mutant_server.PROGRAM

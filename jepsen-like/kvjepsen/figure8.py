@@ -1,4 +1,4 @@
-"""The entry point `python -m kvjepsen.figure8`, which runs the Raft figure 8 schedule of `kvjepsen.directed`."""
+"""The entry point `python -m kvjepsen.figure8`, which runs the Raft figure 8 scenario of `kvjepsen.directed`."""
 
 from kvjepsen.directed import main
 

@@ -49,7 +49,7 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
     survey = _Survey(hosts, report)
     survey.start_at(addresses)
     if (path / PLAN_FILE).exists() or (path / HISTORY_FILE).exists():
-        directory = Directory.open_for_update(path, survey.history(), survey.own_nodes()[0].found.token)
+        directory = Directory.open_for_update(path, survey.history(), survey.own_nodes()[0].inventory.token)
     else:
         directory = Directory.create(path, Plan({}))
     with directory.lock():
@@ -59,7 +59,7 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
 class _Node(NamedTuple):
     name: str
     host: Host
-    found: Inventory
+    inventory: Inventory
 
 
 class _Survey:
@@ -102,24 +102,24 @@ class _Survey:
     def _known_members(self) -> set[tuple[str, str]]:
         if recorded := self.recorded():
             return {(name, member.host) for name, member in entries.to_members(recorded.entries()).items()}
-        return {member for node in self.own_nodes() for member in member_hosts(node.found.settings).items()}
+        return {member for node in self.own_nodes() for member in member_hosts(node.inventory.settings).items()}
 
     def _belongs(self, inventory: Inventory) -> bool:
         """Whether this node is of the same cluster as the first node that was read."""
-        first = next(iter(self.nodes.values())).found
+        first = next(iter(self.nodes.values())).inventory
         return inventory.history.is_related(first.history) or inventory.is_member(first.token)
 
     def own_nodes(self) -> list[_Node]:
         """The present and former members of this cluster."""
-        return [node for node in self.nodes.values() if self._belongs(node.found)]
+        return [node for node in self.nodes.values() if self._belongs(node.inventory)]
 
     def recorded(self) -> History:
         """The merged histories of the hosts."""
-        return History(generation for node in self.own_nodes() for generation in node.found.history.generations)
+        return History(generation for node in self.own_nodes() for generation in node.inventory.history.generations)
 
     def history(self) -> History:
         """Like `recorded`, but with what versions before 0.13 have installed."""
-        inventories = {node.name: node.found for node in self.own_nodes()}
+        inventories = {node.name: node.inventory for node in self.own_nodes()}
         if recorded := self.recorded():
             return recorded | takeover.unrecorded_changes(recorded, inventories)
         return takeover.history_of(inventories)
@@ -158,7 +158,9 @@ class _Adoption:
 
         members = self._installed_members(directory.plan)
         issuers = {
-            certificate.issuer for node in members.values() for certificate in read_certificates(node.found.certificate)
+            certificate.issuer
+            for node in members.values()
+            for certificate in read_certificates(node.inventory.certificate)
         }
         has_new_ca = bool(issuers - {self._signer.subject})
         for name, member in directory.plan.members.items():
@@ -174,7 +176,7 @@ class _Adoption:
         """The cluster's own list of its members, if it can be relied on."""
         plan = self._directory.plan
         nodes = [self._survey.nodes.get((name, member.host)) for name, member in plan.members.items()]
-        if any(node and node.found.token not in ("", plan.token) for node in nodes):
+        if any(node and node.inventory.token not in ("", plan.token) for node in nodes):
             return None  # during a restore, the replaced cluster may answer
         view = self._directory.view(wait_s=limits.MAJORITY_WAIT_S)
         if view is None or view.leader is None:
@@ -226,7 +228,7 @@ class _Adoption:
         """The plan of `history`, and its token. If another copy has recorded a restore but installed it on no host,
         only that copy has its backup and its token, so the plan goes back to the cluster that the hosts have.
         """
-        known_tokens = [self._old_plan.token, *(node.found.token for node in self._survey.nodes.values())]
+        known_tokens = [self._old_plan.token, *(node.inventory.token for node in self._survey.nodes.values())]
         tokens = {summary.digest(token): token for token in known_tokens}
         wanted = history.entries()
         # Generation 0 creates the cluster. Any later one that changes CLUSTER is a restore.
@@ -280,9 +282,9 @@ class _Adoption:
         voting = {member.name for member in view.members if member.voter and member.reachable} if view else set()
         for name, node in self._installed_members(plan).items():
             if plan.members[name].data_id == takeover.UNKNOWN_DATA_ID:
-                takeover.add_member(plan, name, node.found)
-            elif name in voting and node.found.data_id:  # two copies may have added it, each with another id
-                plan.members[name].data_id = node.found.data_id
+                takeover.add_member(plan, name, node.inventory)
+            elif name in voting and node.inventory.data_id:  # two copies may have added it, each with another id
+                plan.members[name].data_id = node.inventory.data_id
 
     def _replace_plan(self, plan: Plan, view: ClusterView | None) -> None:
         directory = self._directory
@@ -299,7 +301,7 @@ class _Adoption:
 
     def _installed_members(self, plan: Plan) -> dict[str, _Node]:
         nodes = (self._survey.nodes.get((name, member.host)) for name, member in plan.members.items())
-        return {node.name: node for node in nodes if node and node.found.is_member(plan.token)}
+        return {node.name: node for node in nodes if node and node.inventory.is_member(plan.token)}
 
     # -- files that the history only names
 
@@ -332,8 +334,8 @@ class _Adoption:
             return
 
         node = self._installed_members(directory.plan).get(name)
-        if node is not None and is_wanted(node.found.certificate):
-            directory.store_certificate(name, node.found.certificate, node.host.call("private_key", name))
+        if node is not None and is_wanted(node.inventory.certificate):
+            directory.store_certificate(name, node.inventory.certificate, node.host.call("private_key", name))
         else:
             directory.issue_certificate(name)
 

@@ -65,7 +65,7 @@ class _Run:
         self._state = directory.state
         self._hosts: dict[str, Host] = {}
         """The sessions of the members that can be reached, by name."""
-        self._found: dict[str, Inventory] = {}
+        self._inventories: dict[str, Inventory] = {}
         """What these hosts had at the beginning."""
         self._former: dict[FormerMember, Host] = {}
         """The former members that are still installed."""
@@ -130,7 +130,7 @@ class _Run:
                 with self._tolerating_former_host(host):
                     host.call("lock")
 
-        self._found = {name: self._read_inventory(name, host) for name, host in self._hosts.items()}
+        self._inventories = {name: self._read_inventory(name, host) for name, host in self._hosts.items()}
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for former, host in self._each_former():
             with self._tolerating_former_host(host):
@@ -196,7 +196,7 @@ class _Run:
 
     def _had_data(self, name: str) -> bool:
         """Whether the member's host had the planned data directory when this run began."""
-        return self._found[name].data_id == self._members[name].data_id
+        return self._inventories[name].data_id == self._members[name].data_id
 
     def _is_new(self, name: str) -> bool:
         """Whether the member's planned data directory has never been seen on a host."""
@@ -208,7 +208,9 @@ class _Run:
 
     def _has_trusted_certificate(self, name: str) -> bool:
         trusted = {authority.subject for authority in self._directory.authorities()}
-        return all(certificate.issuer in trusted for certificate in read_certificates(self._found[name].certificate))
+        return all(
+            certificate.issuer in trusted for certificate in read_certificates(self._inventories[name].certificate)
+        )
 
     # -- guards that need more than one host
 
@@ -226,7 +228,7 @@ class _Run:
 
         members = {
             name: inventory
-            for name, inventory in self._found.items()
+            for name, inventory in self._inventories.items()
             if inventory.is_member(self._directory.plan.token)
         }
         if members and not recorded and (changes := takeover.later_changes(own, members)):
@@ -250,7 +252,8 @@ class _Run:
                 guards.check_not_expired(owner, certificates[owner].expires.timestamp())
 
     def _check_data(self) -> None:
-        for name, inventory in self._found.items():
+        """Refuse members whose data is lost or unexpected, and a restore elsewhere that stops a healthy cluster."""
+        for name, inventory in self._inventories.items():
             if self._is_new(name) or self._had_data(name):
                 continue
             if inventory.data_id:
@@ -261,7 +264,7 @@ class _Run:
             raise InstallError(guards.lost_data_message(name))
 
         restores_on_new_hosts = self._restores() and all(
-            inventory.data_id is None for inventory in self._found.values()
+            inventory.data_id is None for inventory in self._inventories.values()
         )
         if restores_on_new_hosts and not self._options.replace_data and (serving := self._serving_former_members()):
             raise InstallError(
@@ -301,7 +304,7 @@ class _Run:
         signer = self._directory.authorities()[0].subject
         recorded_cas = {authority.subject for authority in entries.to_authorities(self._recorded().entries())}
         for name in filter(self._had_data, self._hosts):
-            inventory = self._found[name]
+            inventory = self._inventories[name]
             if recorded_cas and any(
                 certificate.issuer not in recorded_cas for certificate in read_certificates(inventory.certificate)
             ):
@@ -321,7 +324,7 @@ class _Run:
     def _may_replace_data(self, name: str) -> bool:
         """Whether the directory calls for new data on this host, and the present data is from the same cluster."""
         origin = self._members[name].origin
-        inventory = self._found[name]
+        inventory = self._inventories[name]
         # An uninstalled member has no certificate, and nor has a node that was set up without a bundle.
         is_own = (
             self._has_trusted_certificate(name) if inventory.certificate else inventory.data_id in self._state.installed
@@ -333,23 +336,24 @@ class _Run:
     # -- the comparison
 
     def _choose_software(self) -> None:
+        """Gather what the hosts show of an upgrade, and let `upgrade.decide` choose the next state."""
         directory = self._directory
         request = self._options.request
         upgraded = [name for name in self._hosts if self._had_data(name)]
         if request == "hold" and self._restores():  # a restored cluster would otherwise begin at the newest level
-            upgraded = [name for name, inventory in self._found.items() if inventory.settings]
+            upgraded = [name for name, inventory in self._inventories.items() if inventory.settings]
 
         software_by_digest = {
             software.digest: software for software in (directory.previous_software, directory.own_software) if software
         }
-        member_by_digest = {self._found[name].wheel_digest: name for name in upgraded}
+        member_by_digest = {self._inventories[name].wheel_digest: name for name in upgraded}
         others = [
             software_by_digest.get(digest) or self._software_of(name)
             for digest, name in member_by_digest.items()
             if digest not in ("", directory.own_software.digest)
         ]
 
-        holds = {name: upgrade.hold_of(inventory.settings) for name, inventory in self._found.items()}
+        holds = {name: upgrade.hold_of(inventory.settings) for name, inventory in self._inventories.items()}
         observed = upgrade.Observed(
             recorded=entries.to_upgrade(self._recorded().entries()),
             other_software=others,
@@ -413,7 +417,7 @@ class _Run:
 
         # All at once, so that a replaced cluster acknowledges no write after the new one has begun.
         for name in names:
-            if self._is_new(name) and self._found[name].data_id is not None:
+            if self._is_new(name) and self._inventories[name].data_id is not None:
                 self._report(f"{self._hosts[name].address}: stop the node whose data is replaced")
                 self._hosts[name].call("stop", name)
 
@@ -429,6 +433,7 @@ class _Run:
         reasons = {name: self._hosts[name].call("not_ready", name) for name in names}
         view = self._directory.view() if len(names) > 1 and not any(reasons.values()) else None
         leader = view and view.leader
+        # False sorts first: stopped nodes, then those that are not ready, then followers, and the leader last.
         return min(names, key=lambda name: (reasons[name] != NOT_RUNNING, reasons[name] is None, name == leader))
 
     def _activate(self, name: str) -> None:
@@ -480,6 +485,7 @@ class _Run:
         return self._state.upgrade == "running" or self._options.request == "finalize"
 
     def _finalize(self) -> None:
+        """End the upgrade. If that removes a hold on the feature level, install the settings without it."""
         directory = self._directory
         holds = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
         if self._options.request == "finalize":

@@ -44,7 +44,7 @@ class CombinationResults:
         return [combination for combination in plan if combination.id not in self._by_id]
 
     def run(self, plan: Sequence[Combination], *, jobs: int, budget_s: float, each: Callable[[], None]) -> None:
-        """Run the remaining combinations of `plan` for at most `budget_s` real seconds. Calls `each` after each."""
+        """Run the remaining combinations of `plan` for at most `budget_s` real seconds. Calls `each` per result."""
         until = time.monotonic() + budget_s
         run = partial(run_combination, seed=self._seed)
         remaining = self.remaining(plan)
