@@ -57,6 +57,7 @@ def agent(
     """Run the agent of this host until SIGINT or SIGTERM. Its services keep running without it, until --stop."""
     if click.get_current_context().invoked_subcommand is not None:
         return Exit.OK
+
     require_linux("kv agent")
     import asyncio
     import dataclasses
@@ -68,15 +69,21 @@ def agent(
     from kvstore.client import AsyncClient
     from kvstore.telemetry.logging import set_up
 
-    chosen, services = load(path, flags)
+    agent_settings, services = load(path, flags)
     if ends:
-        for each in asyncio.run(stop(Path(chosen.data_dir))):
-            output.write_line(f"{each} has ended")
+        for instance in asyncio.run(stop(Path(agent_settings.data_dir))):
+            output.write_line(f"{instance} has ended")
         return Exit.OK
-    lines = services_from_commands(procfile, ())
-    if (release := lines.pop(RELEASE_PROCESS_TYPE, None)) is not None:
-        asyncio.run(run_release(release, local_assignments(lines), Path(chosen.data_dir), chosen.user))
-    services |= lines | services_from_commands(None, commands)
+
+    procfile_services = services_from_commands(procfile, ())
+    if (release := procfile_services.pop(RELEASE_PROCESS_TYPE, None)) is not None:
+        asyncio.run(
+            run_release(
+                release, local_assignments(procfile_services), Path(agent_settings.data_dir), agent_settings.user
+            )
+        )
+    services |= procfile_services | services_from_commands(None, commands)
+
     if dev:
         from kvfleet.agent.dev import run as run_dev
 
@@ -85,8 +92,9 @@ def agent(
                 output.write_line(line)
             output.flush()
 
-        asyncio.run(run_dev(chosen, services, write))
+        asyncio.run(run_dev(agent_settings, services, write))
         return Exit.OK
+
     set_up()
     options = settings()
 
@@ -97,7 +105,7 @@ def agent(
 
     async def run() -> None:
         async with options.client(credentials=options.credentials) as client:
-            await serve(client, chosen, services, client_for_token=client_of)
+            await serve(client, agent_settings, services, client_for_token=client_of)
 
     asyncio.run(run())
     return Exit.OK
@@ -116,10 +124,10 @@ def remove(host: str) -> None:
     async def run(client: "AsyncClient") -> "tuple[ServiceInstance, ...]":
         return await remove_host(client, host)
 
-    ran = run_with_client(run)
-    ids = ", ".join(visible(each.id) for each in ran) or "nothing"
+    instances = run_with_client(run)
+    ids = ", ".join(visible(instance.id) for instance in instances) or "nothing"
     output.write_result(
-        {"host": host, "instances": [row_to_dict(each) for each in ran]},
+        {"host": host, "instances": [row_to_dict(instance) for instance in instances]},
         f"{visible(host)} is removed; {ids} ran there",
         settings().output,
     )
@@ -157,7 +165,10 @@ def drain(host: str, detach: bool) -> int:
 
     async def run(client: "AsyncClient") -> None:
         async def waiting() -> list[str]:
-            return [f"{each} to be replaced on another host" for each in await drains.remaining_instances(client, host)]
+            return [
+                f"{instance} to be replaced on another host"
+                for instance in await drains.remaining_instances(client, host)
+            ]
 
         await drains.drain(client, host)
         async with reporting_delays(waiting):
@@ -169,6 +180,7 @@ def drain(host: str, detach: bool) -> int:
     except KeyboardInterrupt:
         output.message(f"{host} is still being drained; 'kv agent undrain {host}' ends that")
         return Exit.INTERRUPTED
+
     text = f"{host} is being drained" if detach else f"{host} is drained; 'kv agent undrain {host}' puts it back"
     output.write_result({"host": host}, visible(text), settings().output)
     return Exit.OK

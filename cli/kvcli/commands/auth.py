@@ -51,6 +51,7 @@ def status() -> None:
     if settings().output is Mode.JSON:
         output.write_json(result)
         return
+
     you = f"you are {result['user']}, with the roles: {', '.join(result['roles']) or 'none'}" if result["user"] else ""
     state = "enabled" if result["enabled"] else "disabled"
     output.write_line(f"auth is {state}, auth revision {result['auth_revision']}" + (f"; {you}" if you else ""))
@@ -68,17 +69,19 @@ def rotate(forget: bool) -> None:
 @global_options
 def token() -> None:
     """Print a token for --user and its password: export KV_TOKEN=$(kv token --user root)."""
-    chosen = settings()
-    if chosen.user is None:
+    options = settings()
+    if options.user is None:
         raise click.UsageError("Missing user. Set --user or KV_USER.")
-    user, password = chosen.user, chosen.identity.read_password()
-    text, lasts_s = run_with_client(lambda client: client.get_token(user, password), anonymous=True)
-    if chosen.output is Mode.JSON:
-        output.write_json({"token": text, "user": user, "expires_seconds": lasts_s})
+
+    user = options.user
+    password = options.identity.read_password()
+    new_token, valid_s = run_with_client(lambda client: client.get_token(user, password), anonymous=True)
+    if options.output is Mode.JSON:
+        output.write_json({"token": new_token, "user": user, "expires_seconds": valid_s})
         return
-    output.write_line(text)
+    output.write_line(new_token)
     if sys.stdout.isatty():
-        output.message(f"the token is valid for {lasts_s:g} s")
+        output.message(f"the token is valid for {valid_s:g} s")
 
 
 def report_change(auth_revision: int, what: str) -> None:

@@ -224,12 +224,13 @@ def failover(directory: Path, kills: int, pauses: int, writers: int, attempt_s: 
     from kvcluster.supervisor import Cluster
     from kvjepsen.failover import Failover
 
-    measured = Failover(Cluster.open(directory), writers, attempt_s, output.message)
-    asyncio.run(measured.run(kills, pauses))
-    document = measured.to_json()
+    benchmark = Failover(Cluster.open(directory), writers, attempt_s, output.message)
+    asyncio.run(benchmark.run(kills, pauses))
+    document = benchmark.to_json()
     if output_mode() in (Mode.JSON, Mode.RAW):
         output.write_json(document)
         return
+
     columns = ["rounds", "median_s", "p90_s", "worst_s"]
     rows = [
         [f"{fault}{suffix}", *(_format(result[fault][name]) for name in columns)]
@@ -251,24 +252,31 @@ def _measure(workload: str, **options: Any) -> int:
     from kvcli.bench.load import Run
     from kvstore.runtime.open_files import raise_limit
 
-    chosen = settings()
+    client_settings = settings()
     for protocol in ("redis", "etcd"):
         name = f"{protocol}_endpoints"
         options[name] = _addresses(protocol, options[name]) if options["protocol"] == protocol else ()
-    chosen.check()
+    client_settings.check()
+
     seconds = options.pop("seconds") or (5.0 if options["count"] is None else limits.BENCH_S_MAX)
-    common = {"timeout_s": chosen.timeout_s, "tls": chosen.tls, "credentials": chosen.credentials}
-    plan = Plan(workload, chosen.endpoints, seconds=seconds, **common, **options)  # type: ignore[arg-type]
+    connection = {
+        "timeout_s": client_settings.timeout_s,
+        "tls": client_settings.tls,
+        "credentials": client_settings.credentials,
+    }
+    plan = Plan(workload, client_settings.endpoints, seconds=seconds, **connection, **options)  # type: ignore[arg-type]
+
     if plan.protocol == "http" and plan.clients > store_limits.CLIENT_CONNECTIONS_MAX:
         raise click.UsageError(f"--clients: at most {store_limits.CLIENT_CONNECTIONS_MAX} with --protocol http")
     if plan.protocol == "redis" and plan.batch * plan.size_bytes > limits.BENCH_PIPELINE_BYTES_MAX:
         raise click.UsageError(f"--batch: at most {limits.BENCH_PIPELINE_BYTES_MAX:,} bytes of values in a pipeline")
     if plan.protocol == "etcd" and plan.level != "quorum":
         raise click.UsageError("--protocol etcd supports only --level quorum.")
+
     raise_limit(plan.watches + plan.clients * len(plan.endpoints) + 256)
     run = FanOut(plan) if plan.workload == "watch" else Run(plan)
     uvloop.run(run.run_all(Live(plan)))
-    return _print_result(run, chosen.output)
+    return _print_result(run, client_settings.output)
 
 
 def _addresses(protocol: str, text: str) -> tuple[str, ...]:
@@ -295,6 +303,7 @@ def _print_result(run: "Run", mode: Mode) -> int:
         output.write_rows(["what", "value"], document.rows(result), mode)
         if (warning := document.bottleneck(result)) is not None:
             output.message(warning)
+
     if run.remaining_prefix is not None:
         reason = "were kept" if run.plan.keep else "could not be deleted"
         output.message(

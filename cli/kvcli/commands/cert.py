@@ -84,8 +84,8 @@ def node(name: str, hosts: tuple[str, ...], directory: Path, days: int, force: b
     """
     from kvstore.tls import authority
 
-    chosen = hosts or authority.DEFAULT_HOSTS
-    _print_files(authority.make_node(directory, _node_name(name), chosen, days=days, force=force))
+    certified_hosts = hosts or authority.DEFAULT_HOSTS
+    _print_files(authority.make_node(directory, _node_name(name), certified_hosts, days=days, force=force))
 
 
 @cert.command()

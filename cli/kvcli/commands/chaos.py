@@ -101,23 +101,25 @@ def simulate(
     from kvjepsen.simulator.campaigns import Totals, campaign
     from kvstore.redis import lua
 
-    one = None
+    # Each simulator has its own MUTANTS. Without `run_seed`, a campaign simulates the store.
+    run_seed = None
     if workers:
         from kvjepsen.simulator.workers import MUTANTS, simulate_workers
 
-        one = partial(simulate_workers, mutant=mutant)
+        run_seed = partial(simulate_workers, mutant=mutant)
     elif services:
         from kvjepsen.simulator.fleet import MUTANTS, simulate_services
 
-        one = partial(simulate_services, mutant=mutant)
+        run_seed = partial(simulate_services, mutant=mutant)
     elif deployments:
         from kvjepsen.simulator.deployments import MUTANTS, simulate_deployments
 
-        one = partial(simulate_deployments, mutant=mutant)
+        run_seed = partial(simulate_deployments, mutant=mutant)
     elif traffic:
         from kvjepsen.simulator.traffic import MUTANTS, simulate_traffic
 
-        one = partial(simulate_traffic, mutant=mutant)
+        run_seed = partial(simulate_traffic, mutant=mutant)
+
     if mutant == "help":
         output.write_explained(*listed_mutants(MUTANTS), output_mode())
         return Exit.OK
@@ -126,22 +128,24 @@ def simulate(
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
     if not (services or deployments or traffic or lua.is_installed()):
         output.message(f"Lua scripts are left out, because lupa is not installed: {install_command('lupa')}")
+
     totals = Totals()
     started = time.monotonic()
-    results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, run_seed=one)
+    results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, run_seed=run_seed)
     try:
         with closing(results):
-            _watch(results, totals, seeds)
+            _collect_results(results, totals, seeds)
     except KeyboardInterrupt:
         _print_totals(totals, time.monotonic() - started, interrupted=True)
-        if one is None:
+        if run_seed is None:
             _print_replay_commands(totals, members, mutant)
         output.message(f"interrupted after {totals.seeds:,} of {seeds:,} runs")
         return Exit.INTERRUPTED
+
     _print_totals(totals, time.monotonic() - started)
     if not totals.failures:
         return Exit.OK
-    if one is None:  # only the store's simulator can shrink a plan
+    if run_seed is None:  # only the store's simulator can shrink a plan
         _explain(totals, directory, members, mutant)
     return VIOLATED
 
@@ -209,7 +213,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     return code
 
 
-def _watch(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
+def _collect_results(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
     with Progress("simulated", seeds, unit="runs") as progress:
         for result in results:
             totals.add(result)
@@ -224,13 +228,16 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
         return
-    runs, failed = f"{totals.seeds:,} run{'s' * (totals.seeds != 1)}", len(totals.failures)
+
+    runs = f"{totals.seeds:,} run{'s' * (totals.seeds != 1)}"
+    failed = len(totals.failures)
     if failed:
         output.write_line(f"Failed: a guarantee was violated in {failed:,} of {runs}")
     elif interrupted:
         output.write_line(f"Interrupted: no verdict after {runs}")
     else:
         output.write_line(f"Passed: every guarantee held in {runs}")
+
     rows = [[label, f"{document[name]:,}"] for name, label in _COUNTERS.items() if document.get(name)]
     output.write_rows(["what was simulated", "amount"], rows, mode)
     print_excuses(totals.excuses)

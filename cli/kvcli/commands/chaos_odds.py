@@ -129,12 +129,14 @@ def odds(
         output.write_explained(*listed_mutants(MUTANTS), output_mode())
         return Exit.OK
     check_mutant(mutant, MUTANTS)
+
     if combinations:
         _check_combination_options(nodes, simulate)
         return _try_combinations(nodes, combinations, trials, seed, jobs, budget, out, mutant)
     if fault == "destroy":
         _check_disk_loss_options(nodes, simulate)
         return _try_disk_losses(nodes, simulate, seed, jobs, budget, out, mutant)
+
     forbid_with("--zones", "--over-time", "over time, only single nodes fail")
     check_zone_options()
     if zone_p is None:
@@ -142,10 +144,11 @@ def odds(
     else:
         layouts = [Layout(sum(sizes), sizes, float(zone_p)) for sizes in zones]
         nodes = sorted({layout.n for layout in layouts})
+
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
-    everything = exhaustive or not (trials or over_time)
-    if everything and not simulate and nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+    every_subset = exhaustive or not (trials or over_time)
+    if every_subset and not simulate and nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
         raise click.UsageError(
             f"every subset of {nodes[-1]} nodes takes too long on real clusters (at most "
             f"{limits.ODDS_EXHAUSTIVE_NODES_MAX}); use --trials, or --simulate"
@@ -154,25 +157,29 @@ def odds(
         raise click.UsageError("--failovers needs real clusters of three nodes or more")
     if not simulate:
         reject_endpoints_flag("kv chaos odds")
+
     if not trials and not is_given("--budget"):
         budget = math.inf  # a sum over subsets needs all of them, and each trial has its own time limits
-    wanted = plan_trials(layouts, ps, trials, seed, every=everything)
+    planned = plan_trials(layouts, ps, trials, seed, every=every_subset)
     with lock_folder(out):
         results = Results(out, seed=seed, fault=fault, simulated=simulate, mutant=mutant)
-        started_at, before = time.monotonic(), len(results.observations)
+        started_at = time.monotonic()
+        earlier_observations = len(results.observations)
         with results.noting_setup_failure():
             if simulate:
-                _simulate(wanted, results, jobs, budget)
+                _simulate(planned, results, jobs, budget)
             else:
-                asyncio.run(_run_real(wanted, results, jobs, budget, failovers, nodes[-1]))
+                asyncio.run(_run_real(planned, results, jobs, budget, failovers, nodes[-1]))
             if over_time:
                 _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes])
+
         seconds = time.monotonic() - started_at
-        if len(results.observations) > before:
+        if len(results.observations) > earlier_observations:
             results.add_run(seconds)
-        document = _build_document(wanted, results, layouts, ps, seconds)
+        document = _build_document(planned, results, layouts, ps, seconds)
         if out is not None:
             _write_files(document, out)
+
     _print_result(document, out)
     return _exit_code(document)
 
@@ -221,9 +228,10 @@ def _try_combinations(
     from kvjepsen.odds.combinations.results import COLUMNS, CombinationResults, conclusion, problem_lines, table_rows
     from kvjepsen.odds.results import lock_folder
 
-    plan = [each for n in nodes for each in plan_combinations(n, faults_max, seed, sample)]
+    plan = [combination for n in nodes for combination in plan_combinations(n, faults_max, seed, sample)]
     if not plan:
         raise click.UsageError(f"a single node has no combination of {faults_max} faults")
+
     with lock_folder(out):
         results = CombinationResults(out, seed, mutant)
         with Progress("simulated", len(results.remaining(plan)), unit="combinations") as progress:
@@ -231,6 +239,7 @@ def _try_combinations(
         document = results.document(plan, _command(budget_s))
         if out is not None:
             _write_report(out, document, render_page(document))
+
     summary = (*problem_lines(document), *document["setup_failures"], conclusion(document))
     _print_table(document, COLUMNS, table_rows(document), summary, out)
     return _exit_code(document)
@@ -294,30 +303,30 @@ def _print_summary(lines: Iterable[str], out: Path | None) -> None:
         output.message(line)
 
 
-def _simulate(wanted: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
+def _simulate(planned: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
     from kvjepsen.odds.simulated import run_simulated_trials
     from kvjepsen.odds.trials import remaining_trials
 
-    with Progress("simulated", len(remaining_trials(wanted, results)), unit="trials") as progress:
-        run_simulated_trials(wanted, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
+    with Progress("simulated", len(remaining_trials(planned, results)), unit="trials") as progress:
+        run_simulated_trials(planned, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
 
 
 async def _run_real(
-    wanted: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, largest: int
+    planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, largest: int
 ) -> None:
     from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
     from kvjepsen.odds.trials import remaining_trials, run_trials
 
-    until = time.monotonic() + budget_s
+    deadline = time.monotonic() + budget_s
     open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
-    with Progress("ran", len(remaining_trials(wanted, results)), unit="trials") as progress:
+    with Progress("ran", len(remaining_trials(planned, results)), unit="trials") as progress:
         await run_trials(
-            wanted, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
+            planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
         )
-    await measure_failover(results, open_cluster, largest, failovers, until - time.monotonic(), output.message)
+    await measure_failover(results, open_cluster, largest, failovers, deadline - time.monotonic(), output.message)
 
 
-def _run_over_time(results: "Results", wanted: "list[FailureModel]") -> None:
+def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
     """Run one cluster after another, skipping those already in `results`."""
     from kvjepsen.odds.clusters import run_over_time_on_real_cluster
     from kvjepsen.odds.over_time import evaluate_over_time
@@ -325,13 +334,14 @@ def _run_over_time(results: "Results", wanted: "list[FailureModel]") -> None:
     from kvjepsen.odds.simulated import injected, simulate_over_time
 
     done = {tuple(result[name] for name in FailureModel._fields) for result in results.over_time}
-    for model in (each for each in wanted if each not in done):
+    for model in (model for model in planned if model not in done):
         output.message(f"n={model.n}: nodes fail and recover for {model.seconds:g} s")
         if results.simulated:
             with injected(results.mutant):
                 record = simulate_over_time(model)
         else:
             record = asyncio.run(run_over_time_on_real_cluster(model, output.message, results.mutant))
+
         if isinstance(record, str):
             results.add_problem(record)
         else:
@@ -341,7 +351,7 @@ def _run_over_time(results: "Results", wanted: "list[FailureModel]") -> None:
 def _sufficient_budget_s(results: "Results") -> int:
     """A budget with which one run reproduces `results`."""
     # Results of older versions have no durations, and those of simulated trials are virtual.
-    trials_s = 0.0 if results.simulated else sum(each.seconds for each in results.observations)
+    trials_s = 0.0 if results.simulated else sum(observation.seconds for observation in results.observations)
     spent_s = sum(results.runs_s) or trials_s
     return _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
 
@@ -357,8 +367,8 @@ def _command(budget_s: float) -> str:
                 words += [option.opts[0], f"{budget_s:g}"]
         elif value is not None and is_given(option.opts[0]):
             values = value if isinstance(value, list) else [value]
-            shown = ",".join(map(_as_argument, values))
-            words += [option.opts[0]] if value is True else [option.opts[0], shown]
+            argument = ",".join(map(_as_argument, values))
+            words += [option.opts[0]] if value is True else [option.opts[0], argument]
     return shlex.join(words)
 
 
@@ -371,17 +381,17 @@ def _as_argument(value: object) -> str:
 
 
 def _build_document(
-    wanted: "list[Trial]", results: "Results", layouts: "list[Layout]", ps: list[float], seconds: float
+    planned: "list[Trial]", results: "Results", layouts: "list[Layout]", ps: list[float], seconds: float
 ) -> dict[str, Any]:
     from kvjepsen.odds.clusters import summarize_failover
     from kvjepsen.odds.trials import remaining_trials
     from kvjepsen.odds.verdict import build_document, evaluate
 
-    left = remaining_trials(wanted, results)
+    unreached = remaining_trials(planned, results)
     evaluation = evaluate(
         results.observations,
         ps,
-        left,
+        unreached,
         results.problems,
         results.over_time,
         layouts=layouts,
@@ -395,7 +405,7 @@ def _build_document(
         simulated=results.simulated,
         mutant=results.mutant,
         trials=len(results.observations),
-        unreached=left,
+        unreached=unreached,
         seconds=sum(results.runs_s) or seconds,
         failover_s=summarize_failover(results.failovers_s),
         over_time=results.over_time,
@@ -419,6 +429,7 @@ def _print_result(document: dict[str, Any], out: Path | None) -> None:
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
         return
+
     for table in (*tables.count_tables(document), *tables.availability_tables(document["cells"])):
         output.write_line(f"{table.title}:")
         output.write_rows(table.columns, table.rows, mode)

@@ -78,6 +78,7 @@ def reject_endpoints_flag(command: str) -> None:
 def _has_endpoints_flag() -> bool:
     """Whether the user typed --endpoints. The option that `kv shell` adds to every line does not count."""
     context: click.Context | None = click.get_current_context()
+    # In `kv shell`, the root context is skipped.
     while context is not None and not (context.parent is None and current_pool() is not None):
         if context.get_parameter_source(_OPTION) is ParameterSource.COMMANDLINE:
             return True
@@ -162,33 +163,36 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     from kvjepsen.run.runner import run
     from kvjepsen.run.setup import SetupFailed
 
-    listed = _help_table(scenario, mutant, options)
-    if listed is not None:
-        output.write_explained(*listed, output_mode())
+    help_table = _help_table(scenario, mutant, options)
+    if help_table is not None:
+        output.write_explained(*help_table, output_mode())
         return Exit.OK
+
     if scenario is not None:
         check_scenario(scenario)
     plan = _plan(scenario, _with_mutant_defaults(mutant, options))
-    line = StatusLine()
+
+    status_line = StatusLine()
     endpoints = endpoints_on_command_line()
     access = Access(settings().tls, **settings().credentials._asdict()) if endpoints else NO_CREDENTIALS
     try:
         result = run(
             plan,
             _folder(out, plan.seed),
-            on_status=line.show,
-            log=line.message,
+            on_status=status_line.show,
+            log=status_line.message,
             endpoints=endpoints,
             access=access,
             mutant=mutant,
             kv=kv,
         )
     except SetupFailed as error:
-        line.message(str(error))
+        status_line.message(str(error))
         verdict = {"verdict": "incomplete", "problem": str(error)}
         output.write_result(verdict, "incomplete: the set-up failed, so nothing was tested", output_mode())
         return error.exit_code
-    line.end()
+
+    status_line.end()
     _print_result(result)
     return EXIT_CODES[result.verdict]
 
@@ -199,17 +203,20 @@ def _print_result(result: "RunResult") -> None:
     if output_mode() in (Mode.JSON, Mode.RAW):
         output.write_json({name: document[name] for name in document if name not in ("faults", "phases")})
         return
+
     rows = [
         [str(check["workload"] or "all"), str(check["check"]), str(check["verdict"]), _counts(check["counts"])]
         for check in document["checks"]
     ]
     output.write_rows(["workload", "check", "verdict", "counts"], rows, output_mode())
     print_excuses(document.get("excuses", {}))
+
     operations = document["operations"]
     output.write_line(
         f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
         f"{operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
     )
+
     for check in document["checks"]:
         for finding in check["findings"][:3]:
             output.message(f"{check['check']}: {finding['kind']}: {finding['problem']}")
@@ -231,15 +238,15 @@ def _caveats(document: dict[str, Any]) -> list[str]:
     caveats = list(document["vacuous"])
     if document["problem"]:
         caveats.append(document["problem"])
-    caveats += [f"never injected: {each['fault']}, because {each['why']}" for each in document["skipped"]]
+    caveats += [f"never injected: {skipped['fault']}, because {skipped['why']}" for skipped in document["skipped"]]
     if not_reached := document.get("not_reached"):
         caveats.append(f"never injected: {', '.join(not_reached)}, because the run ended first (see --time)")
     return caveats
 
 
 def _counts(counts: dict[str, Any]) -> str:
-    shown = [f"{name.replace('_', ' ')} {number:,}" for name, number in counts.items() if isinstance(number, int)]
-    return ", ".join(shown[:4])
+    texts = [f"{name.replace('_', ' ')} {number:,}" for name, number in counts.items() if isinstance(number, int)]
+    return ", ".join(texts[:4])
 
 
 def _help_table(
@@ -252,13 +259,13 @@ def _help_table(
     from kvjepsen.workloads import WORKLOADS
 
     if options["workloads"] == "help":
-        return ["workload", "description"], [(each.name, each.title) for each in WORKLOADS.values()]
+        return ["workload", "description"], [(workload.name, workload.title) for workload in WORKLOADS.values()]
     if options["faults"] == "help":
-        return ["fault", "description"], [(each.name, each.title) for each in FAULTS.values()]
+        return ["fault", "description"], [(fault.name, fault.title) for fault in FAULTS.values()]
     if scenario == "help":
         return ["scenario", "description"], list(scenario_titles().items())
     if mutant == "help":
-        return listed_mutants({name: each for name, (each, _) in MUTANTS.items()})
+        return listed_mutants({name: bug for name, (bug, _) in MUTANTS.items()})
     return None
 
 
@@ -270,7 +277,7 @@ def check_mutant(mutant: str | None, mutants: Mapping[str, object]) -> None:
 
 def listed_mutants(mutants: Mapping[str, object]) -> tuple[list[str], list[tuple[str, str]]]:
     """A table of `mutants`, each with the first line of its docstring."""
-    return ["mutant", "bug"], [(name, (each.__doc__ or "").split("\n")[0]) for name, each in mutants.items()]
+    return ["mutant", "bug"], [(name, (bug.__doc__ or "").split("\n")[0]) for name, bug in mutants.items()]
 
 
 def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[str, Any]:
@@ -279,9 +286,10 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
 
     if mutant is None:
         return options
+
     check_mutant(mutant, MUTANTS)
     spec = MUTANTS[mutant][1]
-    usual = {
+    defaults = {
         "workloads": ",".join(spec.workloads),
         "faults": ",".join(spec.faults) or "none",
         "nodes": spec.nodes,
@@ -289,29 +297,33 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
         "workers": spec.workers or None,
         "sealed": spec.sealed or None,
     }
-    return {name: usual.get(name) if value is None else value for name, value in options.items()}
+    return {name: defaults.get(name) if value is None else value for name, value in options.items()}
 
 
 def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
+    """The plan of a run: the options that were given, on top of the scenario or of the defaults."""
     from kvjepsen.nemesis import FAULTS
     from kvjepsen.run.plan import Plan, read_scenario
     from kvjepsen.workloads import PROTOCOLS, WORKLOADS, usable_workloads
 
-    over = {name: value for name, value in options.items() if value is not None}
+    overrides = {name: value for name, value in options.items() if value is not None}
     for name in ("workloads", "faults", "protocols"):
-        if name in over:
-            over[name] = tuple(part.strip() for part in over[name].split(","))
-    if over.get("faults") == ("none",):
-        over["faults"] = ()
-    if over.get("faults") == ("all",):
-        over["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
-    if over.get("workloads", ("all",) if scenario is None else ()) == ("all",):
+        if name in overrides:
+            overrides[name] = tuple(part.strip() for part in overrides[name].split(","))
+
+    if overrides.get("faults") == ("none",):
+        overrides["faults"] = ()
+    if overrides.get("faults") == ("all",):
+        overrides["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
+
+    if overrides.get("workloads", ("all",) if scenario is None else ()) == ("all",):
         base = Plan() if scenario is None else read_scenario(scenario, {})
-        protocols, sealed = over.get("protocols", base.protocols), over.get("sealed", base.sealed)
-        over["workloads"] = (
+        protocols = overrides.get("protocols", base.protocols)
+        sealed = overrides.get("sealed", base.sealed)
+        overrides["workloads"] = (
             usable_workloads(protocols, sealed=sealed) if set(protocols) <= set(PROTOCOLS) else tuple(WORKLOADS)
         )
-    return Plan(**over).validate() if scenario is None else read_scenario(scenario, over)
+    return Plan(**overrides).validate() if scenario is None else read_scenario(scenario, overrides)
 
 
 def _folder(out: Path | None, seed: int) -> Path:
@@ -320,7 +332,9 @@ def _folder(out: Path | None, seed: int) -> Path:
         if out.exists() and any(out.iterdir()):
             raise click.UsageError(f"Directory '{out}' is not empty. Choose another with --out.")
         return out
-    number, folder = 1, Path(f"chaos-{seed}")
+
+    number = 1
+    folder = Path(f"chaos-{seed}")
     while folder.exists():
         number += 1
         folder = Path(f"chaos-{seed}-{number}")
@@ -395,33 +409,35 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     for name in scenarios:
         check_scenario(name)
-    wanted = list(
+    plans = list(
         suite.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
     )
     reject_endpoints_flag("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
     done: list[str] = []
 
-    def each(name: str, document: dict[str, Any]) -> None:
+    def print_verdict(name: str, document: dict[str, Any]) -> None:
         done.append(name)
         operations = document["operations"]
         output.message(
-            f"{len(done)} of {len(wanted)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
+            f"{len(done)} of {len(plans)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
             f"{len(document['faults'])} faults"
         )
         for reason in _caveats(document):
             output.message(f"  {reason}")
 
-    line = StatusLine()
-    summary = suite.run_suite(out, wanted, each=each, on_status=line.show)
-    line.end()
-    counted = summary.to_json()
+    status_line = StatusLine()
+    summary = suite.run_suite(out, plans, each=print_verdict, on_status=status_line.show)
+    status_line.end()
+
+    totals = summary.to_json()
     if output_mode() in (Mode.JSON, Mode.RAW):
-        output.write_json(counted)
+        output.write_json(totals)
     else:
-        rows = [[name.replace("_", " "), _format(value)] for name, value in counted.items()]
+        rows = [[name.replace("_", " "), _format(value)] for name, value in totals.items()]
         output.write_rows(["what", "value"], rows, output_mode())
-    for name, plan in wanted:
+
+    for name, plan in plans:
         if name not in done and (missing := missing_package(plan)):
             output.message(f"{name} is left out: {missing}")
     for name, reason in summary.incomplete.items():

@@ -96,21 +96,22 @@ def env(directory: Path) -> None:
     They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
     KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl.
     """
-    opened = _open(directory)
-    document = opened.describe()
-    given = {"KV_CLUSTER_DIR": document["dir"], **opened.environment}
-    files = {name.upper(): path for name, path in document.get("tls", {}).items()}
+    local_cluster = _open(directory)
+    document = local_cluster.describe()
+    variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
+    tls_files = {name.upper(): path for name, path in document.get("tls", {}).items()}
     for protocol in ("redis", "etcd"):
         if addresses := [node[protocol] for node in document["nodes"] if node.get(protocol)]:
-            given[f"KV_{protocol.upper()}_ENDPOINTS"] = ",".join(addresses)
+            variables[f"KV_{protocol.upper()}_ENDPOINTS"] = ",".join(addresses)
             if protocol == "etcd":
-                scheme = "https" if files else "http"
-                given["ETCDCTL_ENDPOINTS"] = ",".join(f"{scheme}://{address}" for address in addresses)
-                given |= {f"ETCDCTL_{name}": path for name, path in files.items()}
+                scheme = "https" if tls_files else "http"
+                variables["ETCDCTL_ENDPOINTS"] = ",".join(f"{scheme}://{address}" for address in addresses)
+                variables |= {f"ETCDCTL_{name}": path for name, path in tls_files.items()}
+
     if output_mode() is Mode.JSON:
-        output.write_json(given)
+        output.write_json(variables)
         return
-    for name, value in given.items():
+    for name, value in variables.items():
         output.write_line(f"export {name}={shlex.quote(value)}")
 
 
@@ -131,7 +132,9 @@ def status(directory: Path) -> None:
 @global_options
 def kill(nodes: tuple[str, ...], directory: Path) -> None:
     """Kill nodes at once, with SIGKILL."""
-    _apply_to_nodes(directory, nodes, lambda opened, name: opened.kill(name), "killed the leader, {}, with SIGKILL")
+    _apply_to_nodes(
+        directory, nodes, lambda local_cluster, name: local_cluster.kill(name), "killed the leader, {}, with SIGKILL"
+    )
 
 
 @cluster.command()
@@ -140,7 +143,9 @@ def kill(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def pause(nodes: tuple[str, ...], directory: Path) -> None:
     """Freeze nodes with SIGSTOP: connections stay open but get no response."""
-    _apply_to_nodes(directory, nodes, lambda opened, name: opened.pause(name), "paused the leader, {}, with SIGSTOP")
+    _apply_to_nodes(
+        directory, nodes, lambda local_cluster, name: local_cluster.pause(name), "paused the leader, {}, with SIGSTOP"
+    )
 
 
 @cluster.command()
@@ -149,7 +154,7 @@ def pause(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def resume(nodes: tuple[str, ...], directory: Path) -> None:
     """Resume paused nodes."""
-    _apply_to_nodes(directory, nodes, lambda opened, name: opened.resume(name))
+    _apply_to_nodes(directory, nodes, lambda local_cluster, name: local_cluster.resume(name))
 
 
 @cluster.command()
@@ -159,7 +164,7 @@ def resume(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def restart(nodes: tuple[str, ...], directory: Path, wait_s: float) -> None:
     """Restart nodes one at a time, waiting until each is ready."""
-    _apply_to_nodes(directory, nodes, lambda opened, name: opened.restart(name, wait_s))
+    _apply_to_nodes(directory, nodes, lambda local_cluster, name: local_cluster.restart(name, wait_s))
 
 
 @cluster.command()
@@ -175,9 +180,11 @@ def partition(groups: str, one_way: bool, reset: bool, directory: Path) -> None:
     """
     from kvcluster import faults
 
-    opened = _open(directory)
-    faults.partition(opened.topology, groups, one_way=one_way, reset=reset, resolve=lambda name: _resolve(opened, name))
-    _print_links(opened)
+    local_cluster = _open(directory)
+    faults.partition(
+        local_cluster.topology, groups, one_way=one_way, reset=reset, resolve=lambda name: _resolve(local_cluster, name)
+    )
+    _print_links(local_cluster)
 
 
 @cluster.command()
@@ -187,9 +194,9 @@ def heal(directory: Path) -> None:
     """Remove all link faults and deliver the held traffic."""
     from kvcluster import faults
 
-    opened = _open(directory)
-    faults.heal(opened.topology)
-    _print_links(opened)
+    local_cluster = _open(directory)
+    faults.heal(local_cluster.topology)
+    _print_links(local_cluster)
 
 
 @cluster.command()
@@ -200,22 +207,23 @@ def down(directory: Path, purge: bool) -> None:
     """Stop every node; its data stays, unless --purge is given."""
     from kvcluster import lifecycle
 
-    opened = _open(directory, "nothing was stopped or deleted. Check --dir.")
-    ran = lifecycle.purge(opened) if purge else opened.down()
-    _print_nodes(opened, opened.topology.names)
-    argument = shlex.quote(str(directory))
-    state = "stopped" if ran else "was not running"
+    local_cluster = _open(directory, "nothing was stopped or deleted. Check --dir.")
+    was_running = lifecycle.purge(local_cluster) if purge else local_cluster.down()
+    _print_nodes(local_cluster, local_cluster.topology.names)
+
+    quoted_dir = shlex.quote(str(directory))
+    state = "stopped" if was_running else "was not running"
     if purge:
-        output.message(f"{state}; the data in {argument} is deleted")
-        folders = [opened.topology.home(name) for name in opened.topology.processes]
-        if opened.topology.tls is not None:
-            folders.append(opened.topology.tls.directory)
+        output.message(f"{state}; the data in {quoted_dir} is deleted")
+        folders = [local_cluster.topology.home(name) for name in local_cluster.topology.processes]
+        if local_cluster.topology.tls is not None:
+            folders.append(local_cluster.topology.tls.directory)
         for folder in folders:
             if folder.exists():
                 output.message(f"{directory / folder.name} is kept, because it holds other files")
     else:
-        kept = f"the data is kept in {argument}: kv cluster up --dir {argument} starts it again"
-        output.message(f"{state}; {kept}")
+        advice = f"the data is kept in {quoted_dir}: kv cluster up --dir {quoted_dir} starts it again"
+        output.message(f"{state}; {advice}")
 
 
 def _open(directory: Path, otherwise: str | None = None) -> "Cluster":
@@ -233,25 +241,28 @@ def _open(directory: Path, otherwise: str | None = None) -> "Cluster":
 
 
 def _apply_to_nodes(
-    directory: Path, names: tuple[str, ...], action: Callable[["Cluster", str], object], of_leader: str | None = None
+    directory: Path,
+    names: tuple[str, ...],
+    action: Callable[["Cluster", str], object],
+    leader_message: str | None = None,
 ) -> None:
-    """Apply `action` to each node. `of_leader` is the message for a node that was given as 'leader'."""
-    opened = _open(directory)
-    resolved = {name: _resolve(opened, name) for name in names}
-    chosen = list(dict.fromkeys(resolved.values()))
-    done = [name for name in chosen if action(opened, name)]
-    _print_nodes(opened, chosen)
-    if of_leader is not None and resolved.get(LEADER) in done:
-        output.message(of_leader.format(resolved[LEADER]))
+    """Apply `action` to each node. `leader_message` is printed for a node that was given as 'leader'."""
+    local_cluster = _open(directory)
+    resolved = {name: _resolve(local_cluster, name) for name in names}
+    targets = list(dict.fromkeys(resolved.values()))
+    affected = [name for name in targets if action(local_cluster, name)]
+    _print_nodes(local_cluster, targets)
+    if leader_message is not None and resolved.get(LEADER) in affected:
+        output.message(leader_message.format(resolved[LEADER]))
 
 
-def _resolve(opened: "Cluster", name: str) -> str:
+def _resolve(local_cluster: "Cluster", name: str) -> str:
     from kvcluster.supervisor import NotReady
 
     if name != LEADER:
-        return opened.topology.node(name).name
+        return local_cluster.topology.node(name).name
     try:
-        return opened.wait_leader()
+        return local_cluster.wait_leader()
     except NotReady as error:
         raise NotReady(f"{error}; nothing was done") from None
 
@@ -262,6 +273,7 @@ def _print_cluster(document: dict[str, Any]) -> None:
     if mode is Mode.JSON:
         output.write_json(document)
         return
+
     columns = [
         name
         for name in ("name", "state", "role", "http", "peer", "redis", "etcd", "pid", "data_dir")
@@ -269,19 +281,21 @@ def _print_cluster(document: dict[str, Any]) -> None:
     ]
     rows = [["-" if node[name] is None else str(node[name]) for name in columns] for node in document["nodes"]]
     output.write_rows([name.upper() for name in columns], rows, mode)
+
     if document.get("links", []) is None:
         output.message("the link proxies do not respond")
     elif document.get("links"):
         _write_links(document["links"], mode)
 
 
-def _print_links(opened: "Cluster") -> None:
+def _print_links(local_cluster: "Cluster") -> None:
     """Print the links that have a fault, for `partition` and `heal`."""
     from kvcluster import faults
 
-    mode, links = output_mode(), faults.faulty_links(opened.topology)
+    mode = output_mode()
+    links = faults.faulty_links(local_cluster.topology)
     if mode is Mode.JSON:
-        output.write_json({"dir": str(opened.topology.directory), "links": links})
+        output.write_json({"dir": str(local_cluster.topology.directory), "links": links})
     else:
         _write_links(links, mode)
 
@@ -291,18 +305,21 @@ def _write_links(links: list[dict[str, Any]], mode: Mode) -> None:
     output.write_rows([name.upper() for name in names], [[str(link[name]) for name in names] for link in links], mode)
 
 
-def _print_nodes(opened: "Cluster", names: list[str]) -> None:
+def _print_nodes(local_cluster: "Cluster", names: list[str]) -> None:
     """Print the nodes that a command changed, with their current state."""
     mode = output_mode()
     nodes = []
     for name in names:
-        state = opened.condition(name)
-        process = opened.process(name)
+        state = local_cluster.condition(name)
+        process = local_cluster.process(name)
         alive = process is not None and state in ("running", "paused")
         nodes.append({"name": name, "state": state, "pid": process.pid if process is not None and alive else None})
+
     if mode is Mode.JSON:
-        output.write_json({"dir": str(opened.topology.directory), "nodes": nodes})
+        output.write_json({"dir": str(local_cluster.topology.directory), "nodes": nodes})
         return
     output.write_rows(
-        ["NAME", "STATE", "PID"], [[str(n["name"]), str(n["state"]), str(n["pid"] or "-")] for n in nodes], mode
+        ["NAME", "STATE", "PID"],
+        [[str(node["name"]), str(node["state"]), str(node["pid"] or "-")] for node in nodes],
+        mode,
     )

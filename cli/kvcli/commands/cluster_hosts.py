@@ -52,12 +52,14 @@ class _NoMember(LocalError):
     exit_code = CannotConnect.exit_code
 
 
-def _ports(_context: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, int]:
+def _ports(_context: click.Context, _parameter: click.Parameter, assignments: tuple[str, ...]) -> dict[str, int]:
     ports = {}
-    for each in given:
-        protocol, _, port = each.partition("=")
+    for assignment in assignments:
+        protocol, _, port = assignment.partition("=")
         if protocol not in _PROTOCOLS or not port.isdecimal() or not 1_024 <= int(port) <= 65_535:
-            raise click.BadParameter(f"{each!r} is not one of {', '.join(_PROTOCOLS)} with a port from 1024 to 65535.")
+            raise click.BadParameter(
+                f"{assignment!r} is not one of {', '.join(_PROTOCOLS)} with a port from 1024 to 65535."
+            )
         ports[protocol] = int(port)
     return ports
 
@@ -101,6 +103,7 @@ def init(
     protocols = [protocol for protocol, wanted in (("redis", redis), ("etcd", etcd)) if wanted]
     directory = Directory.create(path, new_plan(hosts, protocols, ports, assignments))
     directory.write()
+
     _print_bundles(directory, [*directory.plan.members], f"wrote {path}; install the cluster, and check it:")
     _print_export(directory)
     output.continued(f"kv cluster apply{_dir_flag(path)}")
@@ -133,10 +136,13 @@ def apply(
     from kvcluster.production.apply import Options, apply
     from kvcluster.production.upgrade import Request
 
-    chosen = [request for request in get_args(Request) if requests[request]]
-    if len(chosen) > 1:
-        raise click.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined.")
-    options = Options(dry_run, force, replace_data, next(iter(chosen), None), _confirm if sys.stdin.isatty() else None)
+    requested = [request for request in get_args(Request) if requests[request]]
+    if len(requested) > 1:
+        raise click.UsageError(f"--{requested[0]} and --{requested[1]} cannot be combined.")
+
+    options = Options(
+        dry_run, force, replace_data, next(iter(requested), None), _confirm if sys.stdin.isatty() else None
+    )
     directory = _open(path)
     with _sessions(sudo_password_file) as hosts:
         apply(directory, hosts, options, _print_progress)
@@ -161,6 +167,7 @@ def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path
     if not has_new_ca:
         output.message(f"{path} is up to date")
         return
+
     output.message(f"wrote {path}. First give {directory.ca_file} to every application, then move to the new CA:")
     _print_export(directory)
     for line in ("kv cluster apply", "kv cluster renew --drop-old-ca", "kv cluster apply"):
@@ -240,8 +247,8 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
     from kvcluster.production import members
 
     directory = _open(path)
-    new = _change(directory, lambda client: members.replace(directory, client, name, host))
-    _print_bundles(directory, [new], f"replaced {name}; {_NEXT}")
+    new_name = _change(directory, lambda client: members.replace(directory, client, name, host))
+    _print_bundles(directory, [new_name], f"replaced {name}; {_NEXT}")
 
 
 @command(short_help="Hosts: renew certificates.")
@@ -268,13 +275,16 @@ def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
     if drop_old_ca:
         directory.drop_old_authorities()
     directory.write(renew_days=days)
+
     names = [*directory.plan.members]
-    expires, ca_expires = directory.certificate(names[0]).expires, directory.authorities()[0].expires
+    expires = directory.certificate(names[0]).expires
+    ca_expires = directory.authorities()[0].expires
     validity = f"the certificates expire on {expires:%Y-%m-%d}, the CA on {ca_expires:%Y-%m-%d}"
     _print_bundles(directory, names, f"{validity}; {_NEXT}")
     if expires == ca_expires:
         output.warn(f"they expire with the CA, not after {plural(days, 'day')}: replace it (docs/operations/tls.md)")
     output.message(f"if Prometheus has a copy of {directory.prometheus.parent}, copy that again")
+
     for user, certificate in directory.client_certificates().items():
         if user not in OWN_USERS:
             is_current = certificate.issuer == directory.authorities()[0].subject
@@ -327,18 +337,21 @@ def restore(
             "The present cluster is healthy, and the restored one would fence it. If that is intended, add "
             "--replace-cluster. To rehearse a restore, see docs/operations/backups.md."
         )
+
     former_hosts = {name: member.host for name, member in directory.plan.members.items()}
     former_plan = directory.prepare_restore(Path(source), backup.snapshot.index, hosts)
+
     keys = plural(backup.keys, "key")
     output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
     if directory.state.upgrade != "none":
         output.warn("the last upgrade is not finalized; below feature level 9, a second restore reuses revisions")
-    kept = {member.host for member in directory.plan.members.values()}
-    if dropped := [name for name, host in former_hosts.items() if host not in kept]:
+    new_hosts = {member.host for member in directory.plan.members.values()}
+    if dropped := [name for name, host in former_hosts.items() if host not in new_hosts]:
         output.warn(
             f"this is no rehearsal: {', '.join(dropped)} will be uninstalled or fenced. Wipe lost hosts before they "
             "rejoin the network, or they may serve as a second cluster"
         )
+
     _print_bundles(directory, [*directory.plan.members], _NEXT)
     move_back = shlex.join(["mv", str(former_plan), str(directory.plan_file)])
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
@@ -401,17 +414,17 @@ def _sessions(password_file: str | None) -> "Iterator[Hosts]":
     from kvcluster.production.installer import InstallError
     from kvcluster.production.ssh import Hosts
 
-    known = read_secret(password_file, "--sudo-password-file") if password_file else None
+    last_password = read_secret(password_file, "--sudo-password-file") if password_file else None
 
     def password(host: str, refused: bool) -> str:
-        nonlocal known
-        if known is None or refused:
+        nonlocal last_password
+        if last_password is None or refused:
             if password_file:
                 raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", 6)
             if not sys.stdin.isatty():
                 raise InstallError(f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", 2)
-            known = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
-        return known
+            last_password = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
+        return last_password
 
     with _exit_on_install_error(), Hosts(password, _print_progress) as hosts:
         yield hosts

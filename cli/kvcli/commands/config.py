@@ -29,7 +29,7 @@ def config() -> None:
 
 @config.command("set", short_help="Change settings.")
 @click.argument("name", metavar="SERVICE")
-@click.argument("given", metavar="[NAME=VALUE]...", nargs=-1)
+@click.argument("assignments", metavar="[NAME=VALUE]...", nargs=-1)
 @click.option(
     "--secret", "secrets", multiple=True, metavar="NAME", help="Prompt for a secret that only its hosts can read."
 )
@@ -39,7 +39,7 @@ def config() -> None:
 @global_options
 def set_(
     name: str,
-    given: tuple[str, ...],
+    assignments: tuple[str, ...],
     secrets: tuple[str, ...],
     files: tuple[str, ...],
     env_file: str | None,
@@ -55,7 +55,7 @@ def set_(
     from kvstore.util.text_files import NotText, read_text
 
     values: dict[str, Value | None] = {} if env_file is None else {**_read_env_file(name, env_file)}
-    for setting, value in map(_split_assignment, given):
+    for setting, value in map(_split_assignment, assignments):
         values[setting] = Value(value)
     for setting, path in map(_split_assignment, files):
         try:
@@ -64,6 +64,7 @@ def set_(
             raise click.UsageError(f"{path}: {error}") from None
     for setting in secrets:
         values[setting] = Value(_read_secret(setting, alone=len(secrets) == 1 and env_file != "-"), encrypted=True)
+
     if not values:
         raise click.UsageError("missing setting: give NAME=VALUE, --secret NAME, --file NAME=PATH or --env-file FILE")
     return _report_change(name, values, detach, if_changed=env_file is not None)
@@ -80,6 +81,7 @@ def _read_env_file(name: str, path: str) -> "dict[str, Value]":
         variables = env_files.read(Path(path), output.warn)
     if variables.pop("PORT", None) is not None:
         output.warn("PORT is left out: each instance gets its own")
+
     try:
         plain = {setting for setting, value in _version(name, None).values.items() if not value.encrypted}
     except NotFound:
@@ -110,18 +112,20 @@ def _read_secret(setting: str, *, alone: bool) -> str:
 
 @config.command(short_help="Take settings away.")
 @click.argument("name", metavar="SERVICE")
-@click.argument("given", metavar="NAME...", nargs=-1, required=True)
+@click.argument("setting_names", metavar="NAME...", nargs=-1, required=True)
 @click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
-def unset(name: str, given: tuple[str, ...], detach: bool) -> int:
+def unset(name: str, setting_names: tuple[str, ...], detach: bool) -> int:
     """Remove settings of a service, and wait until it runs without them."""
-    return _report_change(name, dict.fromkeys(given), detach)
+    return _report_change(name, dict.fromkeys(setting_names), detach)
 
 
 def _report_change(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
+    """Change the settings (None removes one), and follow the release, if one results. Returns the exit code."""
     version, release = with_deployments(lambda deployments: deployments.configure(name, values, if_changed=if_changed))
     if release:
         return report(name, release, detach, values.keys())
+
     text = "will get these settings when it is deployed" if version else "has these settings already"
     version = version or with_deployments(lambda deployments: deployments.configured(name))
     output.write_result({"service": name, "config": version}, f"{visible(name)} {text}", settings().output)
@@ -180,9 +184,9 @@ def export(name: str, number: int | None) -> None:
     from kvstore.util import env_files
 
     values = _version(name, number).values
-    for line in env_files.render({setting: each.value for setting, each in values.items() if not each.encrypted}):
+    for line in env_files.render({setting: value.value for setting, value in values.items() if not value.encrypted}):
         output.write_line(line)
-    for setting in (setting for setting, each in values.items() if each.encrypted):
+    for setting in (setting for setting, value in values.items() if value.encrypted):
         output.write_line(f"# {setting} is a secret")
 
 
@@ -190,12 +194,13 @@ def _version(name: str, number: int | None) -> "Configuration":
     """Return one version of the settings. Raises NotFound."""
     from kvstore.errors import NotFound
 
-    every, runs = with_deployments(lambda deployments: deployments.configurations(name)), number
-    if runs is None:
-        runs = with_deployments(lambda deployments: deployments.configured(name))
-    if runs not in every:
+    versions = with_deployments(lambda deployments: deployments.configurations(name))
+    version = number
+    if version is None:
+        version = with_deployments(lambda deployments: deployments.configured(name))
+    if version not in versions:
         raise NotFound(f"{name} has no settings" if number is None else f"{name} has no version {number}")
-    return every[runs]
+    return versions[version]
 
 
 def _redacted(configuration: "Configuration") -> dict[str, Any]:
@@ -213,10 +218,10 @@ def history(name: str) -> None:
     """Print when each version of the settings was made, and what it changed, the newest last."""
     from datetime import datetime
 
-    every = with_deployments(lambda deployments: deployments.configurations(name))
+    versions = with_deployments(lambda deployments: deployments.configurations(name))
     rows = []
     before: dict[str, Value] = {}
-    for number, configuration in every.items():
+    for number, configuration in versions.items():
         when = (
             datetime.fromtimestamp(configuration.created_at_ms / 1000)
             .astimezone()
@@ -224,8 +229,9 @@ def history(name: str) -> None:
         )
         rows.append((number, when, _difference(before, configuration.values)))
         before = configuration.values
-    cells = [[str(number), when, ", ".join(lines)] for number, when, lines in rows]
-    document = [{"version": number, "when": when, "changed": lines} for number, when, lines in rows]
+
+    cells = [[str(number), when, ", ".join(changes)] for number, when, changes in rows]
+    document = [{"version": number, "when": when, "changed": changes} for number, when, changes in rows]
     output.write_listing(document, ("VERSION", "WHEN", "CHANGED"), cells, settings().output)
 
 
@@ -255,7 +261,9 @@ def _difference(before: "dict[str, Value]", after: "dict[str, Value]") -> list[s
         if old != new:
             sides = (("-", old), ("+", new))
             lines += [
-                f"{sign}{name}={_SECRET if one.encrypted else one.value}" for sign, one in sides if one is not None
+                f"{sign}{name}={_SECRET if value.encrypted else value.value}"
+                for sign, value in sides
+                if value is not None
             ]
     return lines
 

@@ -67,34 +67,37 @@ def delete(
     Levels, receipts and idempotency keys work as in 'kv put'.
     """
     key, prefix = key_and_prefix(key, prefix)
-    ranged = prefix is not None or start is not None or end is not None
-    if (key is not None) == ranged:
+    is_range = prefix is not None or start is not None or end is not None
+    if (key is not None) == is_range:
         raise click.UsageError("Give either a KEY or a range (--prefix, or --start and --end).")
-    if dry_run and not ranged:
+    if dry_run and not is_range:
         raise click.UsageError("--dry-run requires a range.")
     if prefix is not None and (start is not None or end is not None):
         raise click.UsageError("--prefix cannot be combined with --start or --end.")
-    if level == "one" and (ranged or if_revision is not None):
+    if level == "one" and (is_range or if_revision is not None):
         raise click.UsageError(
             "--level one supports neither conditions nor ranges: the node may not have the current keys."
         )
-    if ranged and if_revision is not None:
+    if is_range and if_revision is not None:
         raise click.UsageError("--if-revision requires a single key.")
     if all_types and (level == "one" or if_revision is not None or idempotency_key is not None):
         raise click.UsageError("--all-types cannot be combined with --level one, --if-revision or --idempotency-key.")
+
     if key is not None:
         target = key_bytes(key)
         if all_types:
             return run_with_client(lambda client: _delete_key_of_any_type(client, target, level, missing_ok))
         return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
+
     if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
-    bounds = _Range(*(None if each is None else key_bytes(each) for each in (prefix, start, end)))
+
+    bounds = _Range(*(None if bound is None else key_bytes(bound) for bound in (prefix, start, end)))
     if all_types:
         run_with_client(lambda client: _delete_in_batches(client, bounds, level, dry_run))
     else:
-        run_with_client(lambda client: _strings(client, bounds, level, dry_run, idempotency_key))
+        run_with_client(lambda client: _delete_strings(client, bounds, level, dry_run, idempotency_key))
     return Exit.OK
 
 
@@ -155,19 +158,22 @@ def _all(keys: int) -> str:
     return "the only key" if keys == 1 else f"all {keys:,} keys"
 
 
-async def _strings(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool, name: str | None) -> None:
+async def _delete_strings(
+    client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool, name: str | None
+) -> None:
     from kvcli.display.typed_keys import other_types
 
     prefix, start, end = bounds
-    once = name or secrets.token_hex(16)
+    write_name = name or secrets.token_hex(16)
     try:
         result = await client.delete_range(
-            prefix=prefix, start=start, end=end, dry_run=dry_run, level=level, idempotency_key=once
+            prefix=prefix, start=start, end=end, dry_run=dry_run, level=level, idempotency_key=write_name
         )
     except TooLarge as error:
         error.add_note("To delete any number of keys in parts, including collections and streams, add --all-types.")
         raise
     _show(result.deleted, result.revision, dry_run=dry_run)
+
     with suppress(KvError, LocalError):  # the keys are deleted, whatever happens here
         if left := other_types(await client.count_keys(prefix, start=start, end=end)):
             output.message(f"not removed: {left} in this range. --all-types deletes keys of every type.")
@@ -181,6 +187,7 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
     if dry_run:
         _show(sum(await client.count_keys(prefix, start=start, end=end)), None, dry_run=True)
         return
+
     deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
     total = deleted + left
     with Progress("deleted", total) as progress:
@@ -192,6 +199,7 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
         except BaseException:
             progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
             raise
+
     _show(progress.keys, None, dry_run=False)
     if left:
         output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")

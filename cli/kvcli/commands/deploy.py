@@ -38,7 +38,7 @@ class _Deploy(Group):
         return super().get_command(ctx, cmd_name) or (None if cmd_name.startswith("-") else self.commands[_NEW])
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and not any(each in self.commands or each in ("-h", "--help") for each in args):
+        if args and not any(word in self.commands or word in ("-h", "--help") for word in args):
             args = [_NEW, *args]
         return super().parse_args(ctx, args)
 
@@ -86,7 +86,7 @@ def new(
     name: str | None,
     detach: bool,
     program: str | None,
-    **more: Any,
+    **other_flags: Any,
 ) -> int:
     """Deploy a version of a package, a project with the versions of its lock file, or what FILE says, and wait until it
     is complete. What is not given stays as it was. If it fails, the previous version keeps serving, the last lines of
@@ -94,8 +94,8 @@ def new(
     """
     from kvcli.fleet import deploy_request
 
-    given = {"command": program, "from": source} | more
-    options = {key: value for key, value in given.items() if value not in (None, ())}
+    flags = {"command": program, "from": source} | other_flags
+    options = {key: value for key, value in flags.items() if value not in (None, ())}
     request = deploy_request.parse(what, path, name, options)
     return report(request.name, with_deployments(request.submit), detach)
 
@@ -112,10 +112,10 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
         while True:
             await asyncio.sleep(_REPORT_STALL_S)
             with suppress(KvError, LocalError):
-                for why in await reasons():
-                    if why not in printed:
-                        printed.add(why)
-                        output.write_line(f"    waits for {visible(why)}")
+                for reason in await reasons():
+                    if reason not in printed:
+                        printed.add(reason)
+                        output.write_line(f"    waits for {visible(reason)}")
                         output.flush()
 
     with Tasks("progress") as tasks:
@@ -134,6 +134,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
             {"service": name, "release": number}, f"{visible(name)}: release {number} is on its way", settings().output
         )
         return Exit.OK
+
     last: list[Deployment] = []
 
     async def follow(deployments: "Deployments") -> None:
@@ -175,6 +176,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
     except KeyboardInterrupt:
         output.message(f"release {number} of {name} continues; 'kv deploy status' shows its progress")
         return Exit.INTERRUPTED
+
     if settings().output is Mode.JSON:
         output.write_json({"service": name, **deployment_to_json(last[0])})
     elif last[0].status is DeploymentStatus.FAILED:
@@ -192,7 +194,7 @@ def status() -> None:
     from kvfleet.deploy.overview import overview
 
     fleet = run_with_client(overview)
-    rows = [_status_row(name, each) for name, each in fleet.services.items()]
+    rows = [_status_row(name, service) for name, service in fleet.services.items()]
     columns = ("SERVICE", "REPLICAS", *_COLUMNS[:-1], "READY", "RESTARTS", "SERVING", _COLUMNS[-1])
     output.write_listing(fleet.to_json(), columns, rows, settings().output)
     output.flush()
@@ -223,8 +225,8 @@ def history(name: str) -> None:
     from kvfleet.deploy.deployments import deployment_to_json
 
     entries = with_deployments(lambda deployments: deployments.history(name))
-    rows = [[*_row(each)[:-1], each.change, each.reason] for each in entries]
-    document = [deployment_to_json(each) for each in entries]
+    rows = [[*_row(deployment)[:-1], deployment.change, deployment.reason] for deployment in entries]
+    document = [deployment_to_json(deployment) for deployment in entries]
     output.write_listing(document, (*_COLUMNS[:-1], "CHANGE", _COLUMNS[-1]), rows, settings().output)
 
 
@@ -295,6 +297,7 @@ def remove(name: str, detach: bool) -> int:
     except KeyboardInterrupt:
         output.message(f"{name} is removed; its instances are still stopping")
         return Exit.INTERRUPTED
+
     state = "is removed; its instances are stopping" if detach else "is removed"
     output.write_result({"service": name}, f"{visible(name)} {state}", settings().output)
     return Exit.OK
@@ -308,13 +311,16 @@ def scale(name: str, replicas: str) -> None:
     """Run N instances of a service from now on, or as many between MIN and MAX as its load needs."""
     if (match := re.fullmatch(r"\s*\+?([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", replicas)) is None:
         raise click.UsageError(f"{replicas!r} is neither a number of instances, such as 5, nor a range, such as 2-12")
-    least, answer = int(match[1]), dict[str, Any](service=name)
+
+    minimum = int(match[1])
+    document = dict[str, Any](service=name)
     if match[2] is None:
-        with_deployments(lambda deployments: deployments.scale(name, least))
-        answer["replicas"], text = least, f"{plural(least, 'instance is', 'instances are')} wanted"
+        with_deployments(lambda deployments: deployments.scale(name, minimum))
+        document["replicas"] = minimum
+        text = f"{plural(minimum, 'instance is', 'instances are')} wanted"
     else:
-        most = int(match[2])
-        with_deployments(lambda deployments: deployments.autoscale(name, least, most))
-        answer |= {"min_replicas": least, "max_replicas": most}
-        text = f"{least} to {most} instances, as the load needs"
-    output.write_result(answer, f"{visible(name)}: {text}", settings().output)
+        maximum = int(match[2])
+        with_deployments(lambda deployments: deployments.autoscale(name, minimum, maximum))
+        document |= {"min_replicas": minimum, "max_replicas": maximum}
+        text = f"{minimum} to {maximum} instances, as the load needs"
+    output.write_result(document, f"{visible(name)}: {text}", settings().output)

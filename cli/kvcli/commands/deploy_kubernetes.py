@@ -52,12 +52,14 @@ def kubernetes() -> None:
 @_cluster_options
 @_detach
 @global_options
-def apply(name: str | None, path: str | None, image: str | None, secrets: str | None, detach: bool, **at: Any) -> int:
+def apply(
+    name: str | None, path: str | None, image: str | None, secrets: str | None, detach: bool, **cluster_options: Any
+) -> int:
     """Deploy a service of FILE, or the release that the store has of it, and wait until it is complete. Secrets stay as
     they were unless --secrets is given. If it fails, the last complete release is applied again and the exit code is 4.
     """
     name, workload, variables = _source(name, path, image, secrets)
-    releases = _releases(name, **at)
+    releases = _releases(name, **cluster_options)
     return _follow(releases, name, releases.deploy(workload, variables), detach)
 
 
@@ -67,9 +69,9 @@ def apply(name: str | None, path: str | None, image: str | None, secrets: str | 
 @_cluster_options
 @_detach
 @global_options
-def rollback(name: str, number: int | None, detach: bool, **at: Any) -> int:
+def rollback(name: str, number: int | None, detach: bool, **cluster_options: Any) -> int:
     """Apply an earlier release again, with the packages, settings and secrets that it had."""
-    releases = _releases(name, **at)
+    releases = _releases(name, **cluster_options)
     return _follow(releases, name, releases.rollback(number), detach)
 
 
@@ -77,9 +79,9 @@ def rollback(name: str, number: int | None, detach: bool, **at: Any) -> int:
 @click.argument("name", metavar="SERVICE")
 @_cluster_options
 @global_options
-def history(name: str, **at: Any) -> None:
+def history(name: str, **cluster_options: Any) -> None:
     """Print the last releases of a service, the newest last, with the reason for each failure."""
-    summaries = [_summary(release) for release in _releases(name, **at).history()]
+    summaries = [_summary(release) for release in _releases(name, **cluster_options).history()]
     rows = [[str(value) for value in summary.values()] for summary in summaries]
     output.write_listing(summaries, ("RELEASE", "VERSION", "STATUS", "WHY"), rows, output_mode())
 
@@ -89,9 +91,9 @@ def history(name: str, **at: Any) -> None:
 @_cluster_options
 @_detach
 @global_options
-def remove(name: str, detach: bool, **at: Any) -> None:
+def remove(name: str, detach: bool, **cluster_options: Any) -> None:
     """Delete all objects of a service, with its releases and secrets, and wait until its pods have terminated."""
-    _releases(name, **at).remove(wait=not detach)
+    _releases(name, **cluster_options).remove(wait=not detach)
     state = "is being removed" if detach else "is removed"
     output.write_result({"service": name}, f"{visible(name)} {state}", output_mode())
 
@@ -140,6 +142,7 @@ def _source(
         workload = run_with_client(lambda client: _from_store(client, name, image, variables or {}))
     else:
         raise click.UsageError("name a deployed service, or give a file with -f")
+
     if fields := unmapped_fields(workload.spec):
         output.message(f"[service.{name}]: no counterpart in Kubernetes for {', '.join(map(repr, fields))}")
     return name, workload, variables
@@ -157,9 +160,11 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
         (name,) = tables
     if name is None or name not in tables:
         raise click.UsageError(f"{path} has {', '.join(tables) or 'no [service.NAME]'}; name one service")
+
     spec = service_files.parse_spec(name, tables[name] | ({"image": image} if image else {}))
     if tables[name].get(service_files.SOURCE_FIELD) and not spec.image:
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
+
     python = spec.python or PYTHON
     requirements = asyncio.run(lock(spec.package, python=python)) if spec.package and not spec.image else ""
     return name, Workload(spec, python, requirements)
@@ -185,17 +190,20 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     missing = NotFound(f"{name!r} is not deployed; give its table with -f")
     if (deployed := (await Deployments(client).services()).get(name)) is None:
         raise missing
-    service, (number, replicas) = with_serving_replicas(*deployed), serving_target(*deployed)
+    service = with_serving_replicas(*deployed)
+    (number, replicas) = serving_target(*deployed)
     if (release := await find_release(client, release_key(name, number or service.release))) is None:
         raise missing
     if release.bundle is not None and not (image or release.spec.image):
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
-    key = release_key(release.owner(name), release.config)
-    configuration = await configurations_table(client).get(key) if release.config else None
+
+    config_key = release_key(release.owner(name), release.config)
+    configuration = await configurations_table(client).get(config_key) if release.config else None
     values = {} if configuration is None else configuration.row.values
-    plain = {key: each.value for key, each in values.items() if not (each.encrypted or each.file)}
-    if sealed := sorted(values.keys() - plain.keys() - secrets.keys()):
-        output.message(f"secrets and files are not copied from the store: give {', '.join(sealed)} with --secrets")
+    plain = {setting: value.value for setting, value in values.items() if not (value.encrypted or value.file)}
+    if not_copied := sorted(values.keys() - plain.keys() - secrets.keys()):
+        output.message(f"secrets and files are not copied from the store: give {', '.join(not_copied)} with --secrets")
+
     spec = with_scaling_range(release.spec, service)
     spec = msgspec.structs.replace(spec, replicas=replicas, env=spec.env | plain, image=image or spec.image)
     return Workload(spec, release.python or PYTHON, release.requirements)

@@ -38,15 +38,19 @@ def doctor(everything: bool, production: bool) -> int:
     """
     from kvcli.doctor.table import examine
 
-    chosen = settings()
+    options = settings()
     directory = cluster_directory() if production else None
-    report = examine(replace(asyncio.run(gather(chosen)), production=production, directory=directory))
-    if chosen.output in (Mode.JSON, Mode.RAW):
+    report = examine(replace(asyncio.run(gather(options)), production=production, directory=directory))
+
+    if options.output in (Mode.JSON, Mode.RAW):
         output.write_json(report.to_json())
-    elif chosen.output is Mode.TABLE:
-        rows = [[each.name, each.verdict, each.seen] for each in report.results]
-        rows += [["", "", f"{f.detail}; {f.todo}" if f.todo else f.detail] for f in report.findings]
-        output.write_rows(["check", "verdict", "seen"], rows, chosen.output)
+    elif options.output is Mode.TABLE:
+        rows = [[result.name, result.verdict, result.seen] for result in report.results]
+        rows += [
+            ["", "", f"{finding.detail}; {finding.todo}" if finding.todo else finding.detail]
+            for finding in report.findings
+        ]
+        output.write_rows(["check", "verdict", "seen"], rows, options.output)
     else:
         _print_report(report, everything)
     return report.exit_code
@@ -61,11 +65,12 @@ def _print_report(report: "Report", everything: bool) -> None:
         output.write_line(f"{'PROBLEM' if finding.exit_code else 'advice'}: {finding.detail}")
         if finding.todo:
             output.write_line(f"    {finding.todo}")
+
     verdicts = [result.verdict for result in report.results]
     skipped = f", {verdicts.count('skipped')} skipped" if "skipped" in verdicts else ""
-    counted = f"{verdicts.count('ok')} of {len(verdicts)} checks found nothing{skipped}"
-    more = "" if everything else " (kv doctor --all shows them)"
-    output.write_line(f"{'something is wrong' if report.exit_code else 'fine'}: {counted}{more}")
+    tally = f"{verdicts.count('ok')} of {len(verdicts)} checks found nothing{skipped}"
+    tip = "" if everything else " (kv doctor --all shows them)"
+    output.write_line(f"{'something is wrong' if report.exit_code else 'fine'}: {tally}{tip}")
 
 
 def _contradictory(scrapes: "list[Scrape]") -> bool:
@@ -83,7 +88,7 @@ def _contradictory(scrapes: "list[Scrape]") -> bool:
     return any(member.name in responding and not member.reachable for view in views for member in view.members)
 
 
-async def gather(chosen: Settings) -> "Evidence":
+async def gather(options: Settings) -> "Evidence":
     """Collect the evidence from every node."""
     from kvcli.doctor.report import Evidence
     from kvcli.doctor.service_checks import services
@@ -91,8 +96,8 @@ async def gather(chosen: Settings) -> "Evidence":
     from kvcli.metrics.scraping import Scraper
     from kvstore.errors import KvError, LocalError
 
-    credentials = chosen.credentials  # prompts only once
-    scraper = Scraper(chosen, credentials)
+    credentials = options.credentials  # prompts only once
+    scraper = Scraper(options, credentials)
     try:
         for _ in range(_SCRAPE_ROUNDS_MAX):
             scrapes = await scraper.round()
@@ -100,22 +105,26 @@ async def gather(chosen: Settings) -> "Evidence":
                 break
     finally:
         await scraper.close()
+
     bounds: dict[str, int] = {}
     level: int | None = None
     deployed = None
-    answering = tuple(each.endpoint for each in scrapes if not isinstance(each.view, Exception))
+    answering = tuple(scrape.endpoint for scrape in scrapes if not isinstance(scrape.view, Exception))
     if answering:
         try:
-            async with chosen.client(
+            async with options.client(
                 answering, timeout_s=scraper.timeout_s, credentials=credentials, sessions=False
             ) as client:
-                answer = await client.settings()
+                cluster_settings = await client.settings()
                 deployed = await services(client)
-            level = int(answer["feature_level"])
-            bounds = {name: int(row["value"]) for name, row in answer["settings"].items()}
+            level = int(cluster_settings["feature_level"])
+            bounds = {name: int(row["value"]) for name, row in cluster_settings["settings"].items()}
         except (KvError, LocalError, KeyError, TypeError, ValueError):
             bounds = {}  # an older node, or no quorum: use the defaults
-    todos = {
-        each.endpoint: remedy_for(each.view, each.endpoint) for each in scrapes if isinstance(each.view, Exception)
+
+    remedies = {
+        scrape.endpoint: remedy_for(scrape.view, scrape.endpoint)
+        for scrape in scrapes
+        if isinstance(scrape.view, Exception)
     }
-    return Evidence(scrapes, bounds, level, time.time(), todos, services=deployed)
+    return Evidence(scrapes, bounds, level, time.time(), remedies, services=deployed)

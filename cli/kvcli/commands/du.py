@@ -70,8 +70,10 @@ async def _read(
     from kvcli.display.progress import Progress
     from kvstore.model.settings import database_bytes_max
 
-    known = {} if level == "one" else (await client.settings())["settings"]
-    bounds = [known.get(database_bytes_max(number), {}).get("value", 0) for number in range(limits.REDIS_DATABASES)]
+    cluster_settings = {} if level == "one" else (await client.settings())["settings"]
+    bounds = [
+        cluster_settings.get(database_bytes_max(number), {}).get("value", 0) for number in range(limits.REDIS_DATABASES)
+    ]
     with Progress("examined") as progress:
         usage = await client.usage(
             prefix,
@@ -85,10 +87,12 @@ async def _read(
 
 
 def _totals(rows: "list[PrefixUsage]") -> tuple[int, int]:
+    """The keys and the bytes of memory of `rows`."""
     return sum(row.keys for row in rows), sum(row.memory_bytes for row in rows)
 
 
 def _databases(usage: "Usage") -> dict[int, tuple[int, int]]:
+    """The keys and the bytes of memory, by number of the database."""
     numbers = sorted({row.database for row in usage.prefixes})
     return {number: _totals([row for row in usage.prefixes if row.database == number]) for number in numbers}
 
@@ -131,13 +135,16 @@ def _show(usage: "Usage", bounds: list[int], limit: int, mode: Mode) -> None:
         output.write_rows([column.upper() for column in columns], rows, mode)
 
     databases = _databases(usage)
+    # Database 0 alone needs no table, unless it has a bound.
     if any(databases) or bounds[0]:
-        columns, rows = ["database", "keys", "memory", "share"], [cells(str(n), *databases[n]) for n in databases]
+        columns = ["database", "keys", "memory", "share"]
+        rows = [cells(str(n), *databases[n]) for n in databases]
         if any(bounds):
             columns.append("bound")
             for number, row in zip(databases, rows, strict=True):
                 row.append(human_bytes(bounds[number]) if bounds[number] else "-")
         table(columns, rows)
+
     rows = [
         cells(printable(row.prefix, _CELL_CHARS) + "*", row.keys, row.memory_bytes) for row in usage.prefixes[:limit]
     ]

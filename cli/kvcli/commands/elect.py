@@ -36,9 +36,11 @@ def elect(name: str, value: str, ttl: float, listen: bool) -> int:
     The exit code is the command's. KV_LOCK_TOKEN, KV_LOCK_KEY, signals and loss of leadership work as in 'kv lock'.
     --listen prints the token and value of each leader.
     """
-    command, mode = child_command(), settings().output
+    command = child_command()
+    mode = settings().output
     if listen and command:
         raise click.UsageError("--listen cannot be combined with a command.")
+
     try:
         if listen:
             return run_with_client(lambda client: _listen(client, key_bytes(name), mode))
@@ -54,6 +56,7 @@ async def _lead(client: "AsyncClient", name: bytes, value: bytes, ttl: float, co
     await election.campaign()
     if command:
         return await run_and_release(command, election, election.resign, "leadership")
+
     try:
         _show(Leader(value, election.key, election.token), mode)
         await election.wait_lost()

@@ -33,13 +33,13 @@ def _after(text: str | None) -> str | datetime | None:
         raise click.UsageError(f"--after takes an event ID, or a time: {error}") from error
 
 
-def pairs(given: tuple[str, ...]) -> dict[str, str]:
+def pairs(assignments: tuple[str, ...]) -> dict[str, str]:
     """Parse NAME=VALUE options."""
     values = {}
-    for each in given:
-        name, equals, value = each.partition("=")
+    for assignment in assignments:
+        name, equals, value = assignment.partition("=")
         if not (name and equals):
-            raise click.UsageError(f"{each!r} is not NAME=VALUE")
+            raise click.UsageError(f"{assignment!r} is not NAME=VALUE")
         values[name] = value
     return values
 
@@ -68,8 +68,8 @@ def publish(
     values |= {name: value for name, value in (("type", kind), ("data", data)) if value is not None}
     if not values:
         raise click.UsageError("The event is empty. Give DATA or a --field.")
-    event = run_with_client(lambda client: client.publish(stream, values, idempotency_key=idempotency_key))
-    output.write_result({"id": event}, event, settings().output)
+    event_id = run_with_client(lambda client: client.publish(stream, values, idempotency_key=idempotency_key))
+    output.write_result({"id": event_id}, event_id, settings().output)
 
 
 @events.command(short_help="Print events as they arrive.")
@@ -81,11 +81,11 @@ def follow(stream: str, after: str | None, limit: int | None) -> int:
     """Print each event of STREAM as it arrives, until interrupted (exit code 130). Each line has the ID and the fields,
     separated by tabs (-o json: a document; -o raw: only the data).
     """
-    begin = _after(after)
+    position = _after(after)
 
     async def run(client: "AsyncClient") -> None:
         count = 0
-        async for event in client.follow(stream, after=begin):
+        async for event in client.follow(stream, after=position):
             _show(event)
             output.flush()
             count += 1
@@ -117,7 +117,7 @@ def _show(event: "Event") -> None:
 def list_(prefix: str) -> None:
     """List all streams, or those that begin with PREFIX, with their events and bytes."""
     streams = run_with_client(lambda client: client.streams(prefix))
-    rows = [[visible(each["stream"]), str(each["events"]), str(each["bytes"])] for each in streams]
+    rows = [[visible(stream["stream"]), str(stream["events"]), str(stream["bytes"])] for stream in streams]
     output.write_listing(streams, ("STREAM", "EVENTS", "BYTES"), rows, settings().output)
 
 
@@ -130,10 +130,17 @@ def show(stream: str) -> None:
     if settings().output is Mode.JSON:
         output.write_json(info)
         return
+
     output.write_line(f"{visible(stream)}: {info['events']} events, {info['bytes']} bytes, last ID {info['last_id']}")
     rows = [
-        [visible(each["name"]), str(each["lag"]), str(each["pending"]), str(each["missed"]), each["after"]]
-        for each in info["groups"]
+        [
+            visible(consumer_group["name"]),
+            str(consumer_group["lag"]),
+            str(consumer_group["pending"]),
+            str(consumer_group["missed"]),
+            consumer_group["after"],
+        ]
+        for consumer_group in info["groups"]
     ]
     if rows:
         output.write_rows(("GROUP", "WAITING", "PENDING", "MISSED", "AFTER"), rows, settings().output)
@@ -171,20 +178,22 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
 
     Exit code 1 if one of the events no longer exists.
     """
-    begin = _after(after)
-    if (begin is None) == (not ids):
+    position = _after(after)
+    if (position is None) == (not ids):
         raise click.UsageError("Give either event IDs or --after.")
-    if begin is not None:
-        run_with_client(lambda client: client.move_group(stream, group_name, after=begin))
+
+    if position is not None:
+        run_with_client(lambda client: client.move_group(stream, group_name, after=position))
         output.write_result(
             {"group": group_name, "after": str(after)},
             f"group {group_name!r} continues after {after}",
             settings().output,
         )
         return Exit.OK
+
     # The events become pending for an idle consumer, so the next consumer that claims idle events gets them.
-    given = run_with_client(lambda client: client.consume(stream, group_name, "replay", ids=ids))
-    replayed = [event.id for event in given]
+    claimed = run_with_client(lambda client: client.consume(stream, group_name, "replay", ids=ids))
+    replayed = [event.id for event in claimed]
     output.write_result(
         {"group": group_name, "ids": replayed},
         f"{len(replayed)} of {plural(len(ids), 'event')} will be redelivered",
@@ -249,8 +258,9 @@ def add_webhook(
     from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
-    hook, begin = validate_webhook(Webhook(stream, url, structured, secret, tries)), _after(after)
-    if run_with_client(lambda client: set_webhook(client, name, hook, begin)).has_plain_text_secret and secret:
+    hook = validate_webhook(Webhook(stream, url, structured, secret, tries))
+    position = _after(after)
+    if run_with_client(lambda client: set_webhook(client, name, hook, position)).has_plain_text_secret and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
     output.write_result(
         {"name": name, "stream": stream, "url": url},
@@ -273,15 +283,18 @@ def list_webhooks() -> None:
                 groups = (await client.stream(entry.row.stream))["groups"]
             except StreamNotFound:
                 groups = []
-            own: dict[str, Any] = next((each for each in groups if each["name"] == consumer_group_name(entry.key)), {})
+
+            hook_group: dict[str, Any] = next(
+                (info for info in groups if info["name"] == consumer_group_name(entry.key)), {}
+            )
             row = {"name": entry.key, "stream": entry.row.stream, "url": entry.row.url}
-            left = {"waiting": own.get("lag"), "pending": own.get("pending")}
-            hooks.append({**row, **left, "signed": bool(entry.row.secret)})
+            backlog = {"waiting": hook_group.get("lag"), "pending": hook_group.get("pending")}
+            hooks.append({**row, **backlog, "signed": bool(entry.row.secret)})
         return hooks
 
     rows = run_with_client(run)
-    shown = [[visible(str(value)) for value in list(row.values())[:5]] for row in rows]
-    output.write_listing(rows, ("NAME", "STREAM", "URL", "WAITING", "PENDING"), shown, settings().output)
+    cells = [[visible(str(value)) for value in list(row.values())[:5]] for row in rows]
+    output.write_listing(rows, ("NAME", "STREAM", "URL", "WAITING", "PENDING"), cells, settings().output)
 
 
 @webhook.command("remove", short_help="Remove a webhook.")
