@@ -52,9 +52,12 @@ def status() -> None:
         output.write_json(result)
         return
 
-    you = f"you are {result['user']}, with the roles: {', '.join(result['roles']) or 'none'}" if result["user"] else ""
     state = "enabled" if result["enabled"] else "disabled"
-    output.write_line(f"auth is {state}, auth revision {result['auth_revision']}" + (f"; {you}" if you else ""))
+    line = f"auth is {state}, auth revision {result['auth_revision']}"
+    if result["user"]:
+        roles = ", ".join(result["roles"]) or "none"
+        line += f"; you are {result['user']}, with the roles: {roles}"
+    output.write_line(line)
 
 
 @auth.command("rotate", short_help="Sign tokens with a new key.")

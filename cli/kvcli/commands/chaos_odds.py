@@ -148,15 +148,7 @@ def odds(
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
     every_subset = exhaustive or not (trials or over_time)
-    if every_subset and not simulate and nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
-        raise click.UsageError(
-            f"every subset of {nodes[-1]} nodes takes too long on real clusters (at most "
-            f"{limits.ODDS_EXHAUSTIVE_NODES_MAX}); use --trials, or --simulate"
-        )
-    if failovers and (simulate or nodes[-1] < _FAILOVER_NODES_MIN):
-        raise click.UsageError("--failovers needs real clusters of three nodes or more")
-    if not simulate:
-        reject_endpoints_flag("kv chaos odds")
+    _check_trial_options(nodes, simulate, every_subset, failovers)
 
     if not trials and not is_given("--budget"):
         budget = math.inf  # a sum over subsets needs all of them, and each trial has its own time limits
@@ -192,6 +184,18 @@ def _exit_code(document: dict[str, Any]) -> int:
             "recovery with --fault destroy"
         )
     return _EXIT_CODES[document["verdict"]]
+
+
+def _check_trial_options(nodes: list[int], simulate: bool, every_subset: bool, failovers: int) -> None:
+    if every_subset and not simulate and nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+        raise click.UsageError(
+            f"every subset of {nodes[-1]} nodes takes too long on real clusters (at most "
+            f"{limits.ODDS_EXHAUSTIVE_NODES_MAX}); use --trials, or --simulate"
+        )
+    if failovers and (simulate or nodes[-1] < _FAILOVER_NODES_MIN):
+        raise click.UsageError("--failovers needs real clusters of three nodes or more")
+    if not simulate:
+        reject_endpoints_flag("kv chaos odds")
 
 
 def _check_combination_options(nodes: list[int], simulate: bool) -> None:
@@ -334,7 +338,10 @@ def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
     from kvjepsen.odds.simulated import injected, simulate_over_time
 
     done = {tuple(result[name] for name in FailureModel._fields) for result in results.over_time}
-    for model in (model for model in planned if model not in done):
+    for model in planned:
+        if model in done:
+            continue
+
         output.message(f"n={model.n}: nodes fail and recover for {model.seconds:g} s")
         if results.simulated:
             with injected(results.mutant):

@@ -288,7 +288,7 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
         return options
 
     check_mutant(mutant, MUTANTS)
-    spec = MUTANTS[mutant][1]
+    _, spec = MUTANTS[mutant]
     defaults = {
         "workloads": ",".join(spec.workloads),
         "faults": ",".join(spec.faults) or "none",
@@ -316,7 +316,9 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
     if overrides.get("faults") == ("all",):
         overrides["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
 
-    if overrides.get("workloads", ("all",) if scenario is None else ()) == ("all",):
+    if scenario is None:
+        overrides.setdefault("workloads", ("all",))
+    if overrides.get("workloads") == ("all",):
         base = Plan() if scenario is None else read_scenario(scenario, {})
         protocols = overrides.get("protocols", base.protocols)
         sealed = overrides.get("sealed", base.sealed)
@@ -409,9 +411,8 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     for name in scenarios:
         check_scenario(name)
-    plans = list(
-        suite.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
-    )
+    overrides = {} if seconds is None else {"seconds": seconds}
+    plans = list(suite.suite_plans(scenarios or scenario_names(), rounds, overrides))
     reject_endpoints_flag("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
     done: list[str] = []

@@ -312,8 +312,8 @@ def _print_nodes(local_cluster: "Cluster", names: list[str]) -> None:
     for name in names:
         state = local_cluster.condition(name)
         process = local_cluster.process(name)
-        alive = process is not None and state in ("running", "paused")
-        nodes.append({"name": name, "state": state, "pid": process.pid if process is not None and alive else None})
+        pid = process.pid if process is not None and state in ("running", "paused") else None
+        nodes.append({"name": name, "state": state, "pid": pid})
 
     if mode is Mode.JSON:
         output.write_json({"dir": str(local_cluster.topology.directory), "nodes": nodes})

@@ -186,8 +186,9 @@ def export(name: str, number: int | None) -> None:
     values = _version(name, number).values
     for line in env_files.render({setting: value.value for setting, value in values.items() if not value.encrypted}):
         output.write_line(line)
-    for setting in (setting for setting, value in values.items() if value.encrypted):
-        output.write_line(f"# {setting} is a secret")
+    for setting, value in values.items():
+        if value.encrypted:
+            output.write_line(f"# {setting} is a secret")
 
 
 def _version(name: str, number: int | None) -> "Configuration":
@@ -257,14 +258,13 @@ def _difference(before: "dict[str, Value]", after: "dict[str, Value]") -> list[s
     """`-NAME=VALUE` for what was removed, `+NAME=VALUE` for what is new."""
     lines = []
     for name in sorted({*before, *after}):
-        old, new = before.get(name), after.get(name)
-        if old != new:
-            sides = (("-", old), ("+", new))
-            lines += [
-                f"{sign}{name}={_SECRET if value.encrypted else value.value}"
-                for sign, value in sides
-                if value is not None
-            ]
+        old = before.get(name)
+        new = after.get(name)
+        if old == new:
+            continue
+        for sign, value in (("-", old), ("+", new)):
+            if value is not None:
+                lines.append(f"{sign}{name}={_SECRET if value.encrypted else value.value}")
     return lines
 
 

@@ -89,7 +89,8 @@ def delete(
             return run_with_client(lambda client: _delete_key_of_any_type(client, target, level, missing_ok))
         return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
 
-    if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
+    deletes_everything = not (prefix or start or end or dry_run)
+    if deletes_everything and not yes and sys.stdin.isatty() and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
 

@@ -28,14 +28,16 @@ T = TypeVar("T")
 _NEW: Final = "new"
 _REPORT_STALL_S: Final = 5.0
 _NO_CONTROLLER: Final = "no controller is running; waiting for an agent that has 'services' in its configuration file"
-_COLUMNS: Final = ("RELEASE", "VERSION", "STATUS", "WHEN", "BY", "WHY")
+_COLUMNS: Final = ("RELEASE", "VERSION", "STATUS", "WHEN", "BY")
 
 
 class _Deploy(Group):
     """A group whose default command is `new`."""
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return super().get_command(ctx, cmd_name) or (None if cmd_name.startswith("-") else self.commands[_NEW])
+        if subcommand := super().get_command(ctx, cmd_name):
+            return subcommand
+        return None if cmd_name.startswith("-") else self.commands[_NEW]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and not any(word in self.commands or word in ("-h", "--help") for word in args):
@@ -135,54 +137,67 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
         )
         return Exit.OK
 
-    last: list[Deployment] = []
-
-    async def follow(deployments: "Deployments") -> None:
+    async def follow(deployments: "Deployments") -> "Deployment":
         for host in await deployments.changed_hosts(name):
             output.message(f"{host} {NEW_KEY.format(name=name, host=host)}")
         if not await deployments.leader():
             output.message(_NO_CONTROLLER)
         if await deployments.is_stopped(name):
             output.warn(f"{name} is stopped, so no instance tries this release before 'kv start {name}'")
-        await follow_release(deployments, number)
-
-    async def follow_release(deployments: "Deployments", number: int) -> None:
-        shown_too, successor = settings().output is not Mode.JSON, 0
-        async with reporting_delays(lambda: deployments.waits_for(name, number)):
-            async for deployment in deployments.follow(name, number):
-                if deployment.superseded and (successor := await deployments.successor(name, number, changed_settings)):
-                    continue
-                for host in sorted(deployment.skipped.keys() - (last[0].skipped if last else {})):
-                    output.message(visible(f"warning: {host} is skipped: {deployment.skipped[host]}"))
-                if shown_too and not last and deployment.change:
-                    output.write_line(f"{visible(name)} release {number}: {visible(deployment.change)}")
-                if shown_too and deployment.job_host and not (last and last[0].job_host):
-                    output.write_line(f"{visible(name)}: the release command runs on {visible(deployment.job_host)}")
-                news = not last or last[0].status is not deployment.status
-                last[:] = [deployment]
-                if shown_too and news:
-                    reason = f": {deployment.reason}" if deployment.reason else ""
-                    output.write_line(
-                        f"{visible(name)} {visible(deployment.version)}: {deployment.status}{visible(reason)}"
-                    )
-                    output.flush()
-        if successor:
-            output.message(f"release {successor} replaces release {number}, and includes its change")
-            last.clear()
-            await follow_release(deployments, successor)
+        return await _follow_release(deployments, name, number, changed_settings)
 
     try:
-        with_deployments(follow)
+        outcome = with_deployments(follow)
     except KeyboardInterrupt:
         output.message(f"release {number} of {name} continues; 'kv deploy status' shows its progress")
         return Exit.INTERRUPTED
 
     if settings().output is Mode.JSON:
-        output.write_json({"service": name, **deployment_to_json(last[0])})
-    elif last[0].status is DeploymentStatus.FAILED:
-        for line in last[0].log:
+        output.write_json({"service": name, **deployment_to_json(outcome)})
+    elif outcome.status is DeploymentStatus.FAILED:
+        for line in outcome.log:
             output.write_line(f"    {visible(line)}")
-    return Exit.OK if last[0].status is DeploymentStatus.SUCCESS else Exit.REFUSED
+    return Exit.OK if outcome.status is DeploymentStatus.SUCCESS else Exit.REFUSED
+
+
+async def _follow_release(
+    deployments: "Deployments", name: str, number: int, changed_settings: Collection[str]
+) -> "Deployment":
+    """Print the progress of a release, then that of its successor, if it has one. Returns the final state."""
+    latest = None
+    successor = 0
+    async with reporting_delays(lambda: deployments.waits_for(name, number)):
+        async for deployment in deployments.follow(name, number):
+            if deployment.superseded:
+                successor = await deployments.successor(name, number, changed_settings)
+                if successor:
+                    continue
+            _print_changes(name, number, latest, deployment)
+            latest = deployment
+
+    if successor:
+        output.message(f"release {successor} replaces release {number}, and includes its change")
+        return await _follow_release(deployments, name, successor, changed_settings)
+    assert latest is not None
+    return latest
+
+
+def _print_changes(name: str, number: int, previous: "Deployment | None", current: "Deployment") -> None:
+    """Print what has happened to release `number` between two of its states."""
+    already_skipped = {} if previous is None else previous.skipped
+    for host in sorted(current.skipped.keys() - already_skipped):
+        output.message(visible(f"warning: {host} is skipped: {current.skipped[host]}"))
+    if settings().output is Mode.JSON:
+        return
+
+    if previous is None and current.change:
+        output.write_line(f"{visible(name)} release {number}: {visible(current.change)}")
+    if current.job_host and (previous is None or not previous.job_host):
+        output.write_line(f"{visible(name)}: the release command runs on {visible(current.job_host)}")
+    if previous is None or previous.status is not current.status:
+        reason = f": {current.reason}" if current.reason else ""
+        output.write_line(f"{visible(name)} {visible(current.version)}: {current.status}{visible(reason)}")
+        output.flush()
 
 
 @deploy.command(short_help="Show services and their rollout status.")
@@ -195,7 +210,7 @@ def status() -> None:
 
     fleet = run_with_client(overview)
     rows = [_status_row(name, service) for name, service in fleet.services.items()]
-    columns = ("SERVICE", "REPLICAS", *_COLUMNS[:-1], "READY", "RESTARTS", "SERVING", _COLUMNS[-1])
+    columns = ("SERVICE", "REPLICAS", *_COLUMNS, "READY", "RESTARTS", "SERVING", "WHY")
     output.write_listing(fleet.to_json(), columns, rows, settings().output)
     output.flush()
     for problem in fleet.problems:
@@ -203,13 +218,12 @@ def status() -> None:
 
 
 def _status_row(name: str, service: "ServiceOverview") -> list[str]:
-    *latest, reason = _row(service.latest)
-    reason = service.canary_progress or reason
+    reason = service.canary_progress or service.latest.reason
     serving = f"{service.good} {service.serving}" if service.good else "nothing"
     return [
         name,
         f"{service.replicas} {service.scaling}".strip(),
-        *latest,
+        *_row(service.latest),
         str(service.ready),
         str(service.restarts),
         serving,
@@ -225,9 +239,9 @@ def history(name: str) -> None:
     from kvfleet.deploy.deployments import deployment_to_json
 
     entries = with_deployments(lambda deployments: deployments.history(name))
-    rows = [[*_row(deployment)[:-1], deployment.change, deployment.reason] for deployment in entries]
+    rows = [[*_row(deployment), deployment.change, deployment.reason] for deployment in entries]
     document = [deployment_to_json(deployment) for deployment in entries]
-    output.write_listing(document, (*_COLUMNS[:-1], "CHANGE", _COLUMNS[-1]), rows, settings().output)
+    output.write_listing(document, (*_COLUMNS, "CHANGE", "WHY"), rows, settings().output)
 
 
 def _row(deployment: "Deployment") -> list[str]:
@@ -235,7 +249,7 @@ def _row(deployment: "Deployment") -> list[str]:
 
     when = datetime.fromtimestamp(deployment.updated_at_ms / 1000).astimezone()
     cells = (str(deployment.release), deployment.version, str(deployment.status))
-    return [*cells, when.isoformat(sep=" ", timespec="seconds"), deployment.deployed_by, deployment.reason]
+    return [*cells, when.isoformat(sep=" ", timespec="seconds"), deployment.deployed_by]
 
 
 @deploy.command(short_help="Go back to an earlier release.")
@@ -313,7 +327,7 @@ def scale(name: str, replicas: str) -> None:
         raise click.UsageError(f"{replicas!r} is neither a number of instances, such as 5, nor a range, such as 2-12")
 
     minimum = int(match[1])
-    document = dict[str, Any](service=name)
+    document: dict[str, Any] = {"service": name}
     if match[2] is None:
         with_deployments(lambda deployments: deployments.scale(name, minimum))
         document["replicas"] = minimum

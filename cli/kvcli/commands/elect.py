@@ -76,8 +76,10 @@ def _show(leader: "Leader | None", mode: Mode) -> None:
     if mode is Mode.JSON:
         from kvstore.client.results import key_json, text_json
 
-        shape = None if leader is None else key_json(leader.key) | text_json("value", leader.value)
-        output.write_json(shape if leader is None or shape is None else {**shape, "token": leader.token})
+        if leader is None:
+            output.write_json(None)
+        else:
+            output.write_json({**key_json(leader.key), **text_json("value", leader.value), "token": leader.token})
     elif leader is None:
         output.write_line("no leader")
     else:

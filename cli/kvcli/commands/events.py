@@ -260,7 +260,8 @@ def add_webhook(
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
     hook = validate_webhook(Webhook(stream, url, structured, secret, tries))
     position = _after(after)
-    if run_with_client(lambda client: set_webhook(client, name, hook, position)).has_plain_text_secret and secret:
+    stored = run_with_client(lambda client: set_webhook(client, name, hook, position))
+    if stored.has_plain_text_secret and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
     output.write_result(
         {"name": name, "stream": stream, "url": url},
@@ -293,8 +294,9 @@ def list_webhooks() -> None:
         return hooks
 
     rows = run_with_client(run)
-    cells = [[visible(str(value)) for value in list(row.values())[:5]] for row in rows]
-    output.write_listing(rows, ("NAME", "STREAM", "URL", "WAITING", "PENDING"), cells, settings().output)
+    columns = ("NAME", "STREAM", "URL", "WAITING", "PENDING")
+    cells = [[visible(str(row[column.lower()])) for column in columns] for row in rows]
+    output.write_listing(rows, columns, cells, settings().output)
 
 
 @webhook.command("remove", short_help="Remove a webhook.")
