@@ -53,6 +53,7 @@ def export(
                 client, exporter, key_bytes(prefix) or strip, form, level, target.file, quiet=file == "-"
             )
         )
+
     for message in exporter.messages():
         output.message(message)
     if file != "-":
@@ -78,5 +79,5 @@ async def _export(
             data = exporter.encode(part)
             file.write(data if escape is None else escape(data.decode()).encode())
             if data and progress is not None:
-                progress.advance(len(data), int(not part.more))
+                progress.advance(len(data), int(not part.more))  # a key counts with its last part
     file.write(exporter.end())

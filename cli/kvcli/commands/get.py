@@ -87,6 +87,7 @@ def get(
         raise click.UsageError(
             "--revision and --at cannot be combined with --level all, --max-staleness-ms or --min-revision."
         )
+
     if at is not None:
         revision = _revision_at(at, revision)
     name = key_bytes(key)
@@ -99,6 +100,7 @@ def get(
         if all_types:
             await (typed.count(name) if count_only else typed.listing(name, limit, keys_only=keys_only))
             return Exit.OK
+
         if count_only:
             _count(await client.range(prefix=name, level=level, revision=revision, count_only=True), mode)
         else:
@@ -122,12 +124,14 @@ def get(
 async def _show_other_type(
     client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, default: str | None, *, past: bool
 ) -> int:
+    """Print a key that has no string value: it is a collection, a stream, or absent. Returns the exit code."""
     from kvcli.transfer.typed_output import TypedOutput
 
     typed = TypedOutput(client, "quorum" if level == "all" else level, mode)
     info = await typed.other_type(key)
     if info is None:
         return _show_absent(key, mode, default)
+
     if past:
         output.message(f"'{printable(key, 200)}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
         return Exit.ABSENT
@@ -164,6 +168,7 @@ def _revision_at(at: str, revision: int | None) -> int:
         moment = parse_past(at, datetime.now())
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="'--at'") from error
+
     revision = run_with_client(lambda client: client.revision_at(moment))
     output.message(f"reading as of {moment:%Y-%m-%d %H:%M:%S %z}, revision {revision}")
     return revision
@@ -195,6 +200,7 @@ async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: M
     if mode is Mode.JSON:
         await _list_json(pages, keys_only)
         return
+
     rows: list[list[str]] = []
     async for page in pages:
         for key, record in page.records:
@@ -213,17 +219,18 @@ async def _list_json(pages: "AsyncIterator[RangePage]", keys_only: bool) -> None
     from kvstore.client.results import record_json
 
     cursor: str | None = None
-    first, between = True, ""
+    is_first_page = True
+    separator = ""
     async for page in pages:
-        if first:
-            first = False
+        if is_first_page:
+            is_first_page = False
             output.write_bytes(b'{"revision": %d, "count": %d, "records": [' % (page.revision, page.count))
         for key, record in page.records:
             item = record_json(key, record)
             if keys_only:
-                item = {name: each for name, each in item.items() if not name.startswith("value")}
-            output.write_bytes((between + output.json_text(item)).encode())
-            between = ", "
+                item = {name: field for name, field in item.items() if not name.startswith("value")}
+            output.write_bytes((separator + output.json_text(item)).encode())
+            separator = ", "
         cursor = page.cursor
     output.write_line(f'], "cursor": {json.dumps(cursor)}}}')
 

@@ -99,12 +99,14 @@ class _Help(Command):
 
 def _complete(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     root = ctx.find_root()
-    given = ctx.params.get("topic") or ()
+    typed_words = ctx.params.get("topic") or ()
     current: click.Command | None = root.command
-    for name in given:
+    for name in typed_words:
         current = current.get_command(root, name) if isinstance(current, Group) else None
-    known = current.list_commands(root) if isinstance(current, Group) else []
-    return [each for each in ([*known, *TOPICS] if not given else known) if each.startswith(incomplete)]
+    subcommands = current.list_commands(root) if isinstance(current, Group) else []
+    return [
+        name for name in ([*subcommands, *TOPICS] if not typed_words else subcommands) if name.startswith(incomplete)
+    ]
 
 
 @command("help", cls=_Help, short_help="Explain a command, options, settings, exit codes.")
@@ -118,13 +120,16 @@ def help_(ctx: click.Context, topic: tuple[str, ...]) -> None:
         TOPICS[topic[0]][1](root, formatter)
         output.write_line(formatter.getvalue().rstrip("\n"))
         return
-    current, at = root.command, root
+
+    # Descend to the command that `topic` names, such as ("cluster", "up").
+    current = root.command
+    context = root
     for name in topic:
-        known = current.list_commands(at) if isinstance(current, Group) else []
-        inner = current.get_command(at, name) if isinstance(current, Group) else None
-        if inner is None:
-            suggestion = suggest_command(name, [*known, *(TOPICS if at is root else ())])
+        subcommands = current.list_commands(context) if isinstance(current, Group) else []
+        subcommand = current.get_command(context, name) if isinstance(current, Group) else None
+        if subcommand is None:
+            suggestion = suggest_command(name, [*subcommands, *(TOPICS if context is root else ())])
             raise click.UsageError(f"There is no help on {' '.join(topic)!r}.{suggestion}")
-        at = Context(inner, info_name=name, parent=at)
-        current = inner
-    output.write_line(at.get_help())
+        context = Context(subcommand, info_name=name, parent=context)
+        current = subcommand
+    output.write_line(context.get_help())

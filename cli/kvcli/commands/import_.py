@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient, LevelName
 
 _PROBLEMS_MAX = 1_000
-_TURN = 1_000
+_KEYS_PER_YIELD = 1_000
 _FORMS = ["ndjson", "json", "env", "etcd", "consul"]
 
 
@@ -118,6 +118,7 @@ def import_(
         raise click.UsageError("--format cannot be combined with --tree, which imports files unchanged.")
     if delete_extra and (no_verify or not _is_url(file or "")):
         raise click.UsageError("--delete-extra requires the URL of a Redis server, and excludes --no-verify.")
+
     from kvcli.transfer.data_files import Renaming, Tree, from_file
     from kvcli.transfer.import_report import print_summary
     from kvcli.transfer.importer import Summary
@@ -134,6 +135,7 @@ def import_(
                 )
             )
         )
+
     renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
     with ExitStack() as stack:
         total: int | None = None
@@ -166,6 +168,7 @@ def import_(
                     return print_summary(Summary(problems=problems))
                 source.seek(start)
             items = read()
+
         return print_summary(
             run_with_client(lambda client: _import(client, items, total, level, in_flight, give_up)), total
         )
@@ -180,6 +183,7 @@ def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, s
         server = parse_url(url, os.environ.get("REDISCLI_AUTH"))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="'FILE'") from None
+
     target = server.database if database is None else database
     if target >= store_limits.REDIS_DATABASES:
         raise click.UsageError(f"The store has no database {target}. Choose another with --database.")
@@ -196,6 +200,7 @@ async def _copy(
     verify: bool,
     delete_extra: bool,
 ) -> "Summary":
+    """Import the keys of a Redis server, and then compare both sides, if `verify` is set."""
     from kvcli.display.progress import Progress
     from kvcli.transfer.verification import check_source, compare, delete_extra_keys
 
@@ -206,8 +211,10 @@ async def _copy(
             if count := len(redis.with_expiring_fields):
                 output.warn(f"the fields of {plural(count, 'hash', 'hashes')} have lost their times to live")
             return summary
+
         with Progress("compared") as progress:
-            summary.comparison = await compare(client, redis, {each.where for each in summary.problems}, progress)
+            summary.comparison = await compare(client, redis, {problem.where for problem in summary.problems}, progress)
+
     if delete_extra:
         summary.fatal = summary.comparison.listing_error
         with Progress("deleted", len(summary.comparison.extra)) as progress:
@@ -226,11 +233,12 @@ async def _validate(items: "AsyncIterator[Item | Problem]") -> "tuple[int, list[
     """Count the keys and collect the errors."""
     from kvcli.transfer.data_files import Problem
 
-    count, problems = 0, []
+    count = 0
+    problems = []
     async for item in items:
         if not isinstance(item, Problem):
             count += item.ends_key
-            if item.part is not None or count % _TURN == 0:
+            if item.part is not None or count % _KEYS_PER_YIELD == 0:
                 await asyncio.sleep(0)  # lets Ctrl-C interrupt
         elif not item.by_rule:
             problems.append(item)

@@ -35,8 +35,8 @@ def lease() -> None:
 @global_options
 def grant(ttl_seconds: float) -> None:
     """Create a lease and print its ID. It expires SECONDS after the last keep-alive."""
-    granted = run_with_client(lambda client: client.grant(ttl_seconds))
-    output.write_result({"id": granted, "ttl_seconds": ttl_seconds}, str(granted), settings().output)
+    lease_id = run_with_client(lambda client: client.grant(ttl_seconds))
+    output.write_result({"id": lease_id, "ttl_seconds": ttl_seconds}, str(lease_id), settings().output)
 
 
 @lease.command(short_help="Revoke a lease.")
@@ -55,27 +55,28 @@ def revoke(lease_id: int) -> None:
 def keep_alive(lease_id: int, once: bool) -> int:
     """Keep the lease ID alive until interrupted, one line per renewal. Exit code 1 if it no longer exists."""
     mode = settings().output
-    return run_with_client(lambda client: _keep(client, lease_id, once, mode))
+    return run_with_client(lambda client: _keep_alive(client, lease_id, once, mode))
 
 
-async def _keep(client: "AsyncClient", lease_id: int, once: bool, mode: Mode) -> int:
+async def _keep_alive(client: "AsyncClient", lease_id: int, once: bool, mode: Mode) -> int:
     from kvstore.client.leases import sleep_until
     from kvstore.client.retry import Pacing
 
     pacing = Pacing()
     while True:
-        sent = pacing.now()
-        kept = await client.keep_alive([lease_id])
-        if lease_id in kept.gone:
+        sent_at = pacing.now()
+        renewal = await client.keep_alive([lease_id])
+        if lease_id in renewal.gone:
             output.message(f"lease {lease_id} does not exist. It may have expired or been revoked.")
             return Exit.ABSENT
-        ttl_seconds = kept.leases[lease_id]
+
+        ttl_seconds = renewal.leases[lease_id]
         document = {"id": lease_id, "ttl_seconds": ttl_seconds}
         output.write_result(document, f"lease {lease_id} renewed for {ttl_seconds:g} s", mode)
         output.flush()
         if once:
             return Exit.OK
-        await sleep_until(sent + ttl_seconds / 3, pacing)
+        await sleep_until(sent_at + ttl_seconds / 3, pacing)
 
 
 @lease.command("list", short_help="List leases.")
@@ -86,8 +87,8 @@ def list_() -> None:
     if settings().output is Mode.JSON:
         output.write_json({"leases": ids})
         return
-    for each in ids:
-        output.write_line(str(each))
+    for lease_id in ids:
+        output.write_line(str(lease_id))
 
 
 @lease.command(short_help="Show a lease and its keys.")
@@ -102,6 +103,7 @@ def show(lease_id: int) -> None:
 
         output.write_json(status._asdict() | {"keys": [key_json(key) for key in status.keys]})
         return
+
     output.write_line(
         f"{status.remaining_seconds:.1f} s of {status.ttl_seconds:g} s remaining; {_keys(len(status.keys))}"
     )

@@ -62,15 +62,15 @@ def lock(name: str, ttl: float, wait_s: float | None) -> int:
 
 
 async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | None, command: list[str]) -> int:
-    held = client.lock(name, ttl, value=f"pid {os.getpid()} on {socket.gethostname()}".encode())
+    mutex = client.lock(name, ttl, value=f"pid {os.getpid()} on {socket.gethostname()}".encode())
     try:
         with Tasks("progress") as tasks:
             tasks.start(_report_holder(client, name))
-            await held.acquire(wait_s)
-    except TimeoutError as late:
-        output.message(f"{late}; nothing was run")
+            await mutex.acquire(wait_s)
+    except TimeoutError as error:
+        output.message(f"{error}; nothing was run")
         return Exit.REFUSED
-    return await run_and_release(command, held, held.release, "the lock")
+    return await run_and_release(command, mutex, mutex.release, "the lock")
 
 
 async def _report_holder(client: "AsyncClient", name: bytes) -> None:

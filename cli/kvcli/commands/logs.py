@@ -87,6 +87,7 @@ def _remote_logs_of_service(service: str, lines: int) -> dict[str, list[str]]:
         instances = _request(f"/v1/services/{quote(service, safe='')}")["instances"]
     except NoAgent:
         return _read_through_store(service, lines, expected_hosts=set())
+
     other_hosts = {instance["host_name"] for instance in instances} - {this_host}
     if not other_hosts:
         return {}  # so the logs of a local service can be read while the store is down
@@ -107,6 +108,7 @@ def _read_through_store(
             raise
         output.message(f"{_advice(service, expected_hosts)} ({error})")
         return {}
+
     logs_by_id: dict[str, list[str]] = {}
     silent_hosts = expected_hosts | responses.keys()
     for host, response in responses.items():

@@ -86,17 +86,20 @@ def remove(name: str, force: bool) -> None:
     """
 
     async def change(client: AsyncClient) -> tuple[int | None, int]:
-        lost = await client.remove_member(name, force=force)
+        """Returns the numbers of lost writes (None if unknown) and of remaining members (0 if unknown)."""
+        lost_writes = await client.remove_member(name, force=force)
         try:
             # The node that responds may not have received the removal.
-            return lost, sum(each.name != name for each in (await client.cluster()).members)
+            return lost_writes, sum(other.name != name for other in (await client.cluster()).members)
         except (KvError, LocalError):  # the removal has succeeded
-            return lost, 0
+            return lost_writes, 0
 
-    lost, left = run_with_client(change)
-    _print_json({"name": name, "lost_writes": lost})
-    output.message(f"removed {name}{_LOST.get(lost, f'; {lost} acknowledged writes at level one are lost')}")
-    _warn_if_even_size(left)
+    lost_writes, members_left = run_with_client(change)
+    _print_json({"name": name, "lost_writes": lost_writes})
+    output.message(
+        f"removed {name}{_LOST.get(lost_writes, f'; {lost_writes} acknowledged writes at level one are lost')}"
+    )
+    _warn_if_even_size(members_left)
 
 
 def _print_json(document: dict[str, Any]) -> None:
@@ -154,8 +157,9 @@ def recover(
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
-    alone = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
+    bootstrap = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
     vault = vault_of(flags, config_path)
+    # A source counts once, even if several paths lead to it.
     sources = list({os.path.realpath(path): os.path.normpath(path) for path in old}.values())
     new_cluster.check_empty(OsDisk(), config.data_dir)
 
@@ -173,13 +177,14 @@ def recover(
             without_auth=without_auth,
             skip_bad_entries=skip_bad_entries,
         )
+
         for survivor in state.survivors:
             _describe_survivor(survivor, last_write_ms(disk, survivor, vault))
         _describe_result(state)
         if not yes and not click.confirm("kv: create a new cluster from this data?", err=True):
             output.message("nothing was changed")
             return Exit.REFUSED
-        identity = new_cluster.recover(OsDisk(), state, config.data_dir, alone, random.SystemRandom(), vault)
+        identity = new_cluster.recover(OsDisk(), state, config.data_dir, bootstrap, random.SystemRandom(), vault)
 
     output.message(
         f"{config.data_dir} now holds {identity.name}, the only member of the new cluster {identity.cluster_id}"
@@ -205,6 +210,7 @@ def unfence(directory: str) -> int:
 
     if not has_identity(OsDisk(), directory):
         raise click.UsageError(f"{directory} is not the data directory of a node, or you may not read it.")
+
     clusters = lift_fence(OsDisk(), directory)
     _print_json({"fenced_by": clusters})
     if not clusters:
@@ -253,6 +259,7 @@ def _describe_result(state: "RecoveredState") -> None:
         output.continued(f"dropped for a conflict with this log: {conflict}")
     if state.log.conflicts:
         output.continued("such entries are rarely acknowledged; to see their writes, recover their directory alone")
+
     machine = state.machine
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     output.continued(f"the new cluster will have {plural(keys, 'key')}")

@@ -21,16 +21,17 @@ _DURATION: Final = Seconds(0.001, 10**10)
 
 
 def _nodes(context: click.Context, parameter: click.Parameter, text: str) -> list[int]:
-    chosen: set[int] = set()
+    sizes: set[int] = set()
     for part in text.split(","):
         first, _, last = part.strip().partition("-")
         if not (first.isdecimal() and (last or first).isdecimal()):
             raise click.BadParameter(f"{part.strip()!r} is not a number like 3 or a range like 1-9")
-        low, high = int(first), int(last or first)
+        low = int(first)
+        high = int(last or first)
         if not 1 <= low <= high <= ODDS_NODES_MAX:
             raise click.BadParameter(f"{part.strip()!r} is not within 1-{ODDS_NODES_MAX}")
-        chosen.update(range(low, high + 1))
-    return sorted(chosen)
+        sizes.update(range(low, high + 1))
+    return sorted(sizes)
 
 
 def _picture(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
@@ -147,9 +148,10 @@ def _report_target(target: Decimal, document: dict[str, Any]) -> int:
     from kvstore.availability.nodes import YEAR_S
     from kvstore.availability.zones import layout_name
 
-    allowed = significant(float(1 - target))
-    reaching = [row for row in document["rows"] if significant(_quorum_downtime_s(row) / YEAR_S) <= allowed]
+    allowed_downtime = significant(float(1 - target))
+    reaching = [row for row in document["rows"] if significant(_quorum_downtime_s(row) / YEAR_S) <= allowed_downtime]
     reaching.sort(key=lambda row: (row["n"], _quorum_downtime_s(row)))
+
     goal = f"{exact_percent(target)} at QUORUM"
     if "failover_s" in document:
         goal += ", counting failovers,"

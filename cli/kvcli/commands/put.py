@@ -69,6 +69,7 @@ def put(
         raise click.UsageError(
             "--level one does not support leases: the node may not know whether a lease has expired."
         )
+
     data = _standard_input() if value == "-" else key_bytes(value)
     target = key_bytes(key)
     with idempotent(idempotency_key) as name:

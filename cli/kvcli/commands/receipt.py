@@ -53,6 +53,7 @@ def _show(result: "Receipt", mode: Mode) -> None:
         row = [result.id, str(result.level), result.state, _cell(result.revision), _cell(result.reason)]
         output.write_rows(["id", "level", "state", "revision", "reason"], [row], mode)
         return
+
     state = result.state + (f", {result.reason}" if result.reason else "")
     if mode is Mode.RAW:
         output.write_line(result.state)

@@ -77,11 +77,11 @@ def _range_options(command: Any) -> Any:
     return command
 
 
-def _verbs(context: click.Context, parameter: click.Parameter, written: str) -> list[str]:
-    verbs = written.split(",")
+def _verbs(context: click.Context, parameter: click.Parameter, text: str) -> list[str]:
+    verbs = text.split(",")
     if unknown := [verb for verb in verbs if verb not in VERBS]:
-        meant = did_you_mean(unknown[0], VERBS)
-        raise click.BadParameter(f"{unknown[0]!r} is not one of {', '.join(VERBS)}.{meant}", context, parameter)
+        suggestion = did_you_mean(unknown[0], VERBS)
+        raise click.BadParameter(f"{unknown[0]!r} is not one of {', '.join(VERBS)}.{suggestion}", context, parameter)
     return verbs
 
 
@@ -90,8 +90,8 @@ def _verbs(context: click.Context, parameter: click.Parameter, written: str) -> 
 @global_options
 def grant(name: str, verbs: list[str], **keys: str | None) -> None:
     """Grant the role NAME the comma-separated VERBs on a key, prefix or range."""
-    given = _given(keys)
-    revision = run_with_client(lambda client: client.grant_permission(name, verbs, **given))
+    key_range = _key_range(keys)
+    revision = run_with_client(lambda client: client.grant_permission(name, verbs, **key_range))
     report_change(revision, f"{', '.join(verbs)} granted to role {name!r}")
 
 
@@ -100,17 +100,18 @@ def grant(name: str, verbs: list[str], **keys: str | None) -> None:
 @global_options
 def revoke(name: str, verbs: list[str], **keys: str | None) -> None:
     """Revoke the VERBs from the role NAME. The key, prefix or range must match the grant exactly."""
-    given = _given(keys)
-    revision = run_with_client(lambda client: client.revoke_permission(name, verbs, **given))
+    key_range = _key_range(keys)
+    revision = run_with_client(lambda client: client.revoke_permission(name, verbs, **key_range))
     report_change(revision, f"{', '.join(verbs)} revoked from role {name!r}")
 
 
-def _given(keys: dict[str, str | None]) -> dict[str, Any]:
+def _key_range(keys: dict[str, str | None]) -> dict[str, Any]:
+    """The options that select keys, as arguments for the client. Raises click.UsageError."""
     keys["argument"], keys["prefix"] = key_and_prefix(keys["argument"], keys["prefix"])
-    given = {name: key_bytes(key) for name, key in keys.items() if key is not None}
-    if set(given) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):
+    key_range = {name: key_bytes(key) for name, key in keys.items() if key is not None}
+    if set(key_range) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):
         raise click.UsageError("Give one of --only, --prefix ('' means all keys), or --start and --end.")
-    return given
+    return key_range
 
 
 def _show(roles: list[dict[str, Any]]) -> None:
@@ -118,11 +119,12 @@ def _show(roles: list[dict[str, Any]]) -> None:
     if mode is Mode.JSON:
         output.write_json({"roles": roles})
         return
+
     rows = []
-    for each in roles:
-        rows += [[each["name"], *describe_permission(permission)] for permission in each["permissions"]]
-        if not each["permissions"]:
-            rows.append([each["name"], "-", "-"])
+    for entry in roles:
+        rows += [[entry["name"], *describe_permission(permission)] for permission in entry["permissions"]]
+        if not entry["permissions"]:
+            rows.append([entry["name"], "-", "-"])
     output.write_rows(["ROLE", "VERBS", "KEYS"], rows, mode)
 
 

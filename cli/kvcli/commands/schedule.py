@@ -61,7 +61,7 @@ def add(
 
     command = child_command()
     program = Program(command=tuple(command), user=user) if command else None
-    made = validate_schedule(
+    definition = validate_schedule(
         Schedule(
             cron=cron,
             timezone=timezone,
@@ -75,17 +75,19 @@ def add(
     )
 
     async def run(client: "AsyncClient") -> str:
+        """Store the schedule. Returns the reason why it will not run, or ""."""
         if service:
             await Deployments(client).spec(service)  # raises NotFound
             await require_agent_version(client, "--service")
-        await schedules_table(client).put(name, made)
+        await schedules_table(client).put(name, definition)
         hosts = await _hosts(client)
-        return "" if hosts is None else no_runner_reason(name, made, hosts)
+        return "" if hosts is None else no_runner_reason(name, definition, hosts)
 
-    problem, due = run_with_client(run), _shown(next_due_ms(made, wall_ms()))
+    problem = run_with_client(run)
+    due = _iso_time(next_due_ms(definition, wall_ms()))
     text = f"{visible(name)} is added, but {visible(problem)}" if problem else f"{visible(name)} is due at {due}"
-    answer = {"name": name, **msgspec.to_builtins(made), "next": due, "problem": problem or None}
-    output.write_result(answer, text, settings().output)
+    document = {"name": name, **msgspec.to_builtins(definition), "next": due, "problem": problem or None}
+    output.write_result(document, text, settings().output)
 
 
 async def _hosts(client: "AsyncClient") -> "list[Host] | None":
@@ -100,7 +102,7 @@ async def _hosts(client: "AsyncClient") -> "list[Host] | None":
         return None
 
 
-def _shown(ms: int) -> str:
+def _iso_time(ms: int) -> str:
     from datetime import UTC, datetime
 
     return datetime.fromtimestamp(ms / 1_000, UTC).isoformat().replace("+00:00", "Z")
@@ -115,32 +117,34 @@ def list_() -> None:
 
     async def run(client: "AsyncClient") -> list[dict[str, Any]]:
         runs = {entry.key: entry.row async for entry in last_runs_table(client).scan()}
-        found, hosts = [], await _hosts(client)
+        rows = []
+        hosts = await _hosts(client)
         async for entry in schedules_table(client).scan():
             last = runs.get(entry.key)
-            found.append(
+            rows.append(
                 {
                     "name": entry.key,
                     "cron": entry.row.cron,
-                    "next": _shown(next_due_ms(entry.row, wall_ms())),
-                    "last": None if last is None else _shown(last.due_ms),
+                    "next": _iso_time(next_due_ms(entry.row, wall_ms())),
+                    "last": None if last is None else _iso_time(last.due_ms),
                     "host": None if last is None else last.host or None,
                     "state": None if last is None else str(last.state),
                     "reason": None if last is None else last.reason or None,
                     "problem": None if hosts is None else no_runner_reason(entry.key, entry.row, hosts) or None,
                 }
             )
-        return found
+        return rows
 
     rows = run_with_client(run)
     if settings().output is Mode.JSON:
         output.write_json(rows)
         return
+
     for row in rows:
         if problem := row.pop("problem"):
             output.message(f"{visible(row['name'])} will not run: {visible(problem)}")
-    shown = [["" if value is None else visible(str(value)) for value in row.values()] for row in rows]
-    output.write_rows(("NAME", "CRON", "NEXT", "LAST", "HOST", "STATE", "WHY"), shown, settings().output)
+    cells = [["" if value is None else visible(str(value)) for value in row.values()] for row in rows]
+    output.write_rows(("NAME", "CRON", "NEXT", "LAST", "HOST", "STATE", "WHY"), cells, settings().output)
 
 
 @schedule.command("remove", short_help="Remove a schedule.")

@@ -15,7 +15,7 @@ from kvstore.config import load
 from kvstore.util import secret_files
 
 # The flags needed for a first cluster; more would not fit on a screen.
-_FIRST: Final = (
+_ESSENTIAL_FLAGS: Final = (
     "--name",
     "--data-dir",
     "--listen",
@@ -36,11 +36,14 @@ class _Serve(Command):
     def write_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = own_options(self, ctx)
         with formatter.section("Options"):
-            formatter.write_dl([row for row in rows if any(word in _FIRST for word in row[0].replace(",", "").split())])
-        others = [flag for name, _ in rows if (flag := name.split()[0]) not in _FIRST and flag != "-h,"]
-        more = f"More settings, which 'kv help settings' explains: {', '.join(others)}"
+            formatter.write_dl(
+                [row for row in rows if any(word in _ESSENTIAL_FLAGS for word in row[0].replace(",", "").split())]
+            )
+
+        others = [flag for name, _ in rows if (flag := name.split()[0]) not in _ESSENTIAL_FLAGS and flag != "-h,"]
+        paragraph = f"More settings, which 'kv help settings' explains: {', '.join(others)}"
         formatter.write_paragraph()
-        formatter.write("\n".join(textwrap.wrap(more, formatter.width, break_on_hyphens=False)) + "\n")
+        formatter.write("\n".join(textwrap.wrap(paragraph, formatter.width, break_on_hyphens=False)) + "\n")
 
 
 @command(cls=_Serve, short_help="Run a node.")
@@ -56,10 +59,12 @@ def serve(config_path: str | None, **flags: Any) -> int:
 
     config = load(flags, os.environ, config_path)
     stop_signals.exit_at_once()
+
     if not os.path.isabs(config.data_dir):  # such as the default, which may be inside a project
         with suppress(OSError):  # the node reports a directory that it cannot use
             os.makedirs(config.data_dir, mode=0o700)
             secret_files.mark_new_folder(Path(config.data_dir))
+
     etcd_socket = None if config.listen_etcd is None else listen_early(*config.listen_etcd)
     import_libraries()
     from kvstore.server import run

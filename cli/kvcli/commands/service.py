@@ -32,9 +32,9 @@ def service() -> None:
 @global_options
 def list_() -> None:
     """Print the name of every service, with its healthy and total instances."""
-    result = run_with_agent(lambda agent: agent.request("GET", "/v1/services"))["services"]
-    rows = [[name, f"{each['healthy']}/{each['instances']}"] for name, each in result.items()]
-    output.write_listing(result, ("SERVICE", "HEALTHY"), rows, settings().output)
+    services = run_with_agent(lambda agent: agent.request("GET", "/v1/services"))["services"]
+    rows = [[name, f"{counts['healthy']}/{counts['instances']}"] for name, counts in services.items()]
+    output.write_listing(services, ("SERVICE", "HEALTHY"), rows, settings().output)
 
 
 @service.command(short_help="Show the instances of a service.")
@@ -44,23 +44,23 @@ def show(name: str) -> int:
     """Print every instance of the service NAME: where it is, its state, and why a check fails. Exit code 1 if there is
     none.
     """
-    result = run_with_agent(lambda agent: agent.service(name))
+    instances = run_with_agent(lambda agent: agent.service(name))
     if settings().output is Mode.JSON:
         from kvfleet.registry.rows import row_to_dict
 
-        output.write_json([row_to_dict(each) for each in result])
-    elif result:
-        output.write_rows(_COLUMNS, [_row(each) for each in result], settings().output)
+        output.write_json([row_to_dict(instance) for instance in instances])
+    elif instances:
+        output.write_rows(_COLUMNS, [_row(instance) for instance in instances], settings().output)
     else:
         output.message(f"no instance of {visible(name)} is registered")
-    return Exit.OK if result else Exit.ABSENT
+    return Exit.OK if instances else Exit.ABSENT
 
 
 def _row(instance: "FoundInstance") -> list[str]:
     state = "maintenance" if instance.maintenance else str(instance.health_status.status)
-    why = instance.maintenance or instance.health_status.error_message
+    reason = instance.maintenance or instance.health_status.error_message
     if instance.restarts:
-        why = "; ".join(filter(None, (why, f"{instance.restarts} restart{'s' * (instance.restarts > 1)}")))
+        reason = "; ".join(filter(None, (reason, f"{instance.restarts} restart{'s' * (instance.restarts > 1)}")))
     address = f"{instance.host}:{instance.port}"
     return [
         instance.id,
@@ -68,7 +68,7 @@ def _row(instance: "FoundInstance") -> list[str]:
         address,
         state if instance.connected else f"{state}?",
         ",".join(instance.tags),
-        why,
+        reason,
     ]
 
 
@@ -78,14 +78,14 @@ def _row(instance: "FoundInstance") -> list[str]:
 @global_options
 def resolve(name: str, tag: str | None) -> int:
     """Print the address of every healthy instance of NAME, HOST:PORT, one a line. Exit code 1 if there is none."""
-    result = [each for each in run_with_agent(lambda agent: agent.service(name)) if each.usable]
-    chosen = [f"{each.host}:{each.port}" for each in result if tag is None or tag in each.tags]
+    usable = [instance for instance in run_with_agent(lambda agent: agent.service(name)) if instance.usable]
+    addresses = [f"{instance.host}:{instance.port}" for instance in usable if tag is None or tag in instance.tags]
     if settings().output is Mode.JSON:
-        output.write_json(chosen)
+        output.write_json(addresses)
     else:
-        for address in chosen:
+        for address in addresses:
             output.write_line(address)
-    return Exit.OK if chosen else Exit.ABSENT
+    return Exit.OK if addresses else Exit.ABSENT
 
 
 @service.command(short_help="Register an instance on this host.")
@@ -139,13 +139,13 @@ def deregister(instance_id: str, host: str | None) -> None:
 @global_options
 def maintenance(instance_id: str, reason: str, end: bool, host: str | None) -> None:
     """Remove the instance ID from discovery and the proxy until --end. 'kv service show' prints the REASON."""
-    wanted = "" if end else reason
+    new_reason = "" if end else reason
     if host is None:
-        changed = run_with_agent(lambda agent: agent.maintain(instance_id, wanted))
+        changed = run_with_agent(lambda agent: agent.maintain(instance_id, new_reason))
     else:
         import msgspec
 
-        edited = _edit(host, instance_id, lambda each: msgspec.structs.replace(each, maintenance=wanted))
+        edited = _edit(host, instance_id, lambda instance: msgspec.structs.replace(instance, maintenance=new_reason))
         assert edited is not None
         changed = edited
     _print_result(changed, "out of maintenance" if end else "in maintenance")
@@ -159,7 +159,7 @@ def _edit(
     return run_with_client(lambda client: edit_instance(client, host, instance_id, change))
 
 
-def _print_result(instance: "ServiceInstance", done: str) -> None:
+def _print_result(instance: "ServiceInstance", state: str) -> None:
     from kvfleet.registry.rows import row_to_dict
 
-    output.write_result(row_to_dict(instance), f"{visible(instance.id)} is {done}", settings().output)
+    output.write_result(row_to_dict(instance), f"{visible(instance.id)} is {state}", settings().output)

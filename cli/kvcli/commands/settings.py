@@ -9,7 +9,7 @@ from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import global_options, run_with_client
-from kvcli.options import settings as chosen
+from kvcli.options import settings as client_settings
 from kvcli.output import Mode
 from kvstore import limits
 from kvstore.config.values import whole
@@ -31,14 +31,14 @@ def list_() -> None:
     _show(run_with_client(lambda client: client.settings()))
 
 
-def _parse_value(context: click.Context, parameter: click.Parameter, written: Any) -> int:
+def _parse_value(context: click.Context, parameter: click.Parameter, text: Any) -> int:
     """A number, which for a size may have a unit."""
     if context.resilient_parsing:  # shell completion, where both arguments may be missing
         return 0
     if not context.params["name"].endswith("_bytes_max"):
-        return click.IntRange(0, limits.REVISION_MAX).convert(written, parameter, context)
+        return click.IntRange(0, limits.REVISION_MAX).convert(text, parameter, context)
     try:
-        return whole("bytes", 0, limits.REVISION_MAX)(written)
+        return whole("bytes", 0, limits.REVISION_MAX)(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -55,7 +55,7 @@ def set_(name: str, value: int) -> None:
     Exit code 4 if a member's version does not support this.
     """
     result = run_with_client(lambda client: _change(client, name, value))
-    if chosen().output is Mode.JSON:
+    if client_settings().output is Mode.JSON:
         _show(result)
     else:
         output.message(f"{name!r} is now {result['settings'][name]['value']}")
@@ -72,9 +72,9 @@ async def _change(client: "AsyncClient", name: str, value: int) -> dict[str, Any
 
 
 def _show(result: dict[str, Any]) -> None:
-    mode = chosen().output
+    mode = client_settings().output
     rows = [
-        [name, str(each["value"]), each["unit"], f"{each['min']} to {each['max']}"]
-        for name, each in result["settings"].items()
+        [name, str(setting["value"]), setting["unit"], f"{setting['min']} to {setting['max']}"]
+        for name, setting in result["settings"].items()
     ]
     output.write_listing(result, ["NAME", "VALUE", "UNIT", "BOUNDS"], rows, mode)

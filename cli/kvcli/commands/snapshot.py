@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.node.recovery.new_cluster import BackupSummary
 
 # The settings that define a member; the others are given when it starts.
-_MEMBER: Final = (
+_MEMBER_SETTINGS: Final = (
     "name",
     "data_dir",
     "listen_peer",
@@ -67,11 +67,13 @@ def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -
     vault = vault_of(flags, config_path)
     with in_place(file) as target:
         run_with_client(lambda client: BackupDownload(target).run(client, level))
-        backup, advice = None, "Run 'kv snapshot verify' at its destination."
+        backup = None
+        advice = "Run 'kv snapshot verify' at its destination."
         try:
             backup = None if target.path is None else _inspect(target.path, vault)
         except NewerFormat:
             advice = "The cluster is newer than this kv: run 'kv snapshot verify' of the cluster's version."
+
     if backup is None:
         output.message(f"saved but not verified. {advice}")
         if target.path is not None and output_mode() is Mode.JSON:
@@ -118,7 +120,9 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
 
     if all_types and not prefix:
         raise click.UsageError("--all-types requires --prefix.")
-    name, mode = key_bytes(key), output_mode()
+
+    name = key_bytes(key)
+    mode = output_mode()
     backup, machine = verified(BackupDisk(), file, vault_of(flags, config_path))
     reader = BackupReader(machine)
     typed = TypedOutput(reader, "one", mode, clock_ms=lambda: backup.stamp_ms)
@@ -145,7 +149,7 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
 
 @snapshot.command("restore", short_help="Create a data directory from a backup.")
 @click.argument("file", type=click.Path(exists=True))
-@setting_flags(_MEMBER)
+@setting_flags(_MEMBER_SETTINGS)
 @click.option(
     "--without-auth",
     is_flag=True,
@@ -167,11 +171,13 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
-    vault, rng = vault_of(flags, config_path), random.SystemRandom()
+    vault = vault_of(flags, config_path)
+    rng = random.SystemRandom()
     source = new_cluster.backup_path(OsDisk(), file)
     identity = new_cluster.restore(
         OsDisk(), source, config.data_dir, bootstrap_of(config), rng, vault, without_auth=without_auth
     )
+
     if output_mode() is Mode.JSON:
         output.write_json({"cluster_id": identity.cluster_id, "name": identity.name, "data_dir": config.data_dir})
         return
@@ -201,6 +207,7 @@ def _show(file: str, backup: "BackupSummary | int") -> None:
     if isinstance(backup, int):
         _show_sealed(file, backup)
         return
+
     summary = {
         "file": file,
         "bytes": os.path.getsize(file) if backup.snapshot.key_id else backup.snapshot.size,
@@ -218,15 +225,16 @@ def _show(file: str, backup: "BackupSummary | int") -> None:
     }
     if backup.snapshot.key_id:
         summary["key"] = backup.snapshot.key_id
+
     mode = output_mode()
     if mode is Mode.JSON:
         output.write_json(summary)
     elif mode is Mode.TABLE:
         output.write_rows(["", "backup"], [[name, _plain(value)] for name, value in summary.items()], mode)
     else:
-        wrote = f"last write {summary['last_write'] or 'never'}"
+        last_write = f"last write {summary['last_write'] or 'never'}"
         keys = plural(backup.keys, "key") + _types(backup)
-        output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {wrote}")
+        output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {last_write}")
 
 
 def _types(backup: "BackupSummary") -> str:

@@ -50,25 +50,30 @@ def status(watch: bool, interval_s: float) -> int:
 
 def show_cluster() -> None:
     """Fetch and print the cluster's status."""
-    chosen = settings()
-    _show(run_with_client(lambda client: _fetch_status(client, chosen)), chosen.output)
+    options = settings()
+    _show(run_with_client(lambda client: _fetch_status(client, options)), options.output)
 
 
-async def _fetch_status(client: "AsyncClient", chosen: Settings) -> dict[str, Any]:
+async def _fetch_status(client: "AsyncClient", options: Settings) -> dict[str, Any]:
     """The cluster's status, preferably from a node that knows the leader: a removed or isolated member reports stale
     data.
     """
     document = await client.cluster_document()
-    if document.get("leader") is not None or len(chosen.endpoints) < 2:
+    if document.get("leader") is not None or len(options.endpoints) < 2:
         return document
+
     responses = await query_all(
-        chosen, chosen.known_credentials, limits.SITUATION_ASK_S_MAX, lambda each: each.cluster_document()
+        options,
+        options.known_credentials,
+        limits.SITUATION_ASK_S_MAX,
+        lambda node_client: node_client.cluster_document(),
     )
-    same = [
-        each for each in responses.values() if isinstance(each, dict) and each["cluster_id"] == document["cluster_id"]
+    same_cluster = [
+        view for view in responses.values() if isinstance(view, dict) and view["cluster_id"] == document["cluster_id"]
     ]
-    known = [each for each in same if each.get("leader") is not None]
-    newest = max(known, key=lambda each: (int(each["term"]), int(each["commit_index"])), default=document)
+    with_leader = [view for view in same_cluster if view.get("leader") is not None]
+    newest = max(with_leader, key=lambda view: (int(view["term"]), int(view["commit_index"])), default=document)
+
     if all(member["name"] != document["node"] for member in newest["members"]):
         output.message(f"{document['node']} is {NO_MEMBER}")
     return newest
@@ -84,15 +89,15 @@ def _show(document: dict[str, Any], mode: Mode) -> None:
         output.write_line(line)
 
 
-async def _watch(chosen: Settings, interval_s: float) -> None:
+async def _watch(options: Settings, interval_s: float) -> None:
     from kvcli.display.live import redraw
 
-    async with chosen.client(credentials=chosen.credentials) as client:
-        if sys.stdout.isatty() and chosen.output is Mode.SIMPLE:
+    async with options.client(credentials=options.credentials) as client:
+        if sys.stdout.isatty() and options.output is Mode.SIMPLE:
             await redraw(lambda: _picture(client), interval_s)
             return
         while True:
-            _show(await _fetch_status(client, chosen), chosen.output)
+            _show(await _fetch_status(client, options), options.output)
             output.flush()
             await asyncio.sleep(interval_s)
 
@@ -127,6 +132,7 @@ def _rows(document: dict[str, Any]) -> list[list[str]]:
 
 
 def _alarms(document: dict[str, Any]) -> list[str]:
+    """The lines below the table: problems of members, holds of the feature level, and alarms."""
     lines = []
     for member in document.get("members", []):
         if member.get("refusal"):
@@ -139,7 +145,10 @@ def _alarms(document: dict[str, Any]) -> list[str]:
             lines.append(f"a round trip to {member['name']} takes {member['round_trip_ms']} ms")
         if member.get("catch_up"):
             lines.append(catch_up_progress(member["name"], member["catch_up"]))
-    holds = {each["name"]: hold for each in document.get("members", []) if (hold := each.get("feature_level_max"))}
+
+    holds = {
+        member["name"]: hold for member in document.get("members", []) if (hold := member.get("feature_level_max"))
+    }
     lines += [describe_hold(document["feature_level"], hold, holds) for hold in sorted(set(holds.values()))]
     return lines + [
         f"alarm {alarm.get('code')} on {alarm.get('node')}: {alarm.get('detail')}"

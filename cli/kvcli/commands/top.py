@@ -41,43 +41,47 @@ def top(interval_s: float, once: bool, count: int | None) -> int:
     If the output is not a terminal, prints one frame; with -o json, one line per frame until interrupted or --count.
     Reads /v1/cluster and each node's /metrics, which any user may do.
     """
-    chosen = settings()
-    lines = chosen.output in (Mode.JSON, Mode.RAW)
-    if not lines and not sys.stdout.isatty():
+    options = settings()
+    as_json = options.output in (Mode.JSON, Mode.RAW)
+    if not as_json and not sys.stdout.isatty():
         once = once or count is None
+
     try:
-        return asyncio.run(_top(chosen, interval_s, 1 if once else count, lines, min(interval_s, _ONCE_S)))
+        return asyncio.run(_top(options, interval_s, 1 if once else count, as_json, min(interval_s, _ONCE_S)))
     except KeyboardInterrupt:
-        return Exit.INTERRUPTED if lines else Exit.OK
+        return Exit.INTERRUPTED if as_json else Exit.OK
 
 
-async def _top(chosen: Settings, interval_s: float, frames: int | None, lines: bool, first_s: float) -> int:
+async def _top(
+    options: Settings, interval_s: float, frames_max: int | None, as_json: bool, first_interval_s: float
+) -> int:
     from kvcli.display.live import redraw
     from kvcli.metrics.scraping import Scraper
     from kvcli.top.picture import picture
 
-    scraper = Scraper(chosen, chosen.credentials)
-    frames_of = _Frames(scraper)
+    scraper = Scraper(options, options.credentials)
+    frames = _Frames(scraper)
     try:
-        await frames_of.start()
-        await asyncio.sleep(first_s)
-        if not lines and sys.stdout.isatty() and frames != 1:
+        await frames.start()
+        await asyncio.sleep(first_interval_s)
+        if not as_json and sys.stdout.isatty() and frames_max != 1:
 
             async def next_picture() -> "RenderableType":
-                return picture(await frames_of.next(), _width())
+                return picture(await frames.next(), _width())
 
-            await redraw(next_picture, interval_s, frames)
+            await redraw(next_picture, interval_s, frames_max)
             return Exit.OK
-        shown = 0
+
+        printed = 0
         while True:
-            current = await frames_of.next()
-            if lines:
+            current = await frames.next()
+            if as_json:
                 output.write_json(current.to_json())
                 output.flush()
             else:
                 output.write_drawn(picture(current, _width()), _width())
-            shown += 1
-            if shown == frames:
+            printed += 1
+            if printed == frames_max:
                 return Exit.OK
             await asyncio.sleep(interval_s)
     finally:

@@ -59,72 +59,74 @@ def txn(level: "LevelName", idempotency_key: str | None) -> int:
     data = sys.stdin.buffer.read(limits.TXN_BODY_BYTES_MAX + 1)
     if len(data) > limits.TXN_BODY_BYTES_MAX:
         raise click.UsageError(f"The transaction is larger than {limits.TXN_BODY_BYTES_MAX:,} bytes.")
+
     try:
         text = without_mark(data).decode("utf-8", "surrogateescape")
-        lists = parse_steps(json.loads(text)) if text.lstrip().startswith("{") else parse(text)
+        blocks = parse_steps(json.loads(text)) if text.lstrip().startswith("{") else parse(text)
     except json.JSONDecodeError as error:
         raise click.UsageError(f"The input begins with {{ but is not valid JSON: {error}") from error
     except (ValueError, TypeError) as error:
         raise click.UsageError(str(error)) from error
+
     name = idempotency_key or secrets.token_hex(16)
-    done = run_with_client(lambda client: client.txn(*lists, level=level, idempotency_key=name))
-    _show(done, settings().output)
-    return Exit.OK if done.succeeded else Exit.ABSENT
+    result = run_with_client(lambda client: client.txn(*blocks, level=level, idempotency_key=name))
+    _show(result, settings().output)
+    return Exit.OK if result.succeeded else Exit.ABSENT
 
 
-def _show(done: "TxnResult", mode: Mode) -> None:
+def _show(result: "TxnResult", mode: Mode) -> None:
     if mode is Mode.JSON:
-        results = [_json(each) for each in done.results]
-        output.write_json({"succeeded": done.succeeded, "revision": done.revision, "results": results})
+        results = [_json(step) for step in result.results]
+        output.write_json({"succeeded": result.succeeded, "revision": result.revision, "results": results})
         return
     if mode is not Mode.RAW:
-        output.write_line(f"{'succeeded' if done.succeeded else 'failed'}, revision {done.revision}")
-    for each in done.results:
-        _show_step(each, mode)
+        output.write_line(f"{'succeeded' if result.succeeded else 'failed'}, revision {result.revision}")
+    for step in result.results:
+        _show_step(step, mode)
 
 
-def _show_step(done: "StepDone", mode: Mode) -> None:
+def _show_step(step: "StepDone", mode: Mode) -> None:
     from kvstore.client import txn as steps
 
-    if isinstance(done, (steps.GetDone, steps.RangeDone)):
-        records = done.records if isinstance(done, steps.RangeDone) else [(done.key, done.record)]
+    if isinstance(step, (steps.GetDone, steps.RangeDone)):
+        records = step.records if isinstance(step, steps.RangeDone) else [(step.key, step.record)]
         for key, record in records:
             if mode is Mode.RAW:
                 output.write_bytes(b"" if record is None else record.value)
             else:
                 output.write_line(printable(key) + ("" if record is None else "\t" + printable(record.value)))
-    elif isinstance(done, steps.TxnDone):
+    elif isinstance(step, steps.TxnDone):
         if mode is not Mode.RAW:
-            output.write_line("succeeded" if done.succeeded else "failed")
-        for each in done.results:
-            _show_step(each, mode)
+            output.write_line("succeeded" if step.succeeded else "failed")
+        for inner in step.results:
+            _show_step(inner, mode)
     elif mode is Mode.RAW:
         return
-    elif isinstance(done, steps.PutDone):
-        output.write_line(f"put {printable(done.key)}, version {done.version}")
-    elif isinstance(done, steps.DeleteDone):
-        output.write_line(f"deleted {done.deleted}")
-    elif isinstance(done, steps.AppendDone):
-        output.write_line(f"appended {done.id}")
+    elif isinstance(step, steps.PutDone):
+        output.write_line(f"put {printable(step.key)}, version {step.version}")
+    elif isinstance(step, steps.DeleteDone):
+        output.write_line(f"deleted {step.deleted}")
+    elif isinstance(step, steps.AppendDone):
+        output.write_line(f"appended {step.id}")
     else:
-        output.write_line(f"acknowledged {done.events}")
+        output.write_line(f"acknowledged {step.events}")
 
 
-def _json(done: "StepDone") -> dict[str, Any]:
+def _json(step: "StepDone") -> dict[str, Any]:
     from kvstore.client import txn as steps
     from kvstore.client.results import key_json, record_json
 
-    if isinstance(done, steps.GetDone):
-        return {"op": "get", "record": None if done.record is None else record_json(done.key, done.record)}
-    if isinstance(done, steps.RangeDone):
-        records = [record_json(*each) for each in done.records]
-        return {"op": "range", "count": done.count, "more": done.more, "records": records}
-    if isinstance(done, steps.PutDone):
-        return {"op": "put", **key_json(done.key), "version": done.version}
-    if isinstance(done, steps.DeleteDone):
-        return {"op": "delete", "deleted": done.deleted}
-    if isinstance(done, steps.AppendDone):
-        return {"op": "append", "id": done.id}
-    if isinstance(done, steps.AcknowledgeDone):
-        return {"op": "acknowledge", "events": done.events}
-    return {"op": "txn", "succeeded": done.succeeded, "results": [_json(each) for each in done.results]}
+    if isinstance(step, steps.GetDone):
+        return {"op": "get", "record": None if step.record is None else record_json(step.key, step.record)}
+    if isinstance(step, steps.RangeDone):
+        records = [record_json(*pair) for pair in step.records]
+        return {"op": "range", "count": step.count, "more": step.more, "records": records}
+    if isinstance(step, steps.PutDone):
+        return {"op": "put", **key_json(step.key), "version": step.version}
+    if isinstance(step, steps.DeleteDone):
+        return {"op": "delete", "deleted": step.deleted}
+    if isinstance(step, steps.AppendDone):
+        return {"op": "append", "id": step.id}
+    if isinstance(step, steps.AcknowledgeDone):
+        return {"op": "acknowledge", "events": step.events}
+    return {"op": "txn", "succeeded": step.succeeded, "results": [_json(inner) for inner in step.results]}

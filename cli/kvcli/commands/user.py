@@ -112,7 +112,8 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     """
     from kvcli.connection import application_profile
 
-    role, folder = f"app-{name}", out or Path(f"{name}-credentials")
+    role = f"app-{name}"
+    folder = out or Path(f"{name}-credentials")
     if not is_name(name) or not is_name(role) or name == ROOT:
         raise click.UsageError(f"{name!r} cannot be the name of an application's user.")
     grants = grants_of(redis_db, **prefixes)
@@ -120,12 +121,15 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
 
     async def set_up(client: "AsyncClient") -> tuple[list[dict[str, Any]], bool]:
-        is_new_user = all(each["name"] != name for each in await client.users())
+        """Create what is missing. Returns the role's permissions, and whether authentication is enabled."""
+        is_new_user = all(existing["name"] != name for existing in await client.users())
         application_profile.check_folder(folder, name, settings(), is_new_user=is_new_user)
-        if all(each["name"] != role for each in await client.roles()):
+
+        if all(existing["name"] != role for existing in await client.roles()):
             await client.add_role(role)
         for verbs, prefix in grants:
             await client.grant_permission(role, verb_names(await _supported(client, verbs, prefix)), prefix=prefix)
+
         if is_new_user:
             await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
@@ -134,11 +138,12 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     permissions, is_enforced = run_with_client(set_up)
     for verbs, keys in map(describe_permission, permissions):
         output.message(f"{role!r} allows {verbs} on {keys}")
-    for option, given in prefixes.items():
-        if "" in given:
+    for option, values in prefixes.items():
+        if "" in values:
             output.warn(f"--{option} '' is an empty prefix, which matches everything. To undo it: kv role revoke")
     if not is_enforced:
         output.warn("authentication is off, so every client may do everything. To turn it on: kv auth enable")
+
     has_password = (folder / application_profile.PASSWORD).exists()
     profile = application_profile.write(folder, name, settings()) if has_password else None
     if settings().output is Mode.JSON:
@@ -155,7 +160,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
 
 def grants_of(redis_db: tuple[int, ...] = (), **prefixes: tuple[str, ...]) -> list[tuple[int, bytes]]:
     """The (verbs, prefix) pairs for the options of `kv user admit`."""
-    grants = [(_VERBS_OF_OPTION[option], key_bytes(prefix)) for option, given in prefixes.items() for prefix in given]
+    grants = [(_VERBS_OF_OPTION[option], key_bytes(prefix)) for option, values in prefixes.items() for prefix in values]
     return grants + [(_DATA, database_prefix(number)) for number in redis_db]
 
 
@@ -163,6 +168,7 @@ async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
     """`verbs` or, with a warning, the verbs that include them if the cluster has no narrow verbs yet."""
     if not verbs & NARROW_VERBS or (await client.settings())["feature_level"] >= features.NARROW_VERBS:
         return verbs
+
     wider = verbs & ~NARROW_VERBS | sum({whole for part, whole in PART_OF.items() if verbs & part})
     output.warn(
         f"granting {','.join(verb_names(wider))} on the keys, consumer groups and channels that start with "
@@ -186,7 +192,7 @@ def list_() -> None:
     """List all users, with their roles."""
     users = run_with_client(lambda client: client.users())
     mode = settings().output
-    output.write_listing({"users": users}, ["USER", "PASSWORD", "ROLES"], [_row(each) for each in users], mode)
+    output.write_listing({"users": users}, ["USER", "PASSWORD", "ROLES"], [_row(entry) for entry in users], mode)
 
 
 @user.command("passwd", short_help="Change a password.")
@@ -206,8 +212,8 @@ def passwd(name: str, no_password: bool, keep_old: float | None, new_password_fi
     """
     password = None if no_password else new_password(name, new_password_file)
     revision = run_with_client(lambda client: client.set_password(name, password, keep_old=keep_old))
-    kept = f"; the old one ends in at most {duration(keep_old)}" if keep_old else ""
-    report_change(revision, f"password of {name!r} changed{kept}")
+    note = f"; the old one ends in at most {duration(keep_old)}" if keep_old else ""
+    report_change(revision, f"password of {name!r} changed{note}")
 
 
 @user.command("grant", short_help="Give a user a role.")

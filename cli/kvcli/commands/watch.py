@@ -61,10 +61,13 @@ def watch(key: str | None, prefix: str | None, start: int | None, previous: bool
             raise click.UsageError("Put the command after KEY and --: kv watch KEY -- CMD ARGUMENT...")
     if (key is None) == (prefix is None):
         raise click.UsageError("Give either a KEY or --prefix.")
+
     mode = settings().output
-    one, many = (None if each is None else key_bytes(each) for each in (key, prefix))
+    watched_key, watched_prefix = (None if text is None else key_bytes(text) for text in (key, prefix))
     try:
-        return run_with_client(lambda client: _follow(client, one, many, start, previous, limit, mode, handler))
+        return run_with_client(
+            lambda client: _follow(client, watched_key, watched_prefix, start, previous, limit, mode, handler)
+        )
     except (KeyboardInterrupt, click.Abort):
         return Exit.INTERRUPTED
 
@@ -102,8 +105,8 @@ async def _run_handler(event: "WatchEvent", handler: Sequence[str], mode: Mode) 
     variables = {"KV_WATCH_EVENT": event.kind, "KV_WATCH_REVISION": str(event.revision)}
     if b"\0" not in event.key:  # a variable cannot contain NUL; the JSON document has the key
         variables["KV_WATCH_KEY"] = os.fsdecode(event.key)
-    given = json.dumps(event.to_json()).encode() if mode is Mode.JSON else event.value or b""
-    return await run_with_input(handler, variables, given)
+    standard_input = json.dumps(event.to_json()).encode() if mode is Mode.JSON else event.value or b""
+    return await run_with_input(handler, variables, standard_input)
 
 
 def _show(event: "WatchEvent", previous: bool, mode: Mode) -> None:

@@ -10,7 +10,7 @@ from tests.support.harness.chaos_runs import write_run
 
 
 def test_interrupted_simulation_has_not_passed(monkeypatch):
-    monkeypatch.setattr("kvcli.commands.chaos._watch", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("kvcli.commands.chaos._collect_results", Mock(side_effect=KeyboardInterrupt))
     code, shown = kv("chaos", "simulate", "--seeds", "1")
     assert (code, shown.splitlines()[0]) == (130, "Interrupted: no verdict after 0 runs")
 
