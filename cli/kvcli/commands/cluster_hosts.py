@@ -140,9 +140,9 @@ def apply(
     if len(requested) > 1:
         raise click.UsageError(f"--{requested[0]} and --{requested[1]} cannot be combined.")
 
-    options = Options(
-        dry_run, force, replace_data, next(iter(requested), None), _confirm if sys.stdin.isatty() else None
-    )
+    request = requested[0] if requested else None
+    confirm = _confirm if sys.stdin.isatty() else None
+    options = Options(dry_run, force, replace_data, request, confirm)
     directory = _open(path)
     with _sessions(sudo_password_file) as hosts:
         apply(directory, hosts, options, _print_progress)

@@ -104,9 +104,8 @@ def _complete(ctx: click.Context, _param: click.Parameter, incomplete: str) -> l
     for name in typed_words:
         current = current.get_command(root, name) if isinstance(current, Group) else None
     subcommands = current.list_commands(root) if isinstance(current, Group) else []
-    return [
-        name for name in ([*subcommands, *TOPICS] if not typed_words else subcommands) if name.startswith(incomplete)
-    ]
+    candidates = subcommands if typed_words else [*subcommands, *TOPICS]
+    return [name for name in candidates if name.startswith(incomplete)]
 
 
 @command("help", cls=_Help, short_help="Explain a command, options, settings, exit codes.")
@@ -117,7 +116,8 @@ def help_(ctx: click.Context, topic: tuple[str, ...]) -> None:
     root = ctx.find_root()
     if len(topic) == 1 and topic[0] in TOPICS:
         formatter = root.make_formatter()
-        TOPICS[topic[0]][1](root, formatter)
+        _, write_topic = TOPICS[topic[0]]
+        write_topic(root, formatter)
         output.write_line(formatter.getvalue().rstrip("\n"))
         return
 

@@ -128,13 +128,12 @@ def import_(
         if form:
             raise click.UsageError("--format cannot be combined with the URL of a Redis server.")
         redis = _redis_source(file, database, key_bytes(strip_prefix), key_bytes(prefix), skip_too_large)
-        return print_summary(
-            run_with_client(
-                lambda client: _copy(
-                    client, redis, level, in_flight, give_up, verify=not no_verify, delete_extra=delete_extra
-                )
+        summary = run_with_client(
+            lambda client: _copy(
+                client, redis, level, in_flight, give_up, verify=not no_verify, delete_extra=delete_extra
             )
         )
+        return print_summary(summary)
 
     renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
     with ExitStack() as stack:
@@ -169,9 +168,8 @@ def import_(
                 source.seek(start)
             items = read()
 
-        return print_summary(
-            run_with_client(lambda client: _import(client, items, total, level, in_flight, give_up)), total
-        )
+        summary = run_with_client(lambda client: _import(client, items, total, level, in_flight, give_up))
+        return print_summary(summary, total)
 
 
 def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, skip_too_large: bool) -> "RedisSource":

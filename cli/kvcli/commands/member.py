@@ -26,11 +26,6 @@ if TYPE_CHECKING:
     from kvstore.node.recovery.log_replay import RecoveredState
     from kvstore.node.recovery.survivors import Survivor
 
-_LOST: dict[int | None, str] = {
-    0: "",
-    None: "; any acknowledged writes at level one that only it held are lost",
-}
-
 
 @group(short_help="Add, remove or recover members; move leadership.")
 def member() -> None:
@@ -96,9 +91,12 @@ def remove(name: str, force: bool) -> None:
 
     lost_writes, members_left = run_with_client(change)
     _print_json({"name": name, "lost_writes": lost_writes})
-    output.message(
-        f"removed {name}{_LOST.get(lost_writes, f'; {lost_writes} acknowledged writes at level one are lost')}"
-    )
+    if lost_writes is None:
+        output.message(f"removed {name}; any acknowledged writes at level one that only it held are lost")
+    elif lost_writes:
+        output.message(f"removed {name}; {lost_writes} acknowledged writes at level one are lost")
+    else:
+        output.message(f"removed {name}")
     _warn_if_even_size(members_left)
 
 

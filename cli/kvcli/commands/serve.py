@@ -34,13 +34,17 @@ class _Serve(Command):
     """Explains the essential settings and lists the others."""
 
     def write_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = own_options(self, ctx)
-        with formatter.section("Options"):
-            formatter.write_dl(
-                [row for row in rows if any(word in _ESSENTIAL_FLAGS for word in row[0].replace(",", "").split())]
-            )
+        essential_rows = []
+        others = []
+        for usage, explanation in own_options(self, ctx):
+            words = usage.replace(",", "").split()  # of "-h, --help" or "--name NAME"
+            if any(word in _ESSENTIAL_FLAGS for word in words):
+                essential_rows.append((usage, explanation))
+            else:
+                others.append(usage.split()[0])
 
-        others = [flag for name, _ in rows if (flag := name.split()[0]) not in _ESSENTIAL_FLAGS and flag != "-h,"]
+        with formatter.section("Options"):
+            formatter.write_dl(essential_rows)
         paragraph = f"More settings, which 'kv help settings' explains: {', '.join(others)}"
         formatter.write_paragraph()
         formatter.write("\n".join(textwrap.wrap(paragraph, formatter.width, break_on_hyphens=False)) + "\n")

@@ -98,7 +98,8 @@ def verify(file: str, config_path: str | None, **flags: Any) -> None:
     from kvstore.node.recovery.new_cluster import verify as verified
     from kvstore.storage.backup_files import BackupDisk
 
-    _show(file, verified(BackupDisk(), file, vault_of(flags, config_path))[0])
+    backup, _ = verified(BackupDisk(), file, vault_of(flags, config_path))
+    _show(file, backup)
 
 
 @snapshot.command("get", short_help="Read a value in a backup.")
@@ -246,7 +247,9 @@ def _types(backup: "BackupSummary") -> str:
 
 
 def _plain(value: Any) -> str:
-    return ", ".join(value) if isinstance(value, list) else "-" if value is None else str(value)
+    if isinstance(value, list):
+        return ", ".join(value)
+    return "-" if value is None else str(value)
 
 
 def _time(stamp_ms: int) -> str | None:

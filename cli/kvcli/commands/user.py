@@ -147,7 +147,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     has_password = (folder / application_profile.PASSWORD).exists()
     profile = application_profile.write(folder, name, settings()) if has_password else None
     if settings().output is Mode.JSON:
-        output.write_json({"user": name, "role": role, "profile": profile and str(profile)})
+        output.write_json({"user": name, "role": role, "profile": str(profile) if profile else None})
     elif profile is None:
         output.message(f"{name!r} has the role {role!r}; the user existed, and keeps its password")
     else:
@@ -169,7 +169,10 @@ async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
     if not verbs & NARROW_VERBS or (await client.settings())["feature_level"] >= features.NARROW_VERBS:
         return verbs
 
-    wider = verbs & ~NARROW_VERBS | sum({whole for part, whole in PART_OF.items() if verbs & part})
+    wider = verbs & ~NARROW_VERBS
+    for narrow_verb, wide_verb in PART_OF.items():
+        if verbs & narrow_verb:
+            wider |= wide_verb
     output.warn(
         f"granting {','.join(verb_names(wider))} on the keys, consumer groups and channels that start with "
         f"'{output.printable(prefix)}', because {','.join(verb_names(verbs))} needs feature level "
