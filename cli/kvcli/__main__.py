@@ -13,15 +13,15 @@ _EXIT_INTERNAL = 8  # `exit_codes` needs a complete installation
 
 
 def _postpone_first_collection() -> None:
-    usual, *older = gc.get_threshold()
+    usual_threshold, *older_generations = gc.get_threshold()
 
     def restore(phase: str, _info: dict[str, int]) -> None:
         if phase == "stop":
             gc.callbacks.remove(restore)
             if gc.get_threshold()[0] == _FIRST_COLLECTION_OBJECTS:  # else the command has set its own
-                gc.set_threshold(usual, *older)
+                gc.set_threshold(usual_threshold, *older_generations)
 
-    gc.set_threshold(_FIRST_COLLECTION_OBJECTS, *older)
+    gc.set_threshold(_FIRST_COLLECTION_OBJECTS, *older_generations)
     gc.callbacks.append(restore)
 
 
@@ -30,6 +30,7 @@ def main() -> None:
     if sys.platform == "win32":
         print("kv: this command needs Linux or macOS; on Windows, use WSL or the Python client", file=sys.stderr)
         sys.exit(_EXIT_INTERNAL)
+
     try:
         _run()
     except ImportError:
@@ -52,7 +53,7 @@ def _run() -> None:
     try:
         program.main()
     finally:
-        gc.freeze()
+        gc.freeze()  # so the collection at exit has nothing to scan
 
 
 if __name__ == "__main__":

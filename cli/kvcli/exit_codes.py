@@ -121,6 +121,7 @@ def _explain(error: KvError | LocalError) -> str:
 
 
 def _outcome(error: KvError) -> str:
+    """The sentences that say whether the request took effect, and whether to retry. A read has no outcome."""
     if error.outcome == "committed":
         missing = f" Not yet confirmed by: {', '.join(error.missing)}." if error.missing else ""
         return f"The write took effect, but not at the requested level.{missing}"
@@ -131,14 +132,15 @@ def _outcome(error: KvError) -> str:
     if isinstance(error, (NoQuorum, MembersUnreachable)):
         # Waiting does not help here; kvcli.help.cluster_diagnosis names the nodes to start.
         return "" if error.outcome is None else _NOT_APPLIED
-    again = "Try again" + (f" in {error.retry_after_s:g} s." if error.retry_after_s else " in a moment.")
+
+    retry_advice = "Try again" + (f" in {error.retry_after_s:g} s." if error.retry_after_s else " in a moment.")
     if error.outcome is None:
-        return again if error.retry_safe or isinstance(error, DeadlineExceeded) else ""
+        return retry_advice if error.retry_safe or isinstance(error, DeadlineExceeded) else ""
     if isinstance(error, PreconditionFailed):
         return "Nothing was changed."
     if isinstance(error, BadRequest) or not error.retry_safe:
         return _NOT_APPLIED
-    return f"{_NOT_APPLIED} {again}"
+    return f"{_NOT_APPLIED} {retry_advice}"
 
 
 def _unknown(error: KvError | LocalError) -> str:

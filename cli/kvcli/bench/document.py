@@ -13,7 +13,8 @@ _RATES_SHOWN_MAX: Final = 10
 
 def document(run: Run) -> dict[str, Any]:
     """The document. Milliseconds are null where nothing succeeded."""
-    plan, tally = run.plan, run.tally
+    plan = run.plan
+    tally = run.tally
     interval_s, rates = tally.rate()
     return {
         "workload": plan.workload,
@@ -52,7 +53,7 @@ def document(run: Run) -> dict[str, Any]:
 
 def rows(result: dict[str, Any]) -> list[list[str]]:
     """The table rows, as name and value. Figures that do not apply to the workload are left out."""
-    shown = [
+    table = [
         ["workload", f"{result['workload']}, level {result['level']}, protocol {result['protocol']}"],
         ["cluster", f"{plural(result['nodes'], 'node')}, leader {result['leader'] or 'none'}"],
         ["in flight", _in_flight(result)],
@@ -61,27 +62,38 @@ def rows(result: dict[str, Any]) -> list[list[str]]:
         ["operations", f"{result['operations']:,}"],
         ["operations/s", f"{result['operations_per_second']:,.0f}"],
     ]
-    shown += _latencies("", result["latency_ms"])
-    for name, each in result["by_operation"].items():
-        if each["latency_ms"] != result["latency_ms"]:
-            shown += _latencies(f"{name} ", each["latency_ms"])
-    shown += [
-        [f"errors: {each['code']}", f"{each['count']:,}" + (f", outcome {each['outcome']}" if each["outcome"] else "")]
-        for each in result["errors"]
+
+    table += _latencies("", result["latency_ms"])
+    for name, operation in result["by_operation"].items():
+        if operation["latency_ms"] != result["latency_ms"]:
+            table += _latencies(f"{name} ", operation["latency_ms"])
+
+    table += [
+        [
+            f"errors: {error['code']}",
+            f"{error['count']:,}" + (f", outcome {error['outcome']}" if error["outcome"] else ""),
+        ]
+        for error in result["errors"]
     ] or [["errors", "none"]]
-    shown += _over_time(**result["rate"])
+
+    table += _over_time(**result["rate"])
     limit = " (the bottleneck)" if result["client"]["bottleneck"] else ""
-    shown.append(["load generator", f"{result['client']['cpu_share']:.0%} of a core{limit}"])
-    return shown
+    table.append(["load generator", f"{result['client']['cpu_share']:.0%} of a core{limit}"])
+    return table
 
 
 def _over_time(interval_seconds: float, operations_per_second: list[float]) -> list[list[str]]:
-    every = -(-len(operations_per_second) // _RATES_SHOWN_MAX)
-    if not every:
+    """The row of the rate over time. Neighbouring rates are averaged, so that at most `_RATES_SHOWN_MAX` remain."""
+    rates_per_group = -(-len(operations_per_second) // _RATES_SHOWN_MAX)
+    if not rates_per_group:
         return []
-    parts = [operations_per_second[at : at + every] for at in range(0, len(operations_per_second), every)]
-    text = " ".join(f"{sum(part) / len(part):.0f}" for part in parts)
-    return [[f"/s, every {interval_seconds * every:g} s", text]]
+
+    groups = [
+        operations_per_second[start : start + rates_per_group]
+        for start in range(0, len(operations_per_second), rates_per_group)
+    ]
+    text = " ".join(f"{sum(group) / len(group):.0f}" for group in groups)
+    return [[f"/s, every {interval_seconds * rates_per_group:g} s", text]]
 
 
 def bottleneck(result: dict[str, Any]) -> str | None:
@@ -104,8 +116,8 @@ def _in_flight(result: dict[str, Any]) -> str:
     return text + (f", {result['reads_percent']} % gets" if result["workload"] in ("mixed", "batch") else "")
 
 
-def _latencies(before: str, latency_ms: dict[str, float | None]) -> list[list[str]]:
+def _latencies(label_prefix: str, latency_ms: dict[str, float | None]) -> list[list[str]]:
     return [
-        [f"{before}{'p99.9' if name == 'p999' else name} ms", "-" if value is None else f"{value:.3f}"]
+        [f"{label_prefix}{'p99.9' if name == 'p999' else name} ms", "-" if value is None else f"{value:.3f}"]
         for name, value in latency_ms.items()
     ]

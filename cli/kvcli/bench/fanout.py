@@ -39,48 +39,52 @@ class FanOut(Run):
     def _new_tally(self) -> Tally:
         return Tally(["event", "put"], headline=["event"])
 
-    async def measure(self, shown: Show | None = None) -> None:
-        self._number = 0
-        self._current = self.tally
+    async def measure(self, show_progress: Show | None = None) -> None:
+        self._last_sequence = 0
+        self._phase_tally = self.tally
         self._acknowledged = array("q")
         self._watchers = [_Watcher(self) for _ in range(self.plan.watches)]
+
         endpoints = self.plan.endpoints
         async with AsyncExitStack() as stack:
             # Each client prefers a different node.
             clients = [
                 await stack.enter_async_context(
                     AsyncClient(
-                        endpoints[turn:] + endpoints[:turn],
+                        endpoints[first:] + endpoints[:first],
                         timeout_s=self.plan.timeout_s,
                         tls=self.plan.tls,
                         **self.plan.credentials._asdict(),
                     )
                 )
-                for turn in range(len(endpoints))
+                for first in range(len(endpoints))
             ]
             self._clients = clients
+
             prefix = self.plan.stem.encode()
-            for place, watcher in enumerate(self._watchers):
-                watch = clients[place % len(clients)].watch(prefix=prefix)
+            for index, watcher in enumerate(self._watchers):
+                watch = clients[index % len(clients)].watch(prefix=prefix)
                 await stack.enter_async_context(watch)
                 stack.callback(watcher.follow(watch).cancel)
-            await super().measure(shown)
+            await super().measure(show_progress)
 
     async def _single(
-        self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
+        self, caller: Caller, tally: Tally, next_operation: Callable[[], Operation], next_key: Callable[[], int]
     ) -> None:
-        self._number += 1
-        mine, key, started_at = self._number, self._key_names[number()], time.monotonic()
-        await caller.put(key, _STAMP.pack(started_at, mine) + self._value[STAMP_BYTES:])
+        self._last_sequence += 1
+        sequence = self._last_sequence
+        key = self._key_names[next_key()]
+        started_at = time.monotonic()
+        await caller.put(key, _STAMP.pack(started_at, sequence) + self._value[STAMP_BYTES:])
         tally.record_success("put", started_at, time.monotonic())
-        self._acknowledged.append(mine)
+        self._acknowledged.append(sequence)
 
     def on_event(self, started_at: float, now: float) -> None:
         """Record the arrival of an event."""
-        self._current.record_success("event", started_at, now)
+        self._phase_tally.record_success("event", started_at, now)
 
     def _on_phase_start(self, tally: Tally) -> None:
-        self._current = tally
+        self._phase_tally = tally
         self._acknowledged = array("q")
         for watcher in self._watchers:
             watcher.start_phase()
@@ -96,6 +100,7 @@ class FanOut(Run):
             await self._clients[0].delete(marker)
         except (KvError, LocalError) as error:
             tally.failed(error)
+
         for watcher in self._watchers:
             absent = len(numpy.setdiff1d(self._acknowledged, watcher.seen))
             if absent:

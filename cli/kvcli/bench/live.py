@@ -19,9 +19,10 @@ class Live:
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self._seen = 0
+        # As of the previous progress line.
+        self._latencies_reported = 0
         self._reported_at = time.monotonic()
-        self._counted = 0
+        self._operations_reported = 0
 
     async def __call__(self, tally: Tally) -> None:
         if not output.shows_progress():
@@ -38,11 +39,17 @@ class Live:
 
     def progress_line(self, tally: Tally) -> str:
         """Rate and latency since the previous call, and the errors so far."""
-        calls, now = tally.headline_s(), time.monotonic()
-        since, count = calls[self._seen :], tally.total - self._counted
-        rate = count / max(now - self._reported_at, 1e-9)
-        self._seen, self._counted, self._reported_at = len(calls), tally.total, now
-        percentiles = percentiles_ms(since)
+        latencies_s = tally.headline_s()
+        now = time.monotonic()
+        new_latencies_s = latencies_s[self._latencies_reported :]
+        new_operations = tally.total - self._operations_reported
+        rate = new_operations / max(now - self._reported_at, 1e-9)
+
+        self._latencies_reported = len(latencies_s)
+        self._operations_reported = tally.total
+        self._reported_at = now
+
+        percentiles = percentiles_ms(new_latencies_s)
         latency = (
             "" if percentiles["p50"] is None else f", p50 {percentiles['p50']:.2f} ms, p99 {percentiles['p99']:.2f} ms"
         )

@@ -15,24 +15,24 @@ from kvstore.client import AsyncClient, BatchOp, Delete, Put
 from kvstore.errors import KvError, LocalError, NotFound
 from kvstore.util.tasks import Tasks
 
-_TOGETHER: Final = 512
+_KEYS_PER_BATCH: Final = 512
 
 
 async def prepare(client: AsyncClient, plan: Plan) -> None:
     """Writes every key. Raises the first error."""
     value = plan.value()
-    await _each(client, plan, lambda key: Put(key, value, plan.setup_level))
+    await _apply_to_every_key(client, plan, lambda key: Put(key, value, plan.setup_level))
 
 
 async def remove(client: AsyncClient, plan: Plan) -> None:
     """Delete every key. Raises the first error."""
-    await _each(client, plan, lambda key: Delete(key, plan.setup_level))
+    await _apply_to_every_key(client, plan, lambda key: Delete(key, plan.setup_level))
 
 
-async def _each(client: AsyncClient, plan: Plan, op: Callable[[bytes], BatchOp]) -> None:
+async def _apply_to_every_key(client: AsyncClient, plan: Plan, op: Callable[[bytes], BatchOp]) -> None:
     keys = plan.key_names()
-    for first in range(0, len(keys), _TOGETHER):
-        for result in await client.batch([op(key) for key in keys[first : first + _TOGETHER]]):
+    for first in range(0, len(keys), _KEYS_PER_BATCH):
+        for result in await client.batch([op(key) for key in keys[first : first + _KEYS_PER_BATCH]]):
             if isinstance(result, (KvError, LocalError)) and not isinstance(result, NotFound):
                 raise result
 
@@ -57,8 +57,8 @@ class Run:
         self._key_names = plan.key_names()
         self._value = plan.value()
 
-    async def run_all(self, shown: Show | None = None) -> None:
-        """Run all phases. `shown` runs during the measurement.
+    async def run_all(self, show_progress: Show | None = None) -> None:
+        """Run all phases. `show_progress` runs during the measurement.
 
         Raises KvError or LocalError if the preparation fails. Errors during the measurement are counted.
         """
@@ -66,11 +66,13 @@ class Run:
         credentials = plan.credentials._asdict()
         async with AsyncClient(plan.endpoints, timeout_s=plan.timeout_s, tls=plan.tls, **credentials) as client:
             view = await client.cluster()
-            self.nodes, self.leader = len(view.members), view.leader
+            self.nodes = len(view.members)
+            self.leader = view.leader
+
             try:
                 if plan.needs_keys:
                     await prepare(client, plan)
-                await self.measure(shown)
+                await self.measure(show_progress)
             finally:
                 await self._clean_up(client)
 
@@ -80,27 +82,28 @@ class Run:
         share = self.plan.reads_percent
         return Tally([name for name, used in (("put", share < 100), ("get", share > 0)) if used])
 
-    async def measure(self, shown: Show | None = None) -> None:
+    async def measure(self, show_progress: Show | None = None) -> None:
         """Warm up and measure. Keys that the workload reads must exist."""
         async with open_callers(self.plan) as callers:
             if self.plan.warmup_s:
-                warm = self._new_tally()
-                await self._phase(callers, warm, self.plan.warmup_s)
+                warmup = self._new_tally()
+                await self._phase(callers, warmup, self.plan.warmup_s)
                 # Errors during the warm-up count too.
-                self.tally.errors.update(warm.errors)
-                self.warmed = warm.total
+                self.tally.errors.update(warmup.errors)
+                self.warmed = warmup.total
+
             async with Tasks("progress") as progress:
-                if shown is not None:
-                    progress.start(shown(self.tally))
+                if show_progress is not None:
+                    progress.start(show_progress(self.tally))
                 await self._phase(callers, self.tally, self.plan.seconds)
 
     async def _phase(self, callers: Sequence[Caller], tally: Tally, seconds: float) -> None:
         self._on_phase_start(tally)
         tally.start()
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         async with asyncio.TaskGroup() as group:
-            for number in range(self.plan.clients):
-                group.create_task(self._work(callers[number % len(callers)], number, tally, until))
+            for client_number in range(self.plan.clients):
+                group.create_task(self._work(callers[client_number % len(callers)], client_number, tally, deadline))
         await self._drain(tally)
         tally.stop()
 
@@ -110,11 +113,14 @@ class Run:
     async def _drain(self, tally: Tally) -> None:
         """Wait for the effects of the last request."""
 
-    async def _work(self, caller: Caller, number: int, tally: Tally, until: float) -> None:
-        plan, clock = self.plan, time.monotonic
+    async def _work(self, caller: Caller, client_number: int, tally: Tally, deadline: float) -> None:
+        plan = self.plan
+        clock = time.monotonic
         call = self._batch if plan.workload == "batch" else self._single
-        next_operation, next_key = plan.operations(number), plan.key_numbers(number)
-        while clock() < until and tally.calls < plan.calls_max:
+        next_operation = plan.operations(client_number)
+        next_key = plan.key_numbers(client_number)
+
+        while clock() < deadline and tally.calls < plan.calls_max:
             tally.calls += 1
             try:
                 await call(caller, tally, next_operation, next_key)
@@ -123,9 +129,11 @@ class Run:
                 await asyncio.sleep(ERROR_PAUSE_S)
 
     async def _single(
-        self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
+        self, caller: Caller, tally: Tally, next_operation: Callable[[], Operation], next_key: Callable[[], int]
     ) -> None:
-        name, key, started_at = operation(), self._key_names[number()], time.monotonic()
+        name = next_operation()
+        key = self._key_names[next_key()]
+        started_at = time.monotonic()
         if name == "put":
             await caller.put(key, self._value)
         else:
@@ -133,16 +141,17 @@ class Run:
         tally.record_success(name, started_at, time.monotonic())
 
     async def _batch(
-        self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
+        self, caller: Caller, tally: Tally, next_operation: Callable[[], Operation], next_key: Callable[[], int]
     ) -> None:
-        together = [(operation(), self._key_names[number()]) for _ in range(self.plan.batch)]
+        operations = [(next_operation(), self._key_names[next_key()]) for _ in range(self.plan.batch)]
         started_at = time.monotonic()
-        errors = await caller.batch(together, self._value)
-        ended = time.monotonic()
+        errors = await caller.batch(operations, self._value)
+        ended_at = time.monotonic()
+
         for error in errors:
             tally.failed(error)
-        if len(errors) < len(together):
-            tally.record_success("batch", started_at, ended, len(together) - len(errors))
+        if len(errors) < len(operations):
+            tally.record_success("batch", started_at, ended_at, len(operations) - len(errors))
         else:
             await asyncio.sleep(ERROR_PAUSE_S)
 

@@ -75,7 +75,8 @@ class Plan:
 
     def operations(self, client: int) -> Callable[[], Operation]:
         """A generator of this client's operations, determined by the seed."""
-        share, draw = self.reads_percent / 100, random.Random(f"{self.seed}/operation/{client}").random
+        share = self.reads_percent / 100
+        draw = random.Random(f"{self.seed}/operation/{client}").random
         if share in (0, 1):
             only: Operation = "get" if share else "put"
             return lambda: only
@@ -83,5 +84,6 @@ class Plan:
 
     def key_numbers(self, client: int) -> Callable[[], int]:
         """A generator of this client's key numbers, determined by the seed."""
-        draw, count = random.Random(f"{self.seed}/key/{client}").random, self.keys
+        draw = random.Random(f"{self.seed}/key/{client}").random
+        count = self.keys
         return lambda: int(draw() * count)

@@ -30,9 +30,9 @@ class Tally:
         self.calls = 0
         self.cpu_s = 0.0
         self.seconds = 0.0
-        self._ticks: list[int] = []
-        self._begun = 0.0
-        self._cpu_begun = 0.0
+        self._ticks: list[int] = []  # the headline operations that completed in each period of _TICK_S
+        self._started_at = 0.0
+        self._cpu_at_start_s = 0.0
 
     @property
     def total(self) -> int:
@@ -41,12 +41,13 @@ class Tally:
 
     def start(self) -> None:
         """Start the clock."""
-        self._cpu_begun, self._begun = time.process_time(), time.monotonic()
+        self._cpu_at_start_s = time.process_time()
+        self._started_at = time.monotonic()
 
     def stop(self) -> None:
         """Stop the clock."""
-        self.seconds = time.monotonic() - self._begun
-        self.cpu_s = time.process_time() - self._cpu_begun
+        self.seconds = time.monotonic() - self._started_at
+        self.cpu_s = time.process_time() - self._cpu_at_start_s
 
     def record_success(self, name: str, started_at: float, ended: float, operations: int = 1) -> None:
         """Record a successful request. Both times come from `time.monotonic`."""
@@ -54,7 +55,8 @@ class Tally:
         self.operations[name] += operations
         if name not in self.headline:
             return
-        tick = int((ended - self._begun) / _TICK_S)
+
+        tick = int((ended - self._started_at) / _TICK_S)
         if tick >= len(self._ticks):
             self._ticks.extend([0] * (tick + 1 - len(self._ticks)))
         self._ticks[tick] += operations
@@ -67,11 +69,15 @@ class Tally:
     def rate(self) -> tuple[float, list[float]]:
         """The interval in seconds, and the rate in each completed interval; at most `_POINTS_MAX` points."""
         ticks = self._ticks + [0] * (int(self.seconds / _TICK_S) - len(self._ticks))
-        together = max(1, -(-len(ticks) // _POINTS_MAX))
-        interval_s = together * _TICK_S
-        whole = int(self.seconds / interval_s + 1e-9)
-        sums = [sum(ticks[at * together : (at + 1) * together]) for at in range(whole)]
-        return round(interval_s, 3), [round(each / interval_s, 1) for each in sums]
+        ticks_per_interval = max(1, -(-len(ticks) // _POINTS_MAX))
+        interval_s = ticks_per_interval * _TICK_S
+
+        completed_intervals = int(self.seconds / interval_s + 1e-9)
+        sums = [
+            sum(ticks[index * ticks_per_interval : (index + 1) * ticks_per_interval])
+            for index in range(completed_intervals)
+        ]
+        return round(interval_s, 3), [round(operations / interval_s, 1) for operations in sums]
 
     def headline_s(self) -> "array[float]":
         """The latencies of all headline calls; those of one operation are in order of completion."""

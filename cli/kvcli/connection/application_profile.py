@@ -16,20 +16,26 @@ PASSWORD: Final = "password"
 _CA: Final = "ca.pem"
 
 
-def check_folder(folder: Path, user: str, chosen: Settings, *, is_new_user: bool) -> None:
+def check_folder(folder: Path, user: str, settings: Settings, *, is_new_user: bool) -> None:
     """Raises click.UsageError if admitting `user` would replace a file that was not written for that user."""
-    profile, password, ca = folder / PROFILE, folder / PASSWORD, folder / _CA
-    text = profile.read_text(errors="replace") if profile.exists() else ""
-    if profile.exists() and _line("user", user) not in text:
+    profile = folder / PROFILE
+    password = folder / PASSWORD
+    ca = folder / _CA
+
+    old_profile = profile.read_text(errors="replace") if profile.exists() else ""
+    if profile.exists() and _line("user", user) not in old_profile:
         raise click.UsageError(f"{profile} is the profile of another user. Give another --out.")
     if not is_new_user and not password.exists():
         return  # without a password, nothing is written
-    if _line("password_file", PASSWORD) not in text:
+
+    # Files that the user's profile already names may be replaced.
+    if _line("password_file", PASSWORD) not in old_profile:
         _require_absent(profile)
         if is_new_user and not secret_files.is_marked(password):  # a marked one is from an interrupted run
             _require_absent(password)
-    new_ca = _ca_certificate(chosen)
-    if _line("cacert", _CA) not in text and ca.exists() and new_ca not in (None, ca.read_bytes()):
+
+    new_ca = _ca_certificate(settings)
+    if _line("cacert", _CA) not in old_profile and ca.exists() and new_ca not in (None, ca.read_bytes()):
         _require_absent(ca)
 
 
@@ -38,8 +44,8 @@ def _require_absent(path: Path) -> None:
         raise click.UsageError(f"{path} would be replaced. Move it away, or give another --out.")
 
 
-def _ca_certificate(chosen: Settings) -> bytes | None:
-    return None if chosen.tls is None or chosen.tls.cacert is None else Path(chosen.tls.cacert).read_bytes()
+def _ca_certificate(settings: Settings) -> bytes | None:
+    return None if settings.tls is None or settings.tls.cacert is None else Path(settings.tls.cacert).read_bytes()
 
 
 def new_password(folder: Path) -> str:
@@ -52,13 +58,14 @@ def new_password(folder: Path) -> str:
     return password
 
 
-def write(folder: Path, user: str, chosen: Settings) -> Path:
-    """Write the profile of `user`, for the endpoints and the CA of `chosen`. Its paths are relative to the folder."""
-    profile: dict[str, object] = {"endpoints": list(chosen.endpoints)}
-    if (certificate := _ca_certificate(chosen)) is not None:
+def write(folder: Path, user: str, settings: Settings) -> Path:
+    """Write the profile of `user`, for the endpoints and the CA of `settings`. Its paths are relative to the folder."""
+    profile: dict[str, object] = {"endpoints": list(settings.endpoints)}
+    if (certificate := _ca_certificate(settings)) is not None:
         write_atomically(folder / _CA, certificate)
         profile["cacert"] = _CA
     profile |= {"user": user, "password_file": PASSWORD}
+
     lines = [_line(name, value) for name, value in profile.items()]
     write_atomically(folder / PROFILE, "".join(["[client]\n", *lines]))
     return folder / PROFILE

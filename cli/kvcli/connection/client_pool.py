@@ -16,32 +16,34 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_KEPT_MAX = 8
-_now: "ClientPool | None" = None
+_CLIENTS_MAX = 8
+_current_pool: "ClientPool | None" = None
 
 
 class ClientPool:
-    """Open clients, on `runner`'s loop. At most _KEPT_MAX: the oldest one is closed for a new one."""
+    """Open clients, on `runner`'s loop. At most _CLIENTS_MAX: the oldest one is closed for a new one."""
 
     def __init__(self, runner: "asyncio.Runner") -> None:
         self.runner = runner
         self._clients: dict[tuple[Any, ...], AsyncClient] = {}
 
     def run(
-        self, chosen: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
+        self, settings: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
     ) -> T:
         """Run `action`. Ctrl-C raises KeyboardInterrupt and leaves the client open."""
-        return self.runner.run(self._run_with_client(chosen, credentials, action))
+        return self.runner.run(self._run_with_client(settings, credentials, action))
 
     async def _run_with_client(
-        self, chosen: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
+        self, settings: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
     ) -> T:
-        place = (chosen.endpoints, chosen.timeout_s, chosen.tls, *credentials)
-        client = self._clients.get(place)
+        key = (settings.endpoints, settings.timeout_s, settings.tls, *credentials)
+        client = self._clients.get(key)
         if client is None:
-            if len(self._clients) >= _KEPT_MAX:
-                await self._clients.pop(next(iter(self._clients))).close()
-            client = self._clients[place] = chosen.client(credentials=credentials)
+            if len(self._clients) >= _CLIENTS_MAX:
+                oldest = next(iter(self._clients))
+                await self._clients.pop(oldest).close()
+            client = settings.client(credentials=credentials)
+            self._clients[key] = client
         return await action(client)
 
     async def _close(self) -> None:
@@ -56,7 +58,7 @@ class ClientPool:
 
 def current_pool() -> ClientPool | None:
     """The clients of the running shell, if any."""
-    return _now
+    return _current_pool
 
 
 @contextmanager
@@ -64,11 +66,12 @@ def pooled_clients() -> "Iterator[ClientPool]":
     """Make the commands in the block share clients that stay open until it ends."""
     import asyncio
 
-    global _now
+    global _current_pool
     with asyncio.Runner() as runner:
-        kept = _now = ClientPool(runner)
+        pool = ClientPool(runner)
+        _current_pool = pool
         try:
-            yield kept
+            yield pool
         finally:
-            _now = None
-            kept.close()
+            _current_pool = None
+            pool.close()

@@ -64,6 +64,7 @@ class Identity:
         """The credentials. On a terminal, prompts for a missing password. Raises click.UsageError."""
         if self.user is None:
             return Credentials(read_secret(self.token_file, "--token-file") if self.token_file else self.token)
+
         password = (_remembered or {}).get(self) or self.read_password()
         if _remembered is not None:
             _remembered[self] = password
@@ -107,6 +108,7 @@ def read_secret(file: str, option: str) -> str:
         secret = config.read_secret(file)
     except ValueError as error:
         raise click.UsageError(f"{option}: {error}") from None
+
     if read_by_everybody(file):
         output.message(f"{option}: every user on this machine can read {file}: chmod 600 {shlex.quote(file)}")
     return secret

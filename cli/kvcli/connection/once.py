@@ -35,11 +35,11 @@ def write_options(command: F) -> F:
 
 
 @contextmanager
-def idempotent(given: str | None) -> Iterator[str]:
+def idempotent(idempotency_key: str | None) -> Iterator[str]:
     """Yield the given idempotency key, or a random one. Errors with an unknown outcome get a note on how to retry."""
     import secrets
 
-    name = secrets.token_hex(16) if given is None else given
+    name = secrets.token_hex(16) if idempotency_key is None else idempotency_key
     try:
         yield name
     except CannotConnect as refused:

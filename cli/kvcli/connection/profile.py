@@ -20,6 +20,7 @@ def lookup(name: str) -> tuple[str, str | None]:
     text = os.environ.get(variable)
     if text or not (os.environ.get("KV_URL") or os.environ.get("KV_CONFIG")):
         return variable, text or None  # a command that connects to no node need not import the client
+
     from kvstore.client import config
 
     return config.lookup(_sources(), name) or ("", None)
@@ -31,9 +32,9 @@ def identity(flags: Mapping[str, str]) -> dict[str, str]:
     """
     from kvstore.client import config
 
-    variables, *others = _sources()
-    first = {**variables, **{name: config.Setting(name, text) for name, text in flags.items()}}
-    return {name: setting.text for name, setting in config.identity([first, *others]).items()}
+    variables, *other_sources = _sources()
+    flags_and_variables = {**variables, **{name: config.Setting(name, text) for name, text in flags.items()}}
+    return {name: setting.text for name, setting in config.identity([flags_and_variables, *other_sources]).items()}
 
 
 def _sources() -> "list[Source]":
@@ -47,7 +48,7 @@ def _sources() -> "list[Source]":
 
 @lru_cache(maxsize=1)
 def _read(path: str) -> "Source":
-    """Once for all options: the file may be a pipe."""
+    """Read the profile. It is cached, because the file may be a pipe, which can be read only once."""
     from kvstore.client import config
 
     return config.profile(path)

@@ -67,9 +67,9 @@ class Settings:
 
     def check(self) -> None:
         """Raises click.UsageError if certificates are configured but an endpoint does not use TLS."""
-        clear = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
-        if self.tls is not None and clear:
+        plaintext = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
+        if self.tls is not None and plaintext:
             raise click.UsageError(
-                f"Certificates are configured, but {clear[0]} is not TLS. Use https:// in --endpoints or KV_ENDPOINTS, "
+                f"Certificates are configured, but {plaintext[0]} is not TLS. Use https:// in --endpoints or KV_ENDPOINTS, "
                 "or unset KV_CACERT, KV_CERT and KV_KEY."
             )

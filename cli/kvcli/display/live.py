@@ -15,10 +15,10 @@ from kvcli.parsing.seconds import Seconds
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-_LEAVE: Final = frozenset(b"qQ\x03")
+_QUIT_KEYS: Final = frozenset(b"qQ\x03")
 
 
-def interval_option(default_s: float, about: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def interval_option(default_s: float, help_text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """`--interval` of a command that draws, as `interval_s`."""
     return click.option(
         "--interval",
@@ -27,7 +27,7 @@ def interval_option(default_s: float, about: str) -> Callable[[Callable[..., Any
         default=default_s,
         show_default=True,
         metavar="SECONDS",
-        help=about,
+        help=help_text,
     )
 
 
@@ -39,7 +39,7 @@ async def redraw(
 
     stop = asyncio.Event()
     drawn = 0
-    with _keys(stop), Live(console=output.console(80), screen=True, auto_refresh=False) as live:
+    with _listening_for_quit(stop), Live(console=output.console(80), screen=True, auto_refresh=False) as live:
         while not stop.is_set() and drawn != frames:
             live.update(await next_picture(), refresh=True)
             drawn += 1
@@ -51,19 +51,21 @@ async def redraw(
 
 
 @contextmanager
-def _keys(stop: asyncio.Event) -> Iterator[None]:
+def _listening_for_quit(stop: asyncio.Event) -> Iterator[None]:
     """Set `stop` when q is pressed. Restores the terminal afterwards."""
     if not sys.stdin.isatty():
         yield
         return
+
     import termios
     import tty
 
-    descriptor, loop = sys.stdin.fileno(), asyncio.get_running_loop()
-    before: Any = termios.tcgetattr(descriptor)
+    descriptor = sys.stdin.fileno()
+    loop = asyncio.get_running_loop()
+    saved_mode: Any = termios.tcgetattr(descriptor)
 
     def read() -> None:
-        if not (data := os.read(descriptor, 64)) or _LEAVE & set(data):
+        if not (data := os.read(descriptor, 64)) or _QUIT_KEYS & set(data):
             stop.set()
 
     tty.setcbreak(descriptor)
@@ -72,4 +74,4 @@ def _keys(stop: asyncio.Event) -> Iterator[None]:
         yield
     finally:
         loop.remove_reader(descriptor)
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_mode)

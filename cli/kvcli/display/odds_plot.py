@@ -54,6 +54,7 @@ def draw(path: Path, document: dict[str, Any], target: Decimal | None) -> None:
         from matplotlib.figure import Figure
     except ImportError:
         raise click.UsageError(needs("--plot", "matplotlib")) from None
+
     # A fixed salt and no date make the SVG reproducible.
     with rc_context({"font.size": 10.5, "text.color": _INK, "axes.edgecolor": _FAINT, "svg.hashsalt": "kv odds"}):
         figure = Figure(figsize=(8, 5), dpi=150, layout="constrained")
@@ -63,6 +64,7 @@ def draw(path: Path, document: dict[str, Any], target: Decimal | None) -> None:
             _draw_layouts(axes, document)
         else:
             _draw_sizes(axes, document)
+
         if target is not None and (allowed := float(1 - target)):  # 100% has no place on a scale of nines
             axes.axhline(nines(allowed), color=_INK, linestyle=":", label=f"target: {exact_percent(target)}")
         _scales(axes, axes.dataLim.ymax)
@@ -84,12 +86,14 @@ def _draw_layouts(axes: "Axes", document: dict[str, Any]) -> None:
     rows = document["rows"]
     if len(rows) > _LAYOUTS_MAX:
         raise click.UsageError(f"--plot has room for {_LAYOUTS_MAX} layouts, and --zones has {len(rows)}")
+
     background = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}
     for offset, (level, color) in enumerate(_LEVEL_COLORS.items(), start=-1):
         positions = [index + offset * _BAR_WIDTH for index in range(len(rows))]
         bars = axes.bar(positions, _nines(document, level), _BAR_WIDTH, color=color, label=level.upper())
         downtimes = [duration(row["downtime_s_per_year"][level], narrow=False) for row in rows]
         axes.bar_label(bars, downtimes, padding=3, fontsize=9, bbox=background)
+
     names = [
         layout_name(row["zones"])
         + ("\nsurvives any one zone" if row["survives_zone_failure"] else "\none zone can stop it")
@@ -110,6 +114,7 @@ def _draw_sizes(axes: "Axes", document: dict[str, Any]) -> None:
         totals = [nines(row["failovers"]["total_downtime_s_per_year"] / YEAR_S) for row in document["rows"]]
         label = f"exact, with {document['failover_s']:g} s for each failover"
         axes.plot(nodes, totals, marker="s", markersize=4, color=_FAILOVER, label=label)
+
     axes.set_xlabel("nodes")
     if len(nodes) <= _NODES_NAMED_MAX:
         axes.set_xticks(nodes)
@@ -117,6 +122,7 @@ def _draw_sizes(axes: "Axes", document: dict[str, Any]) -> None:
 
 
 def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list[float]) -> None:
+    """Draw the nines of both formulas, and mark the gap between them at even sizes."""
     even = [i for i, n in enumerate(nodes) if n % 2 == 0]
     axes.plot(
         nodes, documented, "--", marker="o", markersize=9, markerfacecolor="white", markeredgewidth=1.6,
@@ -126,7 +132,9 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
         nodes, exact, "-", marker="o", markersize=5, linewidth=1.4, color=_EXACT, zorder=3,
         label="exact for Raft: a majority is alive",
     )  # fmt: skip
-    low, high = [exact[i] for i in even], [documented[i] for i in even]
+
+    low = [exact[i] for i in even]
+    high = [documented[i] for i in even]
     label = "even n: the documented downtime is too low" + " by this factor" * (len(even) <= _GAPS_NAMED_MAX)
     if even:
         axes.vlines([nodes[i] for i in even], low, high, color=_GAP, linewidth=7, zorder=1, label=label)
@@ -138,6 +146,7 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
 
 
 def _scales(axes: "Axes", top: float) -> None:
+    """Draw the vertical scales, up to `top` nines: availability on the left, downtime on the right."""
     height = max(1.0, top) * 1.12  # room for the labels
     step = math.ceil(height / 9)
     ticks = range(0, math.floor(height) + 1, step)
@@ -148,14 +157,16 @@ def _scales(axes: "Axes", top: float) -> None:
     axes.set_axisbelow(True)
     axes.spines[["top", "right", "left"]].set_visible(False)
     axes.tick_params(length=0)
+
     downtime = axes.twinx()
     downtime.set_ylim(axes.get_ylim())
-    shown: dict[str, float] = {}
+    label_heights: dict[str, float] = {}
     for label, seconds in _DOWNTIMES_S.items():
         # A label only where the one below leaves room for it.
-        if max(shown.values(), default=-height) + height / 20 <= (nine := nines(seconds / YEAR_S)) <= height:
-            shown[label] = nine
-    downtime.set_yticks(list(shown.values()), list(shown))
+        if max(label_heights.values(), default=-height) + height / 20 <= (nine := nines(seconds / YEAR_S)) <= height:
+            label_heights[label] = nine
+
+    downtime.set_yticks(list(label_heights.values()), list(label_heights))
     downtime.set_ylabel("down per year")
     downtime.spines[["top", "right", "left"]].set_visible(False)
     downtime.tick_params(length=3, color=_FAINT)

@@ -38,6 +38,7 @@ def print_sizes(document: dict[str, Any], mode: Mode) -> None:
         output.write_line("")
         _write_table((*_OUTAGE_COLUMNS, *failover_columns), [_outage_cells(row) for row in rows], mode)
     output.flush()
+
     _print_assumptions(document)
     if "failover_s" in document:
         output.message(f"total/year is down/year plus a pause of {document['failover_s']:g} s for each failover")
@@ -51,21 +52,23 @@ def print_layouts(document: dict[str, Any], mode: Mode) -> None:
     """Print the availability of each layout, and name those that one zone can stop."""
     _write_table(_LAYOUT_COLUMNS, [_layout_cells(row) for row in document["rows"]], mode)
     output.flush()
+
     _print_assumptions(document)
     if "mttf_s" in document:
         output.message("outages are not counted, because --zone-p does not say how often a zone fails")
     for row in document["rows"]:
         if not row["survives_zone_failure"]:
-            left = row["n"] - max(row["zones"])
+            survivors = row["n"] - max(row["zones"])
             output.message(
-                f"one zone can stop {layout_name(row['zones'])}: its failure leaves {left} of "
+                f"one zone can stop {layout_name(row['zones'])}: its failure leaves {survivors} of "
                 f"{plural(row['n'], 'node')}, and quorum needs {row['majority']}"
             )
 
 
 def _print_assumptions(document: dict[str, Any]) -> None:
     if "mttf_s" in document:
-        mttf, mttr = _in_words(document["mttf_s"]), _in_words(document["mttr_s"])
+        mttf = _in_words(document["mttf_s"])
+        mttr = _in_words(document["mttr_s"])
         output.message(f"on average, a node fails after {mttf}, and is repaired in {mttr}")
     output.message(f"availability if {assumption(document)}; down/year is that of quorum")
 
@@ -151,7 +154,8 @@ def percent(chance: float, loss: float) -> str:
         return f"{chance:.0%}"
     if distance < 10**-_DECIMALS_MAX:
         return f"<{10**-_DECIMALS_MAX:.{_DECIMALS_MAX}f}%" if chance < loss else f">99.{'9' * _DECIMALS_MAX}%"
-    decimals = next(each for each in range(2, _DECIMALS_MAX + 1) if distance >= 10**-each)
+
+    decimals = next(places for places in range(2, _DECIMALS_MAX + 1) if distance >= 10**-places)
     # From the distance, whose digits are also those that are compared with a target.
     percentage = Decimal(str(distance)) if chance < loss else 100 - Decimal(str(distance))
     return f"{percentage.quantize(Decimal(10) ** -decimals, ROUND_DOWN)}%"

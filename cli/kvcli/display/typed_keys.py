@@ -56,6 +56,9 @@ def element_row(element: Any) -> list[bytes] | None:
     if isinstance(element, StreamEvent):
         return [element.id.encode(), b" ".join(b"%b=%b" % pair for pair in element.fields)]
     if type(element) is tuple:
-        member, second = element
-        return [member, second if type(second) is bytes else repr(second).removesuffix(".0").encode()]
+        member, value_or_score = element
+        return [
+            member,
+            value_or_score if type(value_or_score) is bytes else repr(value_or_score).removesuffix(".0").encode(),
+        ]
     return [element] if type(element) is bytes else None

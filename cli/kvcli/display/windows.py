@@ -60,26 +60,29 @@ def to_json(result: Linearizability) -> dict[str, Any]:
 
 def explain(history: History, result: Linearizability) -> Window:
     """Describe the result of a check."""
-    problem, notes = None, []
+    problem = None
+    notes = []
     rows: list[list[str]] = []
     timed = all(op.t_ns is not None for op in history.operations)
     if result.witness is not None:
         key = result.witness.key
         ops = [op for op in history.operations if op.i in result.witness.ops]
         count = sum(op.key == key for op in history.operations)
-        these = "this operation" if len(ops) == 1 else f"these {len(ops)} operations"
-        problem = f"{_named(key)}: {these} of {count:,} cannot be linearized"
+        subject = "this operation" if len(ops) == 1 else f"these {len(ops)} operations"
+        problem = f"{_named(key)}: {subject} of {count:,} cannot be linearized"
         rows = _rows(history, ops, timed)
-    others = [key for key in result.failed if result.witness is None or key != result.witness.key]
-    if others:
-        fail = "key fails" if len(others) == 1 else "keys fail"
-        notes.append(f"{len(others):,} more {fail} of {result.keys:,}: {_listed(others)}")
+
+    other_failed_keys = [key for key in result.failed if result.witness is None or key != result.witness.key]
+    if other_failed_keys:
+        fail = "key fails" if len(other_failed_keys) == 1 else "keys fail"
+        notes.append(f"{len(other_failed_keys):,} more {fail} of {result.keys:,}: {_listed(other_failed_keys)}")
     for key, reason in result.undecided[:_KEYS_LISTED_MAX]:
         notes.append(f"{_named(key)}: {reason}")
     if len(result.undecided) > _KEYS_LISTED_MAX:
         notes.append(f"{len(result.undecided):,} of {result.keys:,} keys are undecided")
-    when = ("from s", "to s") if timed else ("from line", "to line")
-    return Window(problem, ["op", "client", "node", *when, "request", "response", ""], rows, notes)
+
+    time_columns = ("from s", "to s") if timed else ("from line", "to line")
+    return Window(problem, ["op", "client", "node", *time_columns, "request", "response", ""], rows, notes)
 
 
 def _rows(history: History, ops: Sequence[Operation], timed: bool) -> list[list[str]]:

@@ -17,19 +17,20 @@ def set_up(user: str, give_roles: "Callable[[AsyncClient, str | None], Awaitable
     """Calls `give_roles` with the password for a new user: KV_NEW_PASSWORD, or a random one, which is printed."""
     from kvfleet.agent.access import has_user
 
-    chosen = os.environ.get("KV_NEW_PASSWORD")
+    preset_password = os.environ.get("KV_NEW_PASSWORD")
 
     async def run(client: "AsyncClient") -> tuple[str | None, list[str]]:
-        password = None if await has_user(client, user) else chosen or secrets.token_urlsafe(24)
+        password = None if await has_user(client, user) else preset_password or secrets.token_urlsafe(24)
         return password, await give_roles(client, password)
 
     password, roles = run_with_client(run)
-    generated = None if chosen else password
+    generated = None if preset_password else password
     if settings().output is Mode.JSON:
         output.write_json({"user": user, "password": generated, "roles": roles})
         return
-    kept = "; the user existed, and keeps its password" if password is None else ""
-    output.message(visible(f"{user!r} has the roles {', '.join(roles)}{kept}"))
+
+    note = "; the user existed, and keeps its password" if password is None else ""
+    output.message(visible(f"{user!r} has the roles {', '.join(roles)}{note}"))
     output.write_line(f"KV_USER={visible(user)}")
     if generated is not None:
         output.write_line(f"KV_PASSWORD={generated}")

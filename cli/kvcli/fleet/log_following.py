@@ -38,7 +38,8 @@ class Printer:
 
     def print(self, service: str, task_id: str, lines: list[bytes], at_ms: int) -> None:
         """Print lines. `at_ms` is 0 for lines written before the command started."""
-        check, time = self._checks.get(service), ""
+        check = self._checks.get(service)
+        time = ""
         if self._timestamps and at_ms:
             time = datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(timespec="seconds")
         write(task_id, [line for line in lines if check is None or not check.search(line)], with_id=True, time=time)
@@ -57,10 +58,12 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
             if not names:
                 raise
             agent_error = error
+
         services = sorted({service_of(name) for name in names})
         sources = [_follow_others(service, names, lines, this_host, printer) for service in services]
         if this_host is not None:
             sources.append(_follow_files(agent, names, lines, printer))
+
         try:
             async with Tasks("logs") as tasks:
                 await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
@@ -70,20 +73,21 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
 
 
 async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, printer: Printer) -> None:
-    """Instances that start meanwhile are followed from their first line."""
+    """Follow the log files of this host. Instances that start meanwhile are followed from their first line."""
     readers: dict[str, tuple[str, LogReader]] = {}
-    first = True
+    is_first_scan = True
     while True:
         with suppress(NoAgent):  # it may be restarting, and the files go on without it
             tasks = (await agent.request("GET", "/v1/tasks"))["tasks"]
-            for task_id, home in sorted(directories(tasks, names).items()):
+            for task_id, directory in sorted(directories(tasks, names).items()):
                 if task_id not in readers:
-                    service = next(each["service"] for each in tasks if each["id"] == task_id)
+                    service = next(task["service"] for task in tasks if task["id"] == task_id)
                     for instance in (await agent.service(service))[:1]:
                         printer.hide_check(service, instance.check.http)
-                    readers[task_id] = service, LogReader(home, from_start=not first)
-                    printer.print(service, task_id, readers[task_id][1].last(lines) if first else [], 0)
-        first = False
+                    readers[task_id] = service, LogReader(directory, from_start=not is_first_scan)
+                    printer.print(service, task_id, readers[task_id][1].last(lines) if is_first_scan else [], 0)
+        is_first_scan = False
+
         for _ in range(_POLLS_BETWEEN_SCANS):
             await asyncio.sleep(_POLL_S)
             for task_id, (service, reader) in readers.items():
@@ -93,17 +97,21 @@ async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, 
 async def _follow_others(
     service: str, names: Collection[str], lines: int, this_host: str | None, printer: Printer
 ) -> None:
-    """Returns for a service that is not deployed. Without an agent on this host, errors are raised."""
+    """Follow the logs of `service` on other hosts. Returns if it is not deployed.
+
+    Errors are raised only if this host has no agent.
+    """
     try:
         async with settings().client(credentials=settings().credentials) as client:
             check = (await Deployments(client).spec(service)).wanted_check
             printer.hide_check(service, "" if check is None else check.http)
+
             async for host, batch, gap in follow_logs(client, service, lines, exclude_host=this_host or ""):
                 if gap or batch.dropped:
                     output.message(f"{batch.dropped or 'some'} lines of {host} are left out; read them on that host")
-                for task_id, each in batch.lines.items():
+                for task_id, task_lines in batch.lines.items():
                     if service in names or task_id in names:
-                        printer.print(service, task_id, [line.encode() for line in each], batch.at_ms)
+                        printer.print(service, task_id, [line.encode() for line in task_lines], batch.at_ms)
     except (KvError, LocalError) as error:
         if this_host is None:
             raise

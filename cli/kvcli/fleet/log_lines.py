@@ -18,13 +18,13 @@ def service_of(name: str) -> str:
 def directories(tasks: list[dict[str, Any]], names: Collection[str]) -> dict[str, Path]:
     """The log directories of the named tasks and services, or else of all services, by task id."""
     running = {task["service"] for task in tasks if task["state"] != "ended"}
-    found = {}
+    by_task_id = {}
     for task in tasks:
         is_of_wanted_service = not names or task["service"] in names
         is_replaced = task["state"] == "ended" and task["service"] in running
         if task["id"] in names or (is_of_wanted_service and not is_replaced):
-            found[task["id"]] = Path(task["directory"])
-    return found
+            by_task_id[task["id"]] = Path(task["directory"])
+    return by_task_id
 
 
 def write(task_id: str, lines: list[bytes], *, with_id: bool, time: str = "") -> None:

@@ -32,25 +32,26 @@ T = TypeVar("T")
 # For a running node that was removed or not yet added.
 NO_MEMBER: Final = "not a member of the cluster: stop it and drop it from --endpoints, or add it (kv member add)"
 
-_NAME: Final = "kv_situation"
+_ATTRIBUTE: Final = "kv_situation"
 
 
 def diagnosis_of(error: BaseException) -> list[str]:
     """The lines that were attached to `error`."""
-    lines: list[str] = getattr(error, _NAME, [])
+    lines: list[str] = getattr(error, _ATTRIBUTE, [])
     return lines
 
 
 def attach_diagnosis(error: BaseException, lines: list[str]) -> None:
     """Attach these lines to `error`."""
-    setattr(error, _NAME, lines)
+    setattr(error, _ATTRIBUTE, lines)
 
 
-async def diagnose(error: KvError | LocalError, chosen: "Settings", credentials: Credentials) -> None:
+async def diagnose(error: KvError | LocalError, settings: "Settings", credentials: Credentials) -> None:
     """If failed nodes may have caused `error`, query the endpoints and attach a diagnosis."""
     if not isinstance(error, (Unavailable, DeadlineExceeded, ConnectionLost)) or isinstance(error, NotAVoter):
         return
-    views = await cluster_views(chosen, credentials, limits.SITUATION_ASK_S_MAX)
+
+    views = await cluster_views(settings, credentials, limits.SITUATION_ASK_S_MAX)
     answered = [view for view in views.values() if not isinstance(view, Exception)]
     lines = describe(answered, level_one_failed=isinstance(error, KvError) and error.level is Level.ONE)
     if not lines and answered and isinstance(error, (NoQuorum, MembersUnreachable)):
@@ -59,26 +60,26 @@ async def diagnose(error: KvError | LocalError, chosen: "Settings", credentials:
 
 
 async def cluster_views(
-    chosen: "Settings", credentials: Credentials, timeout_s: float
+    settings: "Settings", credentials: Credentials, timeout_s: float
 ) -> "dict[str, ClusterView | Exception]":
     """Each endpoint's view of the cluster, or its error."""
-    return await query_all(chosen, credentials, timeout_s, lambda client: client.cluster())
+    return await query_all(settings, credentials, timeout_s, lambda client: client.cluster())
 
 
 async def query_all(
-    chosen: "Settings", credentials: Credentials, timeout_s: float, query: "Callable[[AsyncClient], Awaitable[T]]"
+    settings: "Settings", credentials: Credentials, timeout_s: float, query: "Callable[[AsyncClient], Awaitable[T]]"
 ) -> "dict[str, T | Exception]":
     """Each endpoint's response, or its error."""
     import asyncio
 
-    async def one(endpoint: str) -> "T | Exception":
+    async def query_one(endpoint: str) -> "T | Exception":
         try:
-            async with chosen.client((endpoint,), timeout_s=timeout_s, credentials=credentials) as client:
+            async with settings.client((endpoint,), timeout_s=timeout_s, credentials=credentials) as client:
                 return await query(client)
         except (KvError, LocalError) as error:
             return error
 
-    return dict(zip(chosen.endpoints, await asyncio.gather(*map(one, chosen.endpoints)), strict=True))
+    return dict(zip(settings.endpoints, await asyncio.gather(*map(query_one, settings.endpoints)), strict=True))
 
 
 def best(views: "list[ClusterView]") -> "ClusterView":
@@ -99,33 +100,39 @@ def describe(views: "list[ClusterView]", *, level_one_failed: bool = False) -> l
 
     if not views:
         return []
-    view, unreachable = best(views), down(views)
+
+    view = best(views)
+    unreachable = down(views)
     voters = [member.name for member in view.members if member.voter]
-    lost = [name for name in unreachable if name in voters]
+    down_voters = [name for name in unreachable if name in voters]
     needed = majority(len(voters))
-    are = (
+    down_text = (
         f"{len(unreachable)} of {len(view.members)} nodes {'is' if len(unreachable) == 1 else 'are'} down: "
         f"{', '.join(unreachable)}"
     )
-    if len(voters) - len(lost) < needed:
-        if refused := [member for member in view.members if member.name in lost and member.refusal]:
+
+    if len(voters) - len(down_voters) < needed:
+        if refused := [member for member in view.members if member.name in down_voters and member.refusal]:
             return [
                 f"no leader: {view.node} has no connection to {refused[0].name}: {refused[0].refusal}",
                 "starting it again will not help; kv doctor, with the endpoints of all members, says what does",
             ]
-        missing = needed - (len(voters) - len(lost))
-        these = "it" if len(lost) == 1 else f"{missing} of them" if missing < len(lost) else "them"
+        missing = needed - (len(voters) - len(down_voters))
+        these = "it" if len(down_voters) == 1 else f"{missing} of them" if missing < len(down_voters) else "them"
         remedy = f"start {these} again: {needed} of {len(voters)} voters must be running"
         if view.commit_index <= 1:  # it has never had a leader
-            remedy = f"start {', '.join(lost)}: the first election of a new cluster waits for all of its members"
+            remedy = f"start {', '.join(down_voters)}: the first election of a new cluster waits for all of its members"
         elif not level_one_failed:
             remedy += ". Until then only --level one works"
-        return [f"no leader: {are} (as {_observers(views)} {'sees' if len(views) == 1 else 'see'} it)", remedy]
+        return [f"no leader: {down_text} (as {_observers(views)} {'sees' if len(views) == 1 else 'see'} it)", remedy]
+
     if view.leader is None or view.leader in unreachable:
         return [
-            "no leader" + (f": {are}" if unreachable else "") + "; an election is in progress: try again in a moment"
+            "no leader"
+            + (f": {down_text}" if unreachable else "")
+            + "; an election is in progress: try again in a moment"
         ]
-    return [f"{view.leader} is the leader; {are}"] if unreachable else []
+    return [f"{view.leader} is the leader; {down_text}"] if unreachable else []
 
 
 def _observers(views: "list[ClusterView]") -> str:

@@ -22,19 +22,21 @@ Complete = Callable[[click.Context, click.Parameter, str], "list[CompletionItem]
 
 
 def _from_cluster(query: "Callable[[AsyncClient, str], Coroutine[Any, Any, Iterable[str]]]") -> Complete:
+    """A completer for click that offers the words that `query` reads from the cluster."""
+
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
         import asyncio
 
-        async def go() -> Iterable[str]:
-            made = chosen.client(timeout_s=limits.COMPLETE_S_MAX, credentials=credentials, sessions=False)
-            async with asyncio.timeout(limits.COMPLETE_S_MAX), made as client:
+        async def fetch_words() -> Iterable[str]:
+            new_client = options.client(timeout_s=limits.COMPLETE_S_MAX, credentials=credentials, sessions=False)
+            async with asyncio.timeout(limits.COMPLETE_S_MAX), new_client as client:
                 return await query(client, incomplete)
 
         try:
             with ctx.scope(cleanup=False):
-                chosen = settings()
-                credentials = chosen.known_credentials
-                return _items(asyncio.run(go()), incomplete)
+                options = settings()
+                credentials = options.known_credentials
+                return _items(asyncio.run(fetch_words()), incomplete)
         except Exception:
             return []
 
@@ -64,15 +66,15 @@ async def _replicated(client: "AsyncClient", _incomplete: str) -> list[str]:
 
 
 async def _leases(client: "AsyncClient", _incomplete: str) -> list[str]:
-    return [str(each) for each in await client.leases()]
+    return [str(lease_id) for lease_id in await client.leases()]
 
 
 async def _users(client: "AsyncClient", _incomplete: str) -> list[str]:
-    return [str(each["name"]) for each in await client.users()]
+    return [str(user["name"]) for user in await client.users()]
 
 
 async def _roles(client: "AsyncClient", _incomplete: str) -> list[str]:
-    return [str(each["name"]) for each in await client.roles()]
+    return [str(role["name"]) for role in await client.roles()]
 
 
 keys = _from_cluster(_keys)

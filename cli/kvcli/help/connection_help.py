@@ -58,47 +58,57 @@ def advice(endpoints: Sequence[str]) -> list[str]:
 
 def _local_cluster_advice(endpoints: Sequence[str]) -> list[str]:
     """Advice if all endpoints belong to one local cluster."""
-    owners = {each: _cluster_of(each) for each in endpoints}
+    owners = {endpoint: _cluster_of(endpoint) for endpoint in endpoints}
     clusters = {cluster.topology.directory: cluster for cluster in owners.values() if cluster is not None}
     if None in owners.values() or len(clusters) != 1:
         return []
+
     (cluster,) = clusters.values()
-    where, argument = cluster.topology.directory, _dir(cluster.topology.directory)
+    directory = cluster.topology.directory
+    dir_flag = _dir(cluster.topology.directory)
     states = {node.name: cluster.state(node.name) for node in cluster.topology.nodes}
     if set(states.values()) == {"dead"}:
-        return [f"The cluster in {where} is not running: kv cluster up {argument}"]
-    ports = {urlsplit(each).port for each in endpoints}
+        return [f"The cluster in {directory} is not running: kv cluster up {dir_flag}"]
+
+    ports = {urlsplit(endpoint).port for endpoint in endpoints}
     addressed = [node.name for node in cluster.topology.nodes if node.http_port in ports]
     lines = []
     for state, description, remedy in (("dead", "not running", "up"), ("paused", "paused", "resume")):
         if names := [name for name in addressed if states[name] == state]:
-            words = remedy if remedy == "up" else f"{remedy} {' '.join(names)}"
-            are = "is" if len(names) == 1 else "are"
+            subcommand = remedy if remedy == "up" else f"{remedy} {' '.join(names)}"
+            verb = "is" if len(names) == 1 else "are"
             lines.append(
-                f"{', '.join(names)} of the cluster in {where} {are} {description}: kv cluster {words} {argument}"
+                f"{', '.join(names)} of the cluster in {directory} {verb} {description}: kv cluster {subcommand} {dir_flag}"
             )
-    return lines or [f"The cluster in {where} is running; is it still starting? kv cluster status {argument}"]
+    return lines or [f"The cluster in {directory} is running; is it still starting? kv cluster status {dir_flag}"]
 
 
 def _cluster_directory_advice(endpoints: Sequence[str]) -> list[str]:
     """Advice if the endpoints belong to no local cluster, but KV_CLUSTER_DIR or the default directory holds one."""
-    named = os.environ.get(CLUSTER_DIR)
+    configured_dir = os.environ.get(CLUSTER_DIR)
     by_default = _by_default(endpoints)
-    if not (by_default or (named and _from_environment(endpoints))):
+    if not (by_default or (configured_dir and _from_environment(endpoints))):
         return []
-    directory = Path(named or CLUSTER_DIR_DEFAULT)
-    cluster, argument = _cluster_in(directory), _dir(directory)
-    then = f'eval "$(kv cluster env {argument})"'
+
+    directory = Path(configured_dir or CLUSTER_DIR_DEFAULT)
+    cluster = _cluster_in(directory)
+    dir_flag = _dir(directory)
+    connect_command = f'eval "$(kv cluster env {dir_flag})"'
     if cluster is None:
-        return [f"There is no cluster in {directory}: kv cluster up {argument}; then: {then}"] if named else []
+        return (
+            [f"There is no cluster in {directory}: kv cluster up {dir_flag}; then: {connect_command}"]
+            if configured_dir
+            else []
+        )
     if all(cluster.state(name) == "dead" for name in cluster.topology.names):
-        return [f"The cluster in {directory} is not running: kv cluster up {argument}; then: {then}"]
-    return [f"The cluster in {directory} is running, and has other endpoints: {then}"]
+        return [f"The cluster in {directory} is not running: kv cluster up {dir_flag}; then: {connect_command}"]
+    return [f"The cluster in {directory} is running, and has other endpoints: {connect_command}"]
 
 
 def _other_endpoints_advice(endpoints: Sequence[str]) -> list[str]:
     if _by_default(endpoints):
-        up, env = f"kv cluster up --nodes 3 --dir {_DEMO}", f'eval "$(kv cluster env --dir {_DEMO})"'
+        up = f"kv cluster up --nodes 3 --dir {_DEMO}"
+        env = f'eval "$(kv cluster env --dir {_DEMO})"'
         return [
             f"{up} starts a cluster; then: {env}",
             "For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS.",
@@ -107,7 +117,7 @@ def _other_endpoints_advice(endpoints: Sequence[str]) -> list[str]:
 
 
 def _by_default(endpoints: Sequence[str]) -> bool:
-    return [each.partition("://")[2] for each in endpoints] == [DEFAULT_ENDPOINT]
+    return [endpoint.partition("://")[2] for endpoint in endpoints] == [DEFAULT_ENDPOINT]
 
 
 def _from_environment(endpoints: Sequence[str]) -> bool:
@@ -119,14 +129,15 @@ def _cluster_of(endpoint: str) -> "Cluster | None":
     """The cluster of this machine with a node at `endpoint`."""
     from kvcluster.reservations import reserving_cluster_file
 
-    where = urlsplit(endpoint)
-    if where.hostname not in _LOOPBACK or where.port is None:
+    url = urlsplit(endpoint)
+    if url.hostname not in _LOOPBACK or url.port is None:
         return None
-    file = reserving_cluster_file(where.port)
-    named = os.environ.get(CLUSTER_DIR)
-    for directory in (None if file is None else file.parent, Path(named) if named else None):
+
+    file = reserving_cluster_file(url.port)
+    configured_dir = os.environ.get(CLUSTER_DIR)
+    for directory in (None if file is None else file.parent, Path(configured_dir) if configured_dir else None):
         cluster = None if directory is None else _cluster_in(directory)
-        if cluster is not None and any(node.http_port == where.port for node in cluster.topology.nodes):
+        if cluster is not None and any(node.http_port == url.port for node in cluster.topology.nodes):
             return cluster
     return None
 

@@ -11,7 +11,7 @@ class Example(NamedTuple):
 
 
 EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
-    path: tuple(Example(*each) for each in examples)
+    path: tuple(Example(*example) for example in examples)
     for path, examples in {
         "": (
             ('kv cluster up && eval "$(kv cluster env)"', "three nodes on this machine"),

@@ -58,21 +58,24 @@ class Command(click.Command):
             args = negative_numbers.as_arguments(args, self.get_params(ctx))
 
         # click would echo extra arguments, which may be parts of a secret value.
-        takes_more, ctx.allow_extra_args = ctx.allow_extra_args, True
+        allows_extra = ctx.allow_extra_args
+        ctx.allow_extra_args = True
         try:
-            rest = super().parse_args(ctx, prefixes.normalized(args, self.get_params(ctx)))
+            extra = super().parse_args(ctx, prefixes.normalized(args, self.get_params(ctx)))
         except click.UsageError as error:
             error.ctx = error.ctx or ctx
             raise
-        ctx.allow_extra_args = takes_more
-        if rest and not takes_more and not ctx.resilient_parsing:
-            raise click.UsageError(extra_arguments_message(ctx, rest), ctx)
-        return rest
+        ctx.allow_extra_args = allows_extra
+
+        if extra and not allows_extra and not ctx.resilient_parsing:
+            raise click.UsageError(extra_arguments_message(ctx, extra), ctx)
+        return extra
 
     def invoke(self, ctx: click.Context) -> Any:
         path = " ".join(ctx.command_path.split()[1:])
         if path not in CHANGES:
             return super().invoke(ctx)
+
         output_mode()  # A usage error means that nothing was done, so it must not come up when the result is printed.
         with output.deferring_output_errors(), advising_on_unknown_outcome(path):
             return super().invoke(ctx)
@@ -144,8 +147,8 @@ def group(name: str | None = None, **attributes: Any) -> Callable[[Callable[...,
     return decorator
 
 
-def _show_help(ctx: click.Context, _param: click.Parameter, given: bool) -> None:
-    if given and not ctx.resilient_parsing:
+def _show_help(ctx: click.Context, _param: click.Parameter, is_requested: bool) -> None:
+    if is_requested and not ctx.resilient_parsing:
         output.write_line(ctx.get_help())
         ctx.exit()
 
@@ -166,38 +169,45 @@ def write_examples(examples: Sequence[Example], formatter: click.HelpFormatter) 
     """Write the examples with their comments."""
     if not examples:
         return
-    at = max((len(each.command) for each in examples if len(each.command) <= _COMMENT_AT_MAX), default=0)
+
+    command_width = max(
+        (len(example.command) for example in examples if len(example.command) <= _COMMENT_AT_MAX), default=0
+    )
     with formatter.section("Examples"):
         indent = " " * formatter.current_indent
         lines = [
-            indent + (f"{each.command:{at}}  # {each.comment}" if each.comment else each.command) for each in examples
+            indent + (f"{example.command:{command_width}}  # {example.comment}" if example.comment else example.command)
+            for example in examples
         ]
         if max(map(len, lines)) > formatter.width + 2:
             # Comments move above their commands. A command stays on one line, so that it can be copied.
-            lines, mark = [], f"{indent}# "
-            for each in examples:
-                lines += textwrap.wrap(each.comment, formatter.width, initial_indent=mark, subsequent_indent=mark)
-                lines.append(indent + each.command)
+            lines = []
+            comment_prefix = f"{indent}# "
+            for example in examples:
+                lines += textwrap.wrap(
+                    example.comment, formatter.width, initial_indent=comment_prefix, subsequent_indent=comment_prefix
+                )
+                lines.append(indent + example.command)
         formatter.write("".join(f"{line}\n" for line in lines))
 
 
 def own_options(command: click.Command, ctx: click.Context) -> list[tuple[str, str]]:
     """The usage and help of each option, except the global ones."""
-    params = [each for each in command.get_params(ctx) if isinstance(each, click.Option)]
-    records = [each.get_help_record(ctx) for each in params if not isinstance(each, Common)]
+    params = [param for param in command.get_params(ctx) if isinstance(param, click.Option)]
+    records = [param.get_help_record(ctx) for param in params if not isinstance(param, Common)]
     return [(_shorter(record[0]), record[1]) for record in records if record is not None]
 
 
 def common_options(ctx: click.Context) -> list[tuple[str, str]]:
     """The usage and help of each global option."""
-    records = [each.get_help_record(ctx) for each in ctx.command.params if isinstance(each, Common)]
+    records = [param.get_help_record(ctx) for param in ctx.command.params if isinstance(param, Common)]
     return [record for record in records if record is not None]
 
 
-def _shorter(written: str) -> str:
+def _shorter(usage: str) -> str:
     for long, short in _METAVARS.items():
-        written = written.replace(long, short)
-    return written
+        usage = usage.replace(long, short)
+    return usage
 
 
 def _in_short(command: click.Command | None) -> str:

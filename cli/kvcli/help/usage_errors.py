@@ -12,11 +12,10 @@ from kvcli import output
 from kvstore.errors import LocalError
 from kvstore.util.install_hints import install_command
 
-# How similar a known word must be to be suggested.
-
-_NEAR: Final = 0.6
-_AS_NEAR: Final = 0.1
-_NAMED_MAX: Final = 3
+# How similar a known word must be to be suggested, and by how much it may fall short of the best match.
+_SIMILARITY_MIN: Final = 0.6
+_SIMILARITY_GAP_MAX: Final = 0.1
+_SUGGESTIONS_MAX: Final = 3
 # A plausible command name.
 _NAME: Final = re.compile(r"[\w.-]{1,24}")
 
@@ -127,38 +126,46 @@ def similar_words(word: str, words: Iterable[str]) -> list[str]:
     """The `words` that `word` may be a misspelling of, the most similar first."""
     import difflib
 
-    known = {each.casefold(): each for each in words}
-    matches = difflib.get_close_matches(word.casefold(), known, n=_NAMED_MAX, cutoff=_NEAR)
-    ratios = {each: difflib.SequenceMatcher(None, each, word.casefold()).ratio() for each in matches}
-    matches = [each for each in matches if ratios[each] > ratios[matches[0]] - _AS_NEAR]
+    known = {other.casefold(): other for other in words}
+    matches = difflib.get_close_matches(word.casefold(), known, n=_SUGGESTIONS_MAX, cutoff=_SIMILARITY_MIN)
+    ratios = {other: difflib.SequenceMatcher(None, other, word.casefold()).ratio() for other in matches}
+    matches = [other for other in matches if ratios[other] > ratios[matches[0]] - _SIMILARITY_GAP_MAX]
+
     # Similarity is unreliable for short words, so prefixes match too.
-    prefixed = [each for each in known if len(word) > 1 and each.startswith(word.casefold()) and each not in matches]
-    return [known[each] for each in (*matches, *prefixed)][:_NAMED_MAX]
+    prefixed = [
+        other for other in known if len(word) > 1 and other.startswith(word.casefold()) and other not in matches
+    ]
+    return [known[other] for other in (*matches, *prefixed)][:_SUGGESTIONS_MAX]
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
     """A suggestion with a leading space, or an empty string."""
-    suggestion = similar_words(word, words)
-    quoted = [f"'{each}'" for each in suggestion]
-    return f" Did you mean {' or '.join(quoted)}?" if suggestion else ""
+    suggestions = similar_words(word, words)
+    quoted = [f"'{suggestion}'" for suggestion in suggestions]
+    return f" Did you mean {' or '.join(quoted)}?" if suggestions else ""
 
 
 def suggest_command(name: str, known: Collection[str]) -> str:
     """Like `did_you_mean`, for a command; also knows the names of other tools."""
-    elsewhere = CALLED_ELSEWHERE.get(name.casefold(), ())
-    existing = [each for each in elsewhere if each.split()[0] in known or (each.startswith("--") and "serve" in known)]
+    equivalents = CALLED_ELSEWHERE.get(name.casefold(), ())
+    # Only the top level, which has "serve", takes --version.
+    existing = [
+        equivalent
+        for equivalent in equivalents
+        if equivalent.split()[0] in known or (equivalent.startswith("--") and "serve" in known)
+    ]
     return f" Did you mean '{existing[0]}'?" if existing else did_you_mean(name, known)
 
 
 def suggest_option(name: str, known: Collection[str]) -> str:
     """Like `did_you_mean`, for an option."""
-    for each in OPTIONS_ELSEWHERE.get(name, ()):
-        if each.split()[0] in known:
-            return f' Did you mean "{each}"?' if "'" in each else f" Did you mean '{each}'?"
+    for option in OPTIONS_ELSEWHERE.get(name, ()):
+        if option.split()[0] in known:
+            return f' Did you mean "{option}"?' if "'" in option else f" Did you mean '{option}'?"
     if not name.startswith("--"):
         return ""
     # Without the dashes, which would make all of them alike.
-    return did_you_mean(name[2:], [each[2:] for each in known if each.startswith("--")]).replace(" '", " '--")
+    return did_you_mean(name[2:], [option[2:] for option in known if option.startswith("--")]).replace(" '", " '--")
 
 
 def unknown_command_message(name: str, known: Collection[str]) -> str:
@@ -178,8 +185,8 @@ _OPTION: Final = re.compile(r"--?[A-Za-z][a-z-]{0,23}")
 _TAKES_NONE: Final = re.compile(r"Option '(?P<name>[^']*)' does not take a value\.")
 _ECHOED_CHARS_MAX: Final = 64
 _PATH_CHARS_MAX: Final = 255
-_OF_SHELLS: Final = ("|", ">", ">>", "<", ";", "&", "&&", "||")
-_READ: Final = ("txn", "shell")
+_SHELL_OPERATORS: Final = ("|", ">", ">>", "<", ";", "&", "&&", "||")
+_COMMANDS_READING_STDIN: Final = ("txn", "shell")
 
 
 def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.UsageError:
@@ -187,13 +194,15 @@ def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.Us
     ctx = error.ctx
     if isinstance(error, click.NoSuchOption) and ctx is not None:
         return click.UsageError(_unknown_option_message(error.option_name, ctx), ctx)
+
     if isinstance(error, click.BadParameter):
         if ctx is not None and _was_taken_for_output_mode(error, arguments):
             return click.UsageError(_unknown_option_message("-o", ctx, near=False), ctx)
         message = _number_message(error) + _alternative_hint(error, arguments)
         chars_max = _PATH_CHARS_MAX if isinstance(getattr(error.param, "type", None), click.Path) else _ECHOED_CHARS_MAX
     else:
-        message, chars_max = error.message, _ECHOED_CHARS_MAX
+        message = error.message
+        chars_max = _ECHOED_CHARS_MAX
         if ctx is not None and (match := _TAKES_NONE.fullmatch(message)):
             message += f" Write {ctx.command_path} {match['name']} {' '.join(_arguments(ctx))}".rstrip()
     return _with_message(error, _without_values(message, arguments, chars_max))
@@ -214,13 +223,14 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     trailing = getattr(ctx.command, "trailing", "")
     if trailing:
         return f"Put the command to run after --: {ctx.command_path} {_arguments(ctx)[0]} -- {trailing}"
-    if words[0] in _OF_SHELLS:
+    if words[0] in _SHELL_OPERATORS:
         return "One command per line: pipes, redirections and command lists are not supported."
-    many = "One argument" if len(words) == 1 else f"{len(words)} arguments"
-    taken = " ".join(_arguments(ctx))
-    if ctx.command.name in _READ:
-        return f"{many} too many: {ctx.command_path} reads standard input: {ctx.command_path} < FILE"
-    message = f"{many} too many: {ctx.command_path} takes {taken.rstrip('.') or 'options only'}."
+
+    count = "One argument" if len(words) == 1 else f"{len(words)} arguments"
+    expected = " ".join(_arguments(ctx))
+    if ctx.command.name in _COMMANDS_READING_STDIN:
+        return f"{count} too many: {ctx.command_path} reads standard input: {ctx.command_path} < FILE"
+    message = f"{count} too many: {ctx.command_path} takes {expected.rstrip('.') or 'options only'}."
     if "--new-password-file" in _options(ctx):
         return f"{message} Type the password at the prompt, or use --new-password-file FILE"
     return message + " Quote a value that contains spaces." * takes_value(ctx)
@@ -230,11 +240,14 @@ def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True)
     """The message for an unknown option, with a suggestion or a hint on `--`."""
     suggestion = suggest_option(name, _options(ctx)) if near else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
+
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
-    hidden = not near or takes_value(ctx) or "--new-password-file" in _options(ctx)
-    named = known_elsewhere or (not hidden and (suggestion or _OPTION.fullmatch(name)))
-    message = f"No such option {name!r}.{suggestion}" if named else f"Unknown option.{suggestion}"
-    path, arguments = ctx.command_path, " ".join(_arguments(ctx))
+    may_be_secret = not near or takes_value(ctx) or "--new-password-file" in _options(ctx)
+    may_echo = known_elsewhere or (not may_be_secret and (suggestion or _OPTION.fullmatch(name)))
+    message = f"No such option {name!r}.{suggestion}" if may_echo else f"Unknown option.{suggestion}"
+
+    path = ctx.command_path
+    arguments = " ".join(_arguments(ctx))
     if trailing := getattr(ctx.command, "trailing", ""):
         return (
             message
@@ -250,18 +263,18 @@ def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True)
 
 
 def _options(ctx: click.Context) -> list[str]:
-    params = [each for each in ctx.command.get_params(ctx) if isinstance(each, click.Option)]
-    return [name for each in params for name in each.opts]
+    params = [param for param in ctx.command.get_params(ctx) if isinstance(param, click.Option)]
+    return [name for param in params for name in param.opts]
 
 
 def _arguments(ctx: click.Context) -> list[str]:
-    arguments = [each for each in ctx.command.get_params(ctx) if isinstance(each, click.Argument)]
-    return [each.make_metavar(ctx) for each in arguments]
+    arguments = [param for param in ctx.command.get_params(ctx) if isinstance(param, click.Argument)]
+    return [param.make_metavar(ctx) for param in arguments]
 
 
 def takes_value(ctx: click.Context) -> bool:
     """Whether the command has an argument VALUE."""
-    return any(isinstance(each, click.Argument) and each.name == "value" for each in ctx.command.get_params(ctx))
+    return any(isinstance(param, click.Argument) and param.name == "value" for param in ctx.command.get_params(ctx))
 
 
 def _accepts_stdin(ctx: click.Context) -> bool:
@@ -272,31 +285,35 @@ def _accepts_stdin(ctx: click.Context) -> bool:
 def _was_taken_for_output_mode(error: click.BadParameter, arguments: Sequence[str]) -> bool:
     """Whether a word that begins with -o, as -oh-my-secret does, was taken for an output mode."""
     name = None if error.param is None else error.param.name
-    return name == "output" and any(each.startswith("-o") and len(each) > 2 for each in arguments)
+    return name == "output" and any(word.startswith("-o") and len(word) > 2 for word in arguments)
 
 
 def _alternative_hint(error: click.BadParameter, arguments: Sequence[str]) -> str:
     """A hint on another way to write the command, if there is one."""
     if error.ctx is None or error.param is None:
         return ""
+
     path = error.ctx.command_path
     if isinstance(error, click.MissingParameter):
         if error.param.name == "key" and "--prefix" in arguments:
             return f"All keys: {path} --prefix ''"
         piped = error.param.name == "value" and _accepts_stdin(error.ctx)
         return f"To read it from standard input: {path} KEY - < FILE" if piped else ""
-    kind, folder = error.param.type, any(map(os.path.isdir, arguments))
-    if isinstance(kind, click.Path) and not kind.dir_okay and folder and "--tree" in _options(error.ctx):
+
+    kind = error.param.type
+    names_directory = any(map(os.path.isdir, arguments))
+    if isinstance(kind, click.Path) and not kind.dir_okay and names_directory and "--tree" in _options(error.ctx):
         return f" To import a directory: {path} --tree DIR"
     return ""
 
 
 def _without_values(message: str, arguments: Sequence[str], chars_max: int) -> str:
+    """`message` with '…' in place of each argument, or value of a --NAME=VALUE, that is too long or unprintable."""
     for word in sorted(arguments, key=len, reverse=True):
-        for given in (word, word.partition("=")[2]):
-            if len(given) > chars_max or not given.isprintable():
-                for written in (repr(given), f"'{given}'", given):
-                    message = message.replace(written, "'…'")
+        for value in (word, word.partition("=")[2]):
+            if len(value) > chars_max or not value.isprintable():
+                for spelling in (repr(value), f"'{value}'", value):
+                    message = message.replace(spelling, "'…'")
     return message
 
 
@@ -313,22 +330,27 @@ def show_usage(error: click.UsageError, *, in_shell: bool) -> None:
 def _number_message(error: click.BadParameter) -> str:
     """The message, reworded if it is about a number."""
     kind = None if error.param is None else error.param.type
-    whole = isinstance(kind, (click.IntRange, type(click.INT)))
-    if not whole and not isinstance(kind, (click.FloatRange, type(click.FLOAT))):
+    is_integer = isinstance(kind, (click.IntRange, type(click.INT)))
+    if not is_integer and not isinstance(kind, (click.FloatRange, type(click.FLOAT))):
         return error.message
     match = _NO_NUMBER.fullmatch(error.message) or _OUT_OF_RANGE.fullmatch(error.message)
     if match is None:
         return error.message
+
     # click echoes the converted number: 0.0 for 0.
-    given = match["given"] if match["given"][:1] in "'\"" else f"'{match['given'].removesuffix('.0')}'"
-    return f"{given} is not a {'whole ' * whole}number{_bounds(kind)}"
+    quoted = match["given"] if match["given"][:1] in "'\"" else f"'{match['given'].removesuffix('.0')}'"
+    return f"{quoted} is not a {'whole ' * is_integer}number{_bounds(kind)}"
 
 
 def _bounds(kind: Any) -> str:
-    low, high = getattr(kind, "min", None), getattr(kind, "max", None)
-    low_open, high_open = getattr(kind, "min_open", False), getattr(kind, "max_open", False)
+    """The range of a numeric parameter type in words, such as " from 1 to 64"; empty if it has none."""
+    low = getattr(kind, "min", None)
+    high = getattr(kind, "max", None)
+    low_open = getattr(kind, "min_open", False)
+    high_open = getattr(kind, "max_open", False)
     if low is not None and high is not None and not low_open and not high_open:
         return f" from {_written(low)} to {_written(high)}"
+
     words = []
     if low is not None:
         words.append(f"above {_written(low)}" if low_open else f"of at least {_written(low)}")

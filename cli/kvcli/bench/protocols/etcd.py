@@ -47,6 +47,7 @@ async def open_callers(plan: Plan) -> AsyncIterator[Sequence[EtcdCaller]]:
         if token is None and user is not None and password is not None:
             async with AsyncClient(plan.endpoints, timeout_s=plan.timeout_s, tls=plan.tls) as client:
                 token, _ = await client.get_token(user, password)
+
         callers = []
         for number in range(plan.clients):
             address = plan.etcd_endpoints[number % len(plan.etcd_endpoints)]

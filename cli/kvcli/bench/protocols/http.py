@@ -35,8 +35,8 @@ async def open_callers(plan: Plan, *, batching: bool = False) -> AsyncIterator[S
     """One caller per endpoint, each preferring a different node, to spread the load."""
     async with AsyncExitStack() as stack:
         callers = []
-        for turn in range(len(plan.endpoints)):
-            endpoints = plan.endpoints[turn:] + plan.endpoints[:turn]
+        for first in range(len(plan.endpoints)):
+            endpoints = plan.endpoints[first:] + plan.endpoints[:first]
             credentials = plan.credentials._asdict()
             client = AsyncClient(endpoints, timeout_s=plan.timeout_s, batching=batching, tls=plan.tls, **credentials)
             callers.append(HttpCaller(await stack.enter_async_context(client), plan.level))
