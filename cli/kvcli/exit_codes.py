@@ -112,7 +112,8 @@ def notes(error: BaseException) -> list[str]:
 def _explain(error: KvError | LocalError) -> str:
     if isinstance(error, CannotConnect):
         # kvcli.help.connection_help adds the remedy.
-        return f"cannot connect ({error}). Nothing was sent{', so nothing was applied' * hasattr(error, _WRITE)}."
+        effect = ", so nothing was applied" if hasattr(error, _WRITE) else ""
+        return f"cannot connect ({error}). Nothing was sent{effect}."
     if isinstance(error, ConnectionLost):
         return f"the connection was lost after the write had been sent ({error}). {_unknown(error)}"
     if isinstance(error, LocalError):

@@ -1,5 +1,6 @@
 """The result of a benchmark: the JSON document (docs/reference/benchmarks.md) and its table."""
 
+import math
 from typing import Any, Final
 
 from kvcli.bench.load import Run
@@ -68,13 +69,11 @@ def rows(result: dict[str, Any]) -> list[list[str]]:
         if operation["latency_ms"] != result["latency_ms"]:
             table += _latencies(f"{name} ", operation["latency_ms"])
 
-    table += [
-        [
-            f"errors: {error['code']}",
-            f"{error['count']:,}" + (f", outcome {error['outcome']}" if error["outcome"] else ""),
-        ]
-        for error in result["errors"]
-    ] or [["errors", "none"]]
+    for error in result["errors"]:
+        outcome = f", outcome {error['outcome']}" if error["outcome"] else ""
+        table.append([f"errors: {error['code']}", f"{error['count']:,}{outcome}"])
+    if not result["errors"]:
+        table.append(["errors", "none"])
 
     table += _over_time(**result["rate"])
     limit = " (the bottleneck)" if result["client"]["bottleneck"] else ""
@@ -84,7 +83,7 @@ def rows(result: dict[str, Any]) -> list[list[str]]:
 
 def _over_time(interval_seconds: float, operations_per_second: list[float]) -> list[list[str]]:
     """The row of the rate over time. Neighbouring rates are averaged, so that at most `_RATES_SHOWN_MAX` remain."""
-    rates_per_group = -(-len(operations_per_second) // _RATES_SHOWN_MAX)
+    rates_per_group = math.ceil(len(operations_per_second) / _RATES_SHOWN_MAX)
     if not rates_per_group:
         return []
 
@@ -102,8 +101,7 @@ def bottleneck(result: dict[str, Any]) -> str | None:
         return None
     return (
         f"the load generator used {result['client']['cpu_share']:.0%} of a core and limited the rate. The "
-        "cluster may be "
-        "faster: try --protocol batch, or run a second 'kv bench' at the same time."
+        "cluster may be faster: try --protocol batch, or run a second 'kv bench' at the same time."
     )
 
 

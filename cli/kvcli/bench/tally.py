@@ -1,5 +1,6 @@
 """The counters of a run: latency of every request, errors by code and outcome, and rate over time."""
 
+import math
 import time
 from array import array
 from collections import Counter
@@ -69,7 +70,7 @@ class Tally:
     def rate(self) -> tuple[float, list[float]]:
         """The interval in seconds, and the rate in each completed interval; at most `_POINTS_MAX` points."""
         ticks = self._ticks + [0] * (int(self.seconds / _TICK_S) - len(self._ticks))
-        ticks_per_interval = max(1, -(-len(ticks) // _POINTS_MAX))
+        ticks_per_interval = max(1, math.ceil(len(ticks) / _POINTS_MAX))
         interval_s = ticks_per_interval * _TICK_S
 
         completed_intervals = int(self.seconds / interval_s + 1e-9)

@@ -57,7 +57,9 @@ class Identity:
         if self.user is None:
             available = self.token_file != "-"
         else:
-            available = self in (_remembered or {}) or self.password_file not in (None, "-") or bool(self.password)
+            has_file = self.password_file not in (None, "-")
+            is_cached = _remembered is not None and self in _remembered
+            available = has_file or is_cached or bool(self.password)
         return self.load() if available else Credentials()
 
     def load(self) -> Credentials:

@@ -70,6 +70,6 @@ class Settings:
         plaintext = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
         if self.tls is not None and plaintext:
             raise click.UsageError(
-                f"Certificates are configured, but {plaintext[0]} is not TLS. Use https:// in --endpoints or KV_ENDPOINTS, "
-                "or unset KV_CACERT, KV_CERT and KV_KEY."
+                f"Certificates are configured, but {plaintext[0]} is not TLS. Use https:// in --endpoints or "
+                "KV_ENDPOINTS, or unset KV_CACERT, KV_CERT and KV_KEY."
             )

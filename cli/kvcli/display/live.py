@@ -65,7 +65,8 @@ def _listening_for_quit(stop: asyncio.Event) -> Iterator[None]:
     saved_mode: Any = termios.tcgetattr(descriptor)
 
     def read() -> None:
-        if not (data := os.read(descriptor, 64)) or _QUIT_KEYS & set(data):
+        data = os.read(descriptor, 64)
+        if not data or _QUIT_KEYS & set(data):
             stop.set()
 
     tty.setcbreak(descriptor)

@@ -135,10 +135,14 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
 
     low = [exact[i] for i in even]
     high = [documented[i] for i in even]
-    label = "even n: the documented downtime is too low" + " by this factor" * (len(even) <= _GAPS_NAMED_MAX)
+    shows_factors = len(even) <= _GAPS_NAMED_MAX
+    label = "even n: the documented downtime is too low" + (" by this factor" if shows_factors else "")
     if even:
         axes.vlines([nodes[i] for i in even], low, high, color=_GAP, linewidth=7, zorder=1, label=label)
-    for i in even if len(even) <= _GAPS_NAMED_MAX else []:
+    if not shows_factors:
+        return
+
+    for i in even:
         factor = 10 ** (documented[i] - exact[i])
         text = f"{factor:.{0 if factor >= 9.95 else 1}f}\N{MULTIPLICATION SIGN}"
         axes.annotate(text, (nodes[i], documented[i]), xytext=(0, 7), textcoords="offset points",
@@ -163,8 +167,10 @@ def _scales(axes: "Axes", top: float) -> None:
     label_heights: dict[str, float] = {}
     for label, seconds in _DOWNTIMES_S.items():
         # A label only where the one below leaves room for it.
-        if max(label_heights.values(), default=-height) + height / 20 <= (nine := nines(seconds / YEAR_S)) <= height:
-            label_heights[label] = nine
+        lowest_free = max(label_heights.values(), default=-height) + height / 20
+        position = nines(seconds / YEAR_S)
+        if lowest_free <= position <= height:
+            label_heights[label] = position
 
     downtime.set_yticks(list(label_heights.values()), list(label_heights))
     downtime.set_ylabel("down per year")

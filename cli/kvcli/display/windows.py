@@ -91,7 +91,10 @@ def _rows(history: History, ops: Sequence[Operation], timed: bool) -> list[list[
     rows = []
     for op in ops:
         begins = _seconds(op.t_ns, first.t_ns) if timed else str(op.i)
-        ends = "never" if op.ended == NEVER else _seconds(op.ended_ns, first.t_ns) if timed else str(op.ended)
+        if op.ended == NEVER:
+            ends = "never"
+        else:
+            ends = _seconds(op.ended_ns, first.t_ns) if timed else str(op.ended)
         rows.append(
             [
                 str(op.i),

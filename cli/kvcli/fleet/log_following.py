@@ -80,12 +80,14 @@ async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, 
         with suppress(NoAgent):  # it may be restarting, and the files go on without it
             tasks = (await agent.request("GET", "/v1/tasks"))["tasks"]
             for task_id, directory in sorted(directories(tasks, names).items()):
-                if task_id not in readers:
-                    service = next(task["service"] for task in tasks if task["id"] == task_id)
-                    for instance in (await agent.service(service))[:1]:
-                        printer.hide_check(service, instance.check.http)
-                    readers[task_id] = service, LogReader(directory, from_start=not is_first_scan)
-                    printer.print(service, task_id, readers[task_id][1].last(lines) if is_first_scan else [], 0)
+                if task_id in readers:
+                    continue
+                service = next(task["service"] for task in tasks if task["id"] == task_id)
+                if instances := await agent.service(service):
+                    printer.hide_check(service, instances[0].check.http)
+                reader = LogReader(directory, from_start=not is_first_scan)
+                readers[task_id] = service, reader
+                printer.print(service, task_id, reader.last(lines) if is_first_scan else [], at_ms=0)
         is_first_scan = False
 
         for _ in range(_POLLS_BETWEEN_SCANS):

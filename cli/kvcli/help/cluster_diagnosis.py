@@ -111,15 +111,18 @@ def describe(views: "list[ClusterView]", *, level_one_failed: bool = False) -> l
         f"{', '.join(unreachable)}"
     )
 
-    if len(voters) - len(down_voters) < needed:
+    missing = needed - (len(voters) - len(down_voters))
+    if missing > 0:
         if refused := [member for member in view.members if member.name in down_voters and member.refusal]:
             return [
                 f"no leader: {view.node} has no connection to {refused[0].name}: {refused[0].refusal}",
                 "starting it again will not help; kv doctor, with the endpoints of all members, says what does",
             ]
-        missing = needed - (len(voters) - len(down_voters))
-        these = "it" if len(down_voters) == 1 else f"{missing} of them" if missing < len(down_voters) else "them"
-        remedy = f"start {these} again: {needed} of {len(voters)} voters must be running"
+
+        to_start = f"{missing} of them" if missing < len(down_voters) else "them"
+        if len(down_voters) == 1:
+            to_start = "it"
+        remedy = f"start {to_start} again: {needed} of {len(voters)} voters must be running"
         if view.commit_index <= 1:  # it has never had a leader
             remedy = f"start {', '.join(down_voters)}: the first election of a new cluster waits for all of its members"
         elif not level_one_failed:
@@ -127,11 +130,8 @@ def describe(views: "list[ClusterView]", *, level_one_failed: bool = False) -> l
         return [f"no leader: {down_text} (as {_observers(views)} {'sees' if len(views) == 1 else 'see'} it)", remedy]
 
     if view.leader is None or view.leader in unreachable:
-        return [
-            "no leader"
-            + (f": {down_text}" if unreachable else "")
-            + "; an election is in progress: try again in a moment"
-        ]
+        problem = f"no leader: {down_text}" if unreachable else "no leader"
+        return [f"{problem}; an election is in progress: try again in a moment"]
     return [f"{view.leader} is the leader; {down_text}"] if unreachable else []
 
 

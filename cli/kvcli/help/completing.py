@@ -6,6 +6,7 @@ nothing on errors.
 
 import os
 from collections.abc import Callable, Coroutine, Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -47,7 +48,7 @@ def _items(words: Iterable[str], incomplete: str) -> "list[CompletionItem]":
     from click.shell_completion import CompletionItem
 
     fitting = (word for word in words if word.startswith(incomplete))
-    return [CompletionItem(word) for word, _ in zip(fitting, range(limits.COMPLETE_WORDS_MAX), strict=False)]
+    return [CompletionItem(word) for word in islice(fitting, limits.COMPLETE_WORDS_MAX)]
 
 
 async def _keys(client: "AsyncClient", incomplete: str) -> list[str]:

@@ -77,9 +77,8 @@ def _local_cluster_advice(endpoints: Sequence[str]) -> list[str]:
         if names := [name for name in addressed if states[name] == state]:
             subcommand = remedy if remedy == "up" else f"{remedy} {' '.join(names)}"
             verb = "is" if len(names) == 1 else "are"
-            lines.append(
-                f"{', '.join(names)} of the cluster in {directory} {verb} {description}: kv cluster {subcommand} {dir_flag}"
-            )
+            problem = f"{', '.join(names)} of the cluster in {directory} {verb} {description}"
+            lines.append(f"{problem}: kv cluster {subcommand} {dir_flag}")
     return lines or [f"The cluster in {directory} is running; is it still starting? kv cluster status {dir_flag}"]
 
 
@@ -133,10 +132,14 @@ def _cluster_of(endpoint: str) -> "Cluster | None":
     if url.hostname not in _LOOPBACK or url.port is None:
         return None
 
-    file = reserving_cluster_file(url.port)
-    configured_dir = os.environ.get(CLUSTER_DIR)
-    for directory in (None if file is None else file.parent, Path(configured_dir) if configured_dir else None):
-        cluster = None if directory is None else _cluster_in(directory)
+    directories = []
+    if (file := reserving_cluster_file(url.port)) is not None:
+        directories.append(file.parent)
+    if configured_dir := os.environ.get(CLUSTER_DIR):
+        directories.append(Path(configured_dir))
+
+    for directory in directories:
+        cluster = _cluster_in(directory)
         if cluster is not None and any(node.http_port == url.port for node in cluster.topology.nodes):
             return cluster
     return None

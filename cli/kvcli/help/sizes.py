@@ -20,7 +20,8 @@ def even_size(voters: int) -> str | None:
     failures = voters // 2 - 1
     return (
         f"{voters} voters survive {failures or 'no'} failure{'s' * (failures != 1)}, like {voters - 1}, and lack a "
-        f"majority more often ({downtime} a year, not {odd_downtime}, if each is down {_DOWN:.0%} of the time): use an odd number"
+        f"majority more often ({downtime} a year, not {odd_downtime}, if each is down {_DOWN:.0%} of the time): "
+        "use an odd number"
     )
 
 

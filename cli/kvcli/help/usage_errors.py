@@ -173,7 +173,9 @@ def unknown_command_message(name: str, known: Collection[str]) -> str:
     multi-line value for a command.
     """
     suggestion = suggest_command(name, known)
-    return f"No such command{f' {name!r}' if suggestion or _NAME.fullmatch(name) else ''}.{suggestion}"
+    if suggestion or _NAME.fullmatch(name):
+        return f"No such command {name!r}.{suggestion}"
+    return "No such command."
 
 
 # Arguments may be secrets, and messages end up in logs. A word is therefore echoed only where a name was expected, and
@@ -197,7 +199,7 @@ def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.Us
 
     if isinstance(error, click.BadParameter):
         if ctx is not None and _was_taken_for_output_mode(error, arguments):
-            return click.UsageError(_unknown_option_message("-o", ctx, near=False), ctx)
+            return click.UsageError(_unknown_option_message("-o", ctx, suggest=False), ctx)
         message = _number_message(error) + _alternative_hint(error, arguments)
         chars_max = _PATH_CHARS_MAX if isinstance(getattr(error.param, "type", None), click.Path) else _ECHOED_CHARS_MAX
     else:
@@ -233,27 +235,27 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     message = f"{count} too many: {ctx.command_path} takes {expected.rstrip('.') or 'options only'}."
     if "--new-password-file" in _options(ctx):
         return f"{message} Type the password at the prompt, or use --new-password-file FILE"
-    return message + " Quote a value that contains spaces." * takes_value(ctx)
+    if takes_value(ctx):
+        return f"{message} Quote a value that contains spaces."
+    return message
 
 
-def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True) -> str:
+def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = True) -> str:
     """The message for an unknown option, with a suggestion or a hint on `--`."""
-    suggestion = suggest_option(name, _options(ctx)) if near else ""
+    suggestion = suggest_option(name, _options(ctx)) if suggest else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
 
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
-    may_be_secret = not near or takes_value(ctx) or "--new-password-file" in _options(ctx)
+    may_be_secret = not suggest or takes_value(ctx) or "--new-password-file" in _options(ctx)
     may_echo = known_elsewhere or (not may_be_secret and (suggestion or _OPTION.fullmatch(name)))
     message = f"No such option {name!r}.{suggestion}" if may_echo else f"Unknown option.{suggestion}"
 
     path = ctx.command_path
     arguments = " ".join(_arguments(ctx))
     if trailing := getattr(ctx.command, "trailing", ""):
-        return (
-            message
-            if suggestion
-            else f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
-        )
+        if suggestion:
+            return message
+        return f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
     if takes_value(ctx) and not known_elsewhere:
         piped = f"; or read it from standard input: {path} KEY - < FILE" if _accepts_stdin(ctx) else ""
         return f"{message} A value that begins with a dash needs -- before it: {path} -- {arguments}{piped}"
@@ -339,7 +341,8 @@ def _number_message(error: click.BadParameter) -> str:
 
     # click echoes the converted number: 0.0 for 0.
     quoted = match["given"] if match["given"][:1] in "'\"" else f"'{match['given'].removesuffix('.0')}'"
-    return f"{quoted} is not a {'whole ' * is_integer}number{_bounds(kind)}"
+    expected = "whole number" if is_integer else "number"
+    return f"{quoted} is not a {expected}{_bounds(kind)}"
 
 
 def _bounds(kind: Any) -> str:
@@ -356,7 +359,7 @@ def _bounds(kind: Any) -> str:
         words.append(f"above {_written(low)}" if low_open else f"of at least {_written(low)}")
     if high is not None:
         words.append(f"below {_written(high)}" if high_open else f"of at most {_written(high)}")
-    return "".join(f" {word}" for word in (" and ".join(words),) if word)
+    return f" {' and '.join(words)}" if words else ""
 
 
 def _written(bound: float) -> str:
