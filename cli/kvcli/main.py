@@ -48,10 +48,12 @@ class Root(Group):
         for title, rows in groups.items():
             if brief := [name for name, entry in COMMANDS.items() if entry.brief and entry.group == title]:
                 rows.append(("...", f"Also: {', '.join(brief)}."))
+
+        # The titles stand in a column on the left. If that is too wide, they become headings.
         lines = [
-            f"  {'' if at else title:9}  {name:10}  {text}"
+            f"  {'' if index else title:9}  {name:10}  {text}"
             for title, rows in groups.items()
-            for at, (name, text) in enumerate(rows)
+            for index, (name, text) in enumerate(rows)
         ]
         if max(map(len, lines)) <= formatter.width + 2:
             formatter.write_paragraph()
@@ -62,8 +64,8 @@ class Root(Group):
                 formatter.write_dl(rows)
 
 
-def _version(ctx: click.Context, _param: click.Parameter, given: bool) -> None:
-    if given and not ctx.resilient_parsing:
+def _version(ctx: click.Context, _param: click.Parameter, is_requested: bool) -> None:
+    if is_requested and not ctx.resilient_parsing:
         output.write_line(f"kv {__version__}")
         ctx.exit()
 
@@ -78,12 +80,13 @@ def cli() -> None:
 
 
 def run(arguments: Sequence[str], **context: Any) -> int:
-    """Runs one command; the exit code. `context` goes to its click.Context."""
+    """Run one command, and return its exit code. `context` goes to its click.Context."""
     try:
         code = _run(arguments, context)
     except BrokenPipeError:
         output.abandon_stdout()
         return Exit.READER_GONE
+
     try:
         output.flush()
     except OSError as error:
@@ -134,6 +137,7 @@ def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
         from click.shell_completion import shell_complete
 
         return shell_complete(cli, {}, "kv", _COMPLETE, instruction)
+
     with cli.make_context("kv", arguments, **extra) as context:
         try:
             return cli.invoke(context)

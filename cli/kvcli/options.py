@@ -48,7 +48,8 @@ def global_options(command: F) -> F:
 
 def settings() -> Settings:
     """The options of the command that runs now. Raises click.UsageError for a variable that cannot be used."""
-    tls, meta = _tls(), click.get_current_context().meta
+    tls = _tls()
+    meta = click.get_current_context().meta
     flags = {name: meta[_META + name] for name in ("user", "token_file", "password_file") if meta.get(_META + name)}
     return Settings(
         _resolve("endpoints", _endpoints, f"http{'' if tls is None else 's'}://{DEFAULT_ENDPOINT}"),
@@ -67,7 +68,7 @@ def output_mode() -> Mode:
 
 def given_endpoints() -> tuple[str, ...]:
     """The endpoints that a flag or the environment names; none if it would be the default."""
-    return settings().endpoints if _named("endpoints") else ()
+    return settings().endpoints if _is_set("endpoints") else ()
 
 
 def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *, anonymous: bool = False) -> T:
@@ -76,22 +77,22 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
     """
     import asyncio
 
-    chosen = settings()
-    credentials = Credentials() if anonymous else chosen.credentials
+    options = settings()
+    credentials = Credentials() if anonymous else options.credentials
 
-    async def go(client: "AsyncClient") -> T:
+    async def run_and_diagnose(client: "AsyncClient") -> T:
         try:
             return await action(client)
         except (KvError, LocalError) as error:
-            await diagnose(error, chosen, credentials)
+            await diagnose(error, options, credentials)
             raise
 
-    async def alone() -> T:
-        async with chosen.client(credentials=credentials) as client:
-            return await go(client)
+    async def run_with_own_client() -> T:
+        async with options.client(credentials=credentials) as client:
+            return await run_and_diagnose(client)
 
-    kept = current_pool()
-    return asyncio.run(alone()) if kept is None else kept.run(chosen, credentials, go)
+    pool = current_pool()
+    return asyncio.run(run_with_own_client()) if pool is None else pool.run(options, credentials, run_and_diagnose)
 
 
 def common_flags(ctx: click.Context) -> list[str]:
@@ -119,10 +120,12 @@ def key_text(key: bytes) -> str:
 
 
 def _stored(name: str, parse: Callable[[str], Any]) -> dict[str, Any]:
-    def store(context: click.Context, parameter: click.Parameter, given: str | None) -> None:
-        if given is not None:
+    """Arguments for `click.option` that store the parsed value in the context, instead of passing it to the command."""
+
+    def store(context: click.Context, parameter: click.Parameter, text: str | None) -> None:
+        if text is not None:
             try:
-                context.meta[_META + name] = parse(given)
+                context.meta[_META + name] = parse(text)
             except ValueError as error:
                 raise click.BadParameter(str(error), context, parameter) from error
 
@@ -130,9 +133,11 @@ def _stored(name: str, parse: Callable[[str], Any]) -> dict[str, Any]:
 
 
 def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
+    """The value of the global option `name`, from its flag, the environment or the profile, or else `default`."""
     meta = click.get_current_context().meta
     if _META + name in meta:
         return meta[_META + name]
+
     source, text = profile.lookup(name)
     try:
         return parse(text) if text else parse(default) if isinstance(default, str) else default
@@ -140,7 +145,7 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
         raise click.UsageError(f"{source}: {error}") from error
 
 
-def _named(name: str) -> bool:
+def _is_set(name: str) -> bool:
     return _META + name in click.get_current_context().meta or profile.lookup(name)[1] is not None
 
 
@@ -148,6 +153,7 @@ def _tls() -> "Tls | None":
     cacert, cert, key = (_resolve(name, _path, None) for name in ("cacert", "cert", "key"))
     if cacert is None and cert is None and key is None:
         return None
+
     from kvstore.client import Tls
 
     try:

@@ -30,13 +30,13 @@ _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 _CONTROLS_OF_JSON: Final = re.compile(r"[\x7f-\x9f]")
 
 # Whether several results share one output and need a newline between them.
-_apart = False
+_separates_values = False
 # An output that has failed, and its error. It stays failed for later commands of a shell.
 _broken: tuple[IO[str], OSError] | None = None
 # A write error that has not been reported yet.
 _unreported: OSError | None = None
 # Whether an output error must leave the exit code unchanged.
-_expendable = False
+_defers_errors = False
 
 
 class Mode(StrEnum):
@@ -50,13 +50,13 @@ class Mode(StrEnum):
 
 def write_bytes(data: bytes) -> None:
     """Exactly these bytes to standard output. Raises OSError that names it."""
-    _put_out(lambda: _write_all(data))
+    _write_unless_broken(lambda: _write_all(data))
 
 
 def write_line(text: str) -> None:
     """A line of text to standard output, as UTF-8 whatever the locale says."""
-    shown = visible(text) if sys.stdout.isatty() else text
-    write_bytes(shown.encode("utf-8", "surrogateescape") + b"\n")
+    escaped = visible(text) if sys.stdout.isatty() else text
+    write_bytes(escaped.encode("utf-8", "surrogateescape") + b"\n")
 
 
 def write_value(value: bytes, mode: Mode) -> None:
@@ -66,19 +66,20 @@ def write_value(value: bytes, mode: Mode) -> None:
     if mode is not Mode.RAW and sys.stdout.isatty():
         value = visible(value.decode("utf-8", "backslashreplace")).encode()
     write_bytes(value)
-    if mode is not Mode.RAW and (_apart or sys.stdout.isatty()) and not value.endswith(b"\n"):
+    if mode is not Mode.RAW and (_separates_values or sys.stdout.isatty()) and not value.endswith(b"\n"):
         write_bytes(b"\n")
 
 
 @contextlib.contextmanager
 def separate_values() -> Iterator[None]:
     """Separate values with newlines, except in raw mode."""
-    global _apart
-    before, _apart = _apart, True
+    global _separates_values
+    before = _separates_values
+    _separates_values = True
     try:
         yield
     finally:
-        _apart = before
+        _separates_values = before
 
 
 def write_json(document: Any) -> None:
@@ -118,15 +119,16 @@ def deferring_output_errors() -> Iterator[None]:
     """For commands that change something: the exit code must say whether the change happened, so an output error is
     only reported at the end.
     """
-    global _expendable
-    before, _expendable = _expendable, True
+    global _defers_errors
+    before = _defers_errors
+    _defers_errors = True
     try:
         yield
         flush()
         if _broken is not None and _broken[0] is sys.stdout:
             message(f"{_broken[1].filename}: {_broken[1].strerror}. The operation succeeded, but its output is lost.")
     finally:
-        _expendable = before
+        _defers_errors = before
 
 
 def write_acknowledgement(result: "WriteResult", mode: Mode) -> None:
@@ -135,8 +137,8 @@ def write_acknowledgement(result: "WriteResult", mode: Mode) -> None:
         write_json(result.to_json())
     elif mode is Mode.TABLE:
         columns = ["key", "revision", "version", "level", "required", "acked", "outcome", "receipt"]
-        shape = {**result.to_json(), "key": printable(result.key)}
-        cells = ["-" if shape[column] is None else str(shape[column]) for column in columns]
+        fields = {**result.to_json(), "key": printable(result.key)}
+        cells = ["-" if fields[column] is None else str(fields[column]) for column in columns]
         write_rows(columns, [cells], mode)
     elif result.outcome == "pending":
         write_line(str(result.receipt) if mode is Mode.RAW else f"pending, receipt {result.receipt}")
@@ -147,6 +149,7 @@ def write_acknowledgement(result: "WriteResult", mode: Mode) -> None:
             f"revision {result.revision}, level {result.level}, acknowledged by {result.acked} "
             f"({result.required} needed)"
         )
+
     if result.outcome == "pending":
         message(f"the write is on one node's disk. To see its outcome: kv receipt {result.receipt} --wait")
 
@@ -168,16 +171,19 @@ def write_explained(columns: Sequence[str], rows: Sequence[Sequence[str]], mode:
     if mode is Mode.TABLE or not sys.stdout.isatty():
         write_rows(columns, rows, mode)
         return
+
     room = shutil.get_terminal_size().columns - max(len(name) for name, _ in rows) - 2
     wrapped = [(name, textwrap.wrap(sentence, max(room, 20))) for name, sentence in rows]
-    write_rows(columns, [("" if at else name, line) for name, lines in wrapped for at, line in enumerate(lines)], mode)
+    write_rows(
+        columns, [("" if index else name, line) for name, lines in wrapped for index, line in enumerate(lines)], mode
+    )
 
 
 def aligned(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Rows of text as lines with aligned columns."""
-    every = [columns, *rows]
-    widths = [max(len(row[i]) for row in every) for i in range(len(columns))]
-    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in every]
+    all_rows = [columns, *rows]
+    widths = [max(len(row[i]) for row in all_rows) for i in range(len(columns))]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in all_rows]
 
 
 def message(text: str) -> None:
@@ -206,7 +212,7 @@ def write_stderr(text: str) -> None:
     """
     text = without_passwords(text)
     with contextlib.suppress(ValueError):
-        _push()
+        _flush_quietly()
     try:
         print(visible(text) if sys.stderr.isatty() else text, file=sys.stderr, flush=True)
     except ValueError:
@@ -218,10 +224,10 @@ def write_stderr(text: str) -> None:
 def printable(data: bytes, width: int | None = None) -> str:
     """Bytes as one printable line, with escapes, cut to `width` characters."""
     if width is not None:
-        data = data[: 4 * width + 4]
+        data = data[: 4 * width + 4]  # a character has at most four bytes
     text = data.decode("utf-8", "backslashreplace")
-    shown = "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
-    return shown if width is None or len(shown) <= width else shown[: width - 1] + "…"
+    escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    return escaped if width is None or len(escaped) <= width else escaped[: width - 1] + "…"
 
 
 def visible(text: str) -> str:
@@ -239,8 +245,9 @@ def flush() -> None:
     write errors.
     """
     global _unreported
-    _push()
-    error, _unreported = _unreported, None
+    _flush_quietly()
+    error = _unreported
+    _unreported = None
     if error is not None:
         raise error
 
@@ -250,16 +257,18 @@ def abandon_stdout() -> None:
     _abandon(sys.stdout)
 
 
-def _push() -> None:
+def _flush_quietly() -> None:
+    """Flush standard output. An error is kept for `flush` to raise."""
     global _unreported
     if _broken is None or _broken[0] is not sys.stdout:
         try:
-            _put_out(sys.stdout.flush)
+            _write_unless_broken(sys.stdout.flush)
         except OSError as error:
             _unreported = error
 
 
-def _put_out(write: Callable[[], object]) -> None:
+def _write_unless_broken(write: Callable[[], object]) -> None:
+    """Call `write`, unless standard output has failed. Raises that failure, unless errors are being deferred."""
     global _broken
     if _broken is None or _broken[0] is not sys.stdout:
         try:
@@ -268,7 +277,7 @@ def _put_out(write: Callable[[], object]) -> None:
         except OSError as error:
             _broken = sys.stdout, OSError(error.errno, error.strerror, "standard output")
             abandon_stdout()
-    if not _expendable:
+    if not _defers_errors:
         raise _broken[1]
 
 
@@ -279,6 +288,7 @@ def _write_all(data: bytes) -> None:
 
 
 def _abandon(stream: IO[str]) -> None:
+    """Send all further output of `stream` to /dev/null."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)

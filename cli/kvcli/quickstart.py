@@ -164,9 +164,12 @@ async def _audit(cluster: Cluster, ledger: Ledger, prefixes: list[bytes]) -> lis
     nodes = {node.name: node.http for node in cluster.topology.nodes}
     findings = (await audit_by_range(ledger, nodes, prefixes)).findings
 
-    lost = sum(each.kind in ("lost", "stale", "unreadable") for each in findings)
+    lost = sum(finding.kind in ("lost", "stale", "unreadable") for finding in findings)
     _show([f"Read every file back from every node: {lost} lost, {len(findings) - lost} altered."])
-    return [f"{each.kind}: {each.key!r}, {each.where}: {each.detail}" for each in findings[:_FINDINGS_SHOWN_MAX]]
+    return [
+        f"{finding.kind}: {finding.key!r}, {finding.where}: {finding.detail}"
+        for finding in findings[:_FINDINGS_SHOWN_MAX]
+    ]
 
 
 # -- the trials
@@ -205,7 +208,10 @@ class _TrialCluster(RealCluster):
 
 def trial_lines(observations: Sequence[Observation]) -> Iterator[str]:
     """The table of predictions and outcomes. `observations` is indexed by the number of nodes that were down."""
-    rows = [[f"{down} of {NODES}", *(_cell(each, level) for level in LEVELS)] for down, each in enumerate(observations)]
+    rows = [
+        [f"{down} of {NODES}", *(_cell(observation, level) for level in LEVELS)]
+        for down, observation in enumerate(observations)
+    ]
     yield from output.aligned(["down", *map(str.upper, LEVELS)], rows)
 
     # After its nodes return, a trial reads each write back and checks its receipt.
@@ -242,10 +248,11 @@ def odds_lines(observations: Sequence[Observation]) -> Iterator[str]:
 
 def mismatches(observations: Sequence[Observation]) -> Iterator[str]:
     """Everything in which the trials contradict a prediction, a guarantee or a formula."""
-    for each in observations:
-        yield from each.wrong
-        for level in filter(each.mismatch, LEVELS):
-            yield f"not as predicted: {level.upper()} was {each.outcomes[level]} with {len(each.trial.failed)} down"
+    for observation in observations:
+        yield from observation.wrong
+        for level in filter(observation.mismatch, LEVELS):
+            down = len(observation.trial.failed)
+            yield f"not as predicted: {level.upper()} was {observation.outcomes[level]} with {down} down"
 
     predicted = formulas(Layout(NODES), _DOWN_PROBABILITY)
     expected = [*((level, predicted[level]) for level in LEVELS), ("quorum", predicted["documented"])]
@@ -259,12 +266,12 @@ def mismatches(observations: Sequence[Observation]) -> Iterator[str]:
 
 def _next_steps(cluster: Cluster) -> str:
     activate = _path_from_here(Path(sys.executable).with_name("activate"))
-    where = _path_from_here(cluster.topology.directory)
+    directory = _path_from_here(cluster.topology.directory)
     return f"""The nodes keep running. Open {cluster.endpoints[0]}/ui, or try:
-  . {activate} && eval "$(kv cluster env --dir {where})"
+  . {activate} && eval "$(kv cluster env --dir {directory})"
   kv get {_PREFIX}/1/colorsys.py | head -n 4
   kv cluster kill leader && kv put greeting "still here" && kv cluster up
-Stop them, and delete their data: kv cluster down --purge --dir {where}"""
+Stop them, and delete their data: kv cluster down --purge --dir {directory}"""
 
 
 def _path_from_here(path: Path) -> str:

@@ -86,24 +86,25 @@ def _walk(path: str, command: click.Command, ctx: click.Context) -> Iterator[tup
     yield path, command, ctx
     if isinstance(command, Group):
         for name in command.list_commands(ctx):
-            inner = command.get_command(ctx, name)
-            if inner is not None:
-                below = click.Context(inner, info_name=name, parent=ctx)
-                yield from _walk(f"{path} {name}".strip(), inner, below)
+            subcommand = command.get_command(ctx, name)
+            if subcommand is not None:
+                subcontext = click.Context(subcommand, info_name=name, parent=ctx)
+                yield from _walk(f"{path} {name}".strip(), subcommand, subcontext)
 
 
 def page() -> str:
     """The whole page."""
     root = next(walk())[2]
     parts = [_HEAD, *_common(root), *_exits(), _COMPLETION, *_shapes(), "## Commands\n"]
-    grouped = ""
+
+    current_group = ""
     described_at: dict[_Option, str] = {}
     for path, command, ctx in walk():
         if not path:
             continue
-        if path in COMMANDS and COMMANDS[path].group != grouped:
-            grouped = COMMANDS[path].group
-            parts.append(f"### {grouped}\n")
+        if path in COMMANDS and COMMANDS[path].group != current_group:
+            current_group = COMMANDS[path].group
+            parts.append(f"### {current_group}\n")
         parts += _command(path, command, ctx, described_at)
     return "\n".join(parts).rstrip("\n") + "\n"
 
@@ -116,7 +117,7 @@ def _common(root: click.Context) -> Iterator[str]:
         "then the default.\n"
     )
     yield "| option | meaning |\n|---|---|"
-    yield "\n".join(f"| {_code(written)} | {_cell(text)} |" for written, text in common_options(root)) + "\n"
+    yield "\n".join(f"| {_code(usage)} | {_cell(text)} |" for usage, text in common_options(root)) + "\n"
 
 
 def _exits() -> Iterator[str]:
@@ -132,6 +133,7 @@ def _exits() -> Iterator[str]:
 def _shapes() -> Iterator[str]:
     documents = {path: _code(shape) for path, shape in (SHAPES | ELSEWHERE).items()}
     documents |= {path: f"none: {why}" for path, why in WITHOUT.items()}
+
     commands: dict[str, list[str]] = {}
     for path, document in documents.items():
         commands.setdefault(document, []).append(f"`kv {path}`")
@@ -141,12 +143,14 @@ def _shapes() -> Iterator[str]:
 def _command(path: str, command: click.Command, ctx: click.Context, described_at: dict[_Option, str]) -> Iterator[str]:
     level = "####" if " " not in path else "#####"
     yield f"{level} kv {path}\n"
+
     formatter = ctx.make_formatter()
     command.format_usage(ctx, formatter)
     usage = " ".join(formatter.getvalue().split()).removeprefix("Usage: ")
     examples = [f"{each.command}{f'  # {each.comment}' if each.comment else ''}" for each in EXAMPLES.get(path, ())]
     yield "\n".join(["```sh", f"# {usage}", *examples, "```\n"])
     yield _text(command.help or "")
+
     options = [row for row in own_options(command, ctx) if not row[0].startswith("-h")]
     if path == "serve":
         yield "Its flags are the settings of [configuration.md](configuration.md).\n"
@@ -169,11 +173,11 @@ def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, 
         if other != path and sum(len(text.split()) for _, text in shared) > _REPEATED_WORDS_MAX
     }
 
-    for written, text in options:
-        if described_at[written, text] not in linked:
-            yield f"| {_code(written)} | {_cell(text)} |"
+    for usage, text in options:
+        if described_at[usage, text] not in linked:
+            yield f"| {_code(usage)} | {_cell(text)} |"
     for other, shared in linked.items():
-        names = ", ".join(_code(re.findall(r"--[\w-]+", written)[0]) for written, _ in shared)
+        names = ", ".join(_code(re.findall(r"--[\w-]+", usage)[0]) for usage, _ in shared)
         yield f"| {names} | As for [kv {other}](#kv-{other.replace(' ', '-')}). |"
 
 

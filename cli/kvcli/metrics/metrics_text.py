@@ -35,16 +35,16 @@ class Samples:
     def total(self, name: str, **labels: str) -> float | None:
         """The sum of the samples with these labels, whatever others they have; None if there is none."""
         wanted = set(labels.items())
-        found = [value for having, value in self._values.get(name, {}).items() if wanted <= having]
-        return sum(found) if found else None
+        values = [value for sample_labels, value in self._values.get(name, {}).items() if wanted <= sample_labels]
+        return sum(values) if values else None
 
     def buckets(self, name: str, **labels: str) -> "Buckets":
         """A histogram, added up over all labels but these."""
         wanted = set(labels.items())
         counts: dict[float, float] = {}
-        for having, value in self._values.get(f"{name}_bucket", {}).items():
-            if wanted <= having:
-                edge = float(dict(having)["le"])
+        for sample_labels, value in self._values.get(f"{name}_bucket", {}).items():
+            if wanted <= sample_labels:
+                edge = float(dict(sample_labels)["le"])
                 counts[edge] = counts.get(edge, 0.0) + value
         return Buckets(tuple(sorted(counts.items())))
 
@@ -61,27 +61,32 @@ class Buckets(NamedTuple):
 
     def since(self, before: "Buckets") -> "Buckets":
         """The observations since `before`, or all of them if the process has restarted."""
-        known = dict(before.counts)
-        counts = tuple((edge, count - known.get(edge, 0.0)) for edge, count in self.counts)
+        earlier = dict(before.counts)
+        counts = tuple((edge, count - earlier.get(edge, 0.0)) for edge, count in self.counts)
         return Buckets(counts) if all(count >= 0 for _, count in counts) else self
 
     def plus(self, other: "Buckets") -> "Buckets":
         """The sum of both histograms."""
         edges = sorted({edge for edge, _ in (*self.counts, *other.counts)})
-        mine, theirs = dict(self.counts), dict(other.counts)
+        mine = dict(self.counts)
+        theirs = dict(other.counts)
         return Buckets(tuple((edge, mine.get(edge, 0.0) + theirs.get(edge, 0.0)) for edge in edges))
 
     def quantile(self, share: float) -> float | None:
         """The quantile in seconds, interpolated linearly within a bucket and capped at the highest bound."""
-        wanted, below, edge_below = share * self.total, 0.0, 0.0
+        rank = share * self.total
+        count_below = 0.0
+        edge_below = 0.0
         if not self.total:
             return None
+
         for edge, count in self.counts:
-            if count >= wanted and count > below:
+            if count >= rank and count > count_below:
                 if math.isinf(edge):
                     return edge_below
-                return edge_below + (edge - edge_below) * (wanted - below) / (count - below)
-            below, edge_below = count, edge
+                return edge_below + (edge - edge_below) * (rank - count_below) / (count - count_below)
+            count_below = count
+            edge_below = edge
         return edge_below
 
 

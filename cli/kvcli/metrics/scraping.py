@@ -38,7 +38,7 @@ class Scraper:
     """Keeps a client for each node from one round to the next."""
 
     def __init__(self, chosen: "Settings", credentials: Credentials) -> None:
-        self._chosen = chosen
+        self._settings = chosen
         self._credentials = credentials
         self.timeout_s = min(chosen.timeout_s, _SCRAPE_S_MAX)
         self._clients: dict[str, AsyncClient] = {}
@@ -51,28 +51,39 @@ class Scraper:
 
     async def round(self) -> list[Scrape]:
         """Scrape every node that can be discovered; the given endpoints come first."""
-        scrapes = list(await asyncio.gather(*map(self._scrape, self._chosen.endpoints)))
-        names = {each.name for each in scrapes}
-        others: dict[str, str] = {}
-        for view in [each.view for each in scrapes if not isinstance(each.view, Exception)]:
-            others |= {member.http: member.name for member in view.members if member.http and member.reachable}
-        more = [http for http, name in others.items() if name not in names and http not in self._chosen.endpoints]
-        discovered = await asyncio.gather(*map(self._scrape, more))
-        return [*scrapes, *(replace(each, given=False) for each in discovered)]
+        scrapes = list(await asyncio.gather(*map(self._scrape, self._settings.endpoints)))
+
+        scraped_names = {scrape.name for scrape in scrapes}
+        names_by_endpoint: dict[str, str] = {}
+        for view in [scrape.view for scrape in scrapes if not isinstance(scrape.view, Exception)]:
+            names_by_endpoint |= {
+                member.http: member.name for member in view.members if member.http and member.reachable
+            }
+        new_endpoints = [
+            endpoint
+            for endpoint, name in names_by_endpoint.items()
+            if name not in scraped_names and endpoint not in self._settings.endpoints
+        ]
+
+        discovered = await asyncio.gather(*map(self._scrape, new_endpoints))
+        return [*scrapes, *(replace(scrape, given=False) for scrape in discovered)]
 
     async def _scrape(self, endpoint: str) -> Scrape:
         client = self._clients.get(endpoint)
         if client is None:
-            client = self._clients[endpoint] = self._chosen.client(
+            client = self._settings.client(
                 (endpoint,), timeout_s=self.timeout_s, credentials=self._credentials, sessions=False
             )
+            self._clients[endpoint] = client
+
         try:
             view = await client.cluster()
         except (KvError, LocalError) as error:
             return Scrape(endpoint, None, error, error)
         try:
             text = await client.metrics()
-            at, samples = time.monotonic(), read(text)
+            at = time.monotonic()
+            samples = read(text)
         except (KvError, LocalError, ValueError) as error:
             return Scrape(endpoint, view.node, view, error)
 

@@ -12,8 +12,9 @@ _NEGATIVE: Final = re.compile(r"-\.?[0-9]")
 def as_arguments(words: list[str], parameters: Sequence[click.Parameter]) -> list[str]:
     """`words`, with all arguments moved behind `--` if one begins like a negative number. No option does."""
     with_value = {
-        name for each in parameters if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+        name for param in parameters if isinstance(param, click.Option) and not param.is_flag for name in param.opts
     }
+
     options: list[str] = []
     arguments: list[str] = []
     remaining = iter(words)
@@ -29,4 +30,5 @@ def as_arguments(words: list[str], parameters: Sequence[click.Parameter]) -> lis
             options.append(word)
         else:
             arguments.append(word)
+
     return [*options, "--", *arguments] if any(map(_NEGATIVE.match, arguments)) else words

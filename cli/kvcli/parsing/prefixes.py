@@ -23,19 +23,21 @@ class PrefixOption(click.Option):
 
 def normalized(words: list[str], parameters: Sequence[click.Parameter]) -> list[str]:
     """`words`, with the prefix spelled as the command with these `parameters` declares it."""
-    options = {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
+    options = {name: param for param in parameters if isinstance(param, click.Option) for name in param.opts}
     if _NAME not in options:
         return words
+
     result: list[str] = []
     arguments: list[str] = []  # they follow `--`, so that one with a leading dash is not taken for an option
-    for at, word in enumerate(words):
+    for index, word in enumerate(words):
         if word == "--":
-            return result + words[at:] + arguments
+            return result + words[index:] + arguments
         if options[_NAME].is_flag and word.startswith(f"{_NAME}="):
             result.append(_NAME)
             arguments.append(word.removeprefix(f"{_NAME}="))
         elif isinstance(options[_NAME], PrefixOption) and word == _NAME:
-            following = words[at + 1].partition("=")[0] if at + 1 < len(words) else "--"
+            # It is a switch if no value follows: only the end, `--`, or another option.
+            following = words[index + 1].partition("=")[0] if index + 1 < len(words) else "--"
             result += [word, _SWITCH] if following == "--" or following in options else [word]
         else:
             result.append(word)

@@ -43,7 +43,7 @@ def first_sentence(text: str) -> str:
 
 def notes_of(setting: Setting) -> str:
     """The setting's variable and default."""
-    default = "" if setting.default in ("", (), False) or setting.secret else f"; default: {_shown(setting)}"
+    default = "" if setting.default in ("", (), False) or setting.secret else f"; default: {_default_text(setting)}"
     return f"[env: {setting.env}{default}]"
 
 
@@ -69,7 +69,7 @@ def _option(setting: Setting) -> Callable[[Callable[..., Any]], Callable[..., An
     )
 
 
-def _shown(setting: Setting) -> str:
+def _default_text(setting: Setting) -> str:
     if setting.unit == "bytes" and isinstance(setting.default, int):
         return f"{setting.default >> 20}MiB"
     return f"{setting.default} {setting.unit}".rstrip()

@@ -63,38 +63,43 @@ def parse(text: str) -> tuple[list[Comparison], list[Step], list[Step]]:
             blocks[-1].append((number, line))
         else:
             blocks.append([])
+
+    # Blocks at the end may be left out.
     compare, then, otherwise = [*blocks, [], []][:3]
     return (
-        [_at(number, _comparison, line) for number, line in compare],
-        [_at(number, _step, line) for number, line in then],
-        [_at(number, _step, line) for number, line in otherwise],
+        [_parse_at_line(number, _comparison, line) for number, line in compare],
+        [_parse_at_line(number, _step, line) for number, line in then],
+        [_parse_at_line(number, _step, line) for number, line in otherwise],
     )
 
 
 def _statements(text: str) -> Iterator[tuple[int, str]]:
     """Yield each statement, which quotes may extend over several lines, with the number of its first line."""
-    at, number = 0, 1
-    while at < len(text):
-        end = text.find("\n", at)
-        line = text[at : len(text) if end < 0 else end].strip(_BLANKS)
+    start = 0
+    number = 1
+    while start < len(text):
+        end = text.find("\n", start)
+        line = text[start : len(text) if end < 0 else end].strip(_BLANKS)
         if not line.startswith("#"):
-            found = _STATEMENT.match(text, at)
-            stop = at if found is None else found.end()
-            if stop < len(text) and text[stop] != "\n":
-                raise ValueError(f"line {number}: {_unfinished(text[stop])}")
-            line, end = text[at:stop].lstrip(_BLANKS), stop
+            statement = _STATEMENT.match(text, start)
+            statement_end = start if statement is None else statement.end()
+            if statement_end < len(text) and text[statement_end] != "\n":
+                raise ValueError(f"line {number}: {_unfinished(text[statement_end])}")
+            line = text[start:statement_end].lstrip(_BLANKS)
+            end = statement_end
             yield number, line
+
         if end < 0:
             return
-        number += text.count("\n", at, end + 1)
-        at = end + 1
+        number += text.count("\n", start, end + 1)
+        start = end + 1
 
 
 def _unfinished(mark: str) -> str:
     return "a backslash ends the line" if mark == "\\" else f"No closing quotation for this {mark}"
 
 
-def _at(number: int, parse_line: Any, line: str) -> Any:
+def _parse_at_line(number: int, parse_line: Any, line: str) -> Any:
     try:
         return parse_line(line)
     except ValueError as error:
@@ -114,10 +119,10 @@ def _part(piece: re.Match[str]) -> bytes:
 
 def _unescaped(escape: re.Match[str]) -> str:
     if escape["json"] is not None:
-        meant = str(json.loads(f'"{escape["json"]}"'))
-        if any("\ud800" <= char <= "\udfff" for char in meant):
+        decoded = str(json.loads(f'"{escape["json"]}"'))
+        if any("\ud800" <= char <= "\udfff" for char in decoded):
             raise ValueError("\\ud800 to \\udfff are surrogates and must come in pairs")
-        return meant
+        return decoded
     if escape["byte"] is not None:
         return bytes.fromhex(escape["byte"]).decode("ascii", "surrogateescape")
     return escape[0]
@@ -136,51 +141,60 @@ def _word(text: str) -> bytes:
 
 def _comparison(line: str) -> Comparison:
     if match := _EXISTS.fullmatch(line):
-        found = txn.exists(_word(match[2]))
-        return ~found if match[1] else found
+        exists = txn.exists(_word(match[2]))
+        return ~exists if match[1] else exists
+
     match = _COMPARISON.fullmatch(line)
     if match is None or match[1] not in _TARGETS:
         if line.split(" ", 1)[0] in _REQUESTS:
             raise ValueError("comparisons come first; put an empty line before the requests")
         raise ValueError('a comparison is like value("k") = "v", mod("k") > 5 or !exists("k")')
-    target, relation, to = _TARGETS[match[1]], match[3], match[4]
+
+    target = _TARGETS[match[1]]
+    relation = match[3]
+    operand = match[4]
     if len(relation) == 2 and relation != "!=":
         # A second = without a space belongs to the value: value(k) ==x.
-        if relation == "==" and to[:1].isspace():
+        if relation == "==" and operand[:1].isspace():
             relation = "="
-        elif to[:1].isspace():
+        elif operand[:1].isspace():
             raise ValueError("comparisons are =, !=, < and >")
         else:
-            relation, to = relation[0], f"={to}"
-    to = _word(to)
+            relation = relation[0]
+            operand = f"={operand}"
+
+    operand = _word(operand)
     key = _word(match[2])
     if target == "value":
-        return Comparison(target, key, relation, to)  # type: ignore[arg-type]
-    return Comparison(target, key, relation, _number(to, f"{match[1]} is compared to a whole number"))  # type: ignore[arg-type]
+        return Comparison(target, key, relation, operand)  # type: ignore[arg-type]
+    return Comparison(target, key, relation, _number(operand, f"{match[1]} is compared to a whole number"))  # type: ignore[arg-type]
 
 
 def _step(line: str) -> Step:
     name, *words = _WORD.findall(line)
-    prefix, lease, plain = False, 0, []
+    is_prefix = False
+    lease = 0
+    arguments = []
     for word in words:
         # Quoted text is never an option.
         if word == "--prefix":
-            prefix = True
+            is_prefix = True
         elif word.startswith("--lease="):
             lease = _number(_unquoted(word)[8:], "a lease is a whole number")
         else:
-            plain.append(_unquoted(word))
-    match name, plain:
-        case "put", [key, value] if not prefix:
+            arguments.append(_unquoted(word))
+
+    match name, arguments:
+        case "put", [key, value] if not is_prefix:
             return txn.Put(key, value, lease)
         case "get", [key] if not lease:
-            return txn.Range(prefix=key) if prefix else txn.Get(key)
+            return txn.Range(prefix=key) if is_prefix else txn.Get(key)
         case ("del" | "delete", [key]) if not lease:
-            return txn.DeleteRange(prefix=key) if prefix else txn.Delete(key)
+            return txn.DeleteRange(prefix=key) if is_prefix else txn.Delete(key)
     raise ValueError("a request is: put KEY VALUE [--lease=ID], get KEY [--prefix], or del KEY [--prefix]")
 
 
-def _number(word: bytes, otherwise: str) -> int:
+def _number(word: bytes, error_message: str) -> int:
     if not word.isdigit():
-        raise ValueError(otherwise)
+        raise ValueError(error_message)
     return int(word)

@@ -33,15 +33,15 @@ from kvstore.util.tasks import Tasks
 CHILD_GRACE_S_MAX: Final = 10.0
 # The grace period when the lock is lost without warning.
 _LOST_GRACE_S: Final = 1.0
-_MARGIN: Final = 0.2
+_LEASE_MARGIN_SHARE: Final = 0.2
 _POLL_S: Final = 0.1
-_PATIENT_S: Final = 1.0
+_REPORT_LINGERING_S: Final = 1.0
 _META: Final = "kvcli.process.child"
 # The exit codes that shells use.
 _NOT_RUN: Final = 126
 _NOT_FOUND: Final = 127
 
-_PASSED_ON: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+_FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
 _PR_SET_PDEATHSIG: Final = 1
 _WANTS_TERMINAL: Final = (signal.SIGTTIN, signal.SIGTTOU)
 
@@ -70,11 +70,12 @@ class WithCommand(Command):
     trailing = "CMD ARGUMENT..."
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        given = list(args)
-        if "--" in given:
-            at = given.index("--")
-            ctx.meta[_META], given = given[at + 1 :], given[:at]
-        return super().parse_args(ctx, given)
+        own_args = list(args)
+        if "--" in own_args:
+            separator = own_args.index("--")
+            ctx.meta[_META] = own_args[separator + 1 :]
+            own_args = own_args[:separator]
+        return super().parse_args(ctx, own_args)
 
 
 def child_command() -> list[str]:
@@ -90,6 +91,7 @@ async def run_and_release(command: Sequence[str], held: Held, release: Callable[
         code = await run_while_held(command, environment, held, what)
     finally:
         await release_or_warn(release)
+
     if held.lost and code != Exit.UNKNOWN:
         output.message(f"{what} was lost before it was released; {command[0]} may have run without it")
         return code or Exit.UNKNOWN
@@ -113,9 +115,9 @@ async def run_with_input(command: Sequence[str], environment: Mapping[str, str],
     """Run `command` with `data` on its standard input, until its process group has exited. Returns the exit code.
     Raises click.Abort instead if this process got a termination signal meanwhile.
     """
-    reading, writing = os.pipe()
-    pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, os.fdopen(writing, "wb"))
-    job = _Job(None, stdin=reading)
+    read_end, write_end = os.pipe()
+    pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, os.fdopen(write_end, "wb"))
+    job = _Job(None, stdin=read_end)
     try:
         pipe.write(data)
         pipe.close()  # once the data is written
@@ -123,34 +125,39 @@ async def run_with_input(command: Sequence[str], environment: Mapping[str, str],
     finally:
         if pipe.get_write_buffer_size():  # the command has not read all of it
             pipe.abort()
-        os.close(reading)
-    if job.signals_received.intersection(_PASSED_ON):
+        os.close(read_end)
+
+    if job.signals_received.intersection(_FORWARDED):
         raise click.Abort
     return code
 
 
 async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, str], what: str) -> int:
+    """Start `job`, and wait until it exits, is terminated, or loses its lock. `what` names the lock in messages."""
     held = job.held
     handlers = {signal.SIGCHLD: job.on_child_signal, signal.SIGTSTP: job.suspend, signal.SIGCONT: job.on_continue}
-    handlers |= {number: partial(job.forward, number) for number in _PASSED_ON}
+    handlers |= {number: partial(job.forward, number) for number in _FORWARDED}
     with _handling_signals(handlers, job.signals_received):
         try:
             job.start(command, {**os.environ, **environment})
         except OSError as error:
             output.message(f"{command[0]} could not be run: {error.strerror}")
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_RUN
+
         tasks = Tasks("child process")
         ended = tasks.start(
             job.wait(f"{command[0]} has exited; {what} is held until its child processes exit"), awaited=True
         )
+        # Without a lock, `lost` never completes.
         lost = asyncio.Future[None]() if held is None else tasks.start(_wait_until_nearly_lost(held))
         terminating = tasks.start(job.terminating.wait())
+
         grace_s = CHILD_GRACE_S_MAX
         try:
             await asyncio.wait((ended, lost, terminating), return_when=asyncio.FIRST_COMPLETED)
             if terminating.done():
                 await asyncio.wait((ended, lost), timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
-                grace_s = 0.0
+                grace_s = 0.0  # the grace period is used up
             if held is not None and lost.done() and not ended.done():
                 grace_s = max(held.remaining_seconds, _LOST_GRACE_S)
                 job.terminate()
@@ -172,34 +179,36 @@ class _Job:
         self.held = held
         self.signals_received: set[int] = set()
         self._stdin = stdin
-        self._first: subprocess.Popen[bytes]
+        self._command: subprocess.Popen[bytes]
         self._group = 0
-        self._first_ended = asyncio.Event()
-        self._passed_on: set[int] = set()
+        self._command_exited = asyncio.Event()
+        self._forwarded: set[int] = set()
         self._terminal: Terminal | None = None
         self._resumed = False
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Raises OSError."""
-        self._first = subprocess.Popen(
+        """Start the command as the leader of a new process group. Raises OSError."""
+        self._command = subprocess.Popen(
             command, stdin=self._stdin, env=environment, process_group=0, preexec_fn=_terminate_with_parent()
         )
-        self._group = self._first.pid
+        self._group = self._command.pid
+
         self._terminal = Terminal.ours()
         if self._terminal and self._terminal.is_foreground(os.getpgrp()) and not in_pipeline():
             self._terminal.set_foreground(self._group)
 
-    async def wait(self, still: str) -> int:
-        """The exit code, once the whole group has exited. `still` is printed if the group outlives the command."""
-        await self._first_ended.wait()
-        code: int = self._first.returncode
+    async def wait(self, lingering_message: str) -> int:
+        """The exit code, once the whole group has exited. The message is printed if the group outlives the command."""
+        await self._command_exited.wait()
+        code: int = self._command.returncode
         if code < 0:
             self.terminate()
-        patient_until = time.monotonic() + _PATIENT_S
+
+        report_at = time.monotonic() + _REPORT_LINGERING_S
         while is_group_running(self._group):
-            if time.monotonic() > patient_until and not self.terminating.is_set():
-                _message(still)
-                patient_until = float("inf")
+            if time.monotonic() > report_at and not self.terminating.is_set():
+                _message(lingering_message)
+                report_at = float("inf")
             await asyncio.sleep(_POLL_S)
         return code if code >= 0 else 128 - code
 
@@ -221,9 +230,9 @@ class _Job:
 
     def forward(self, number: int) -> None:
         """Forward a signal."""
-        if self._first_ended.is_set():  # the command is no longer there to handle it
+        if self._command_exited.is_set():  # the command is no longer there to handle it
             number = signal.SIGTERM
-        self._passed_on.add(number)
+        self._forwarded.add(number)
         self._send(number)
         if number in (signal.SIGTERM, signal.SIGHUP):
             self._send(signal.SIGCONT)  # a stopped process would not handle it
@@ -233,7 +242,7 @@ class _Job:
     def suspend(self) -> None:
         """Forward Ctrl-Z to a group that is in a pipeline or in the background."""
         self._send(signal.SIGTSTP)
-        if self._first_ended.is_set():
+        if self._command_exited.is_set():
             self._stop(signal.SIGTSTP)
 
     def on_continue(self) -> None:
@@ -252,32 +261,36 @@ class _Job:
 
     def on_child_signal(self) -> None:
         """Handle SIGCHLD: the command has stopped or exited."""
-        if self._first.returncode is not None:
+        if self._command.returncode is not None:
             return
+
         pid, status = os.waitpid(self._group, os.WNOHANG | os.WUNTRACED)
         if pid and os.WIFSTOPPED(status):
             self._stop(os.WSTOPSIG(status))
         elif pid:
-            self._first.returncode = os.waitstatus_to_exitcode(status)
-            self._first_ended.set()
-            self._take_terminal_back(-self._first.returncode)
+            self._command.returncode = os.waitstatus_to_exitcode(status)
+            self._command_exited.set()
+            self._take_terminal_back(-self._command.returncode)
 
     def _stop(self, number: int) -> None:
         """The group was stopped by signal `number`. Returns when it is resumed."""
-        terminal, ours = self._terminal, os.getpgrp()
+        terminal = self._terminal
+        own_group = os.getpgrp()
         if terminal is None:
             return
-        had = terminal.is_foreground(self._group)
-        wants = number in _WANTS_TERMINAL
-        if wants and (had or terminal.is_foreground(ours)):
+
+        was_foreground = terminal.is_foreground(self._group)
+        wants_terminal = number in _WANTS_TERMINAL
+        if wants_terminal and (was_foreground or terminal.is_foreground(own_group)):
             terminal.set_foreground(self._group)  # it needs the terminal
-        elif had or number != signal.SIGSTOP:  # a manual SIGSTOP is resumed manually
-            if had:
-                terminal.set_foreground(ours)
-            resumed = self._resumed = stop_group(number if wants else signal.SIGTSTP)
-            if had and terminal.is_foreground(ours):
+        elif was_foreground or number != signal.SIGSTOP:  # a manual SIGSTOP is resumed manually
+            if was_foreground:
+                terminal.set_foreground(own_group)
+            resumed = stop_group(number if wants_terminal else signal.SIGTSTP)  # blocks until `fg` or `bg`
+            self._resumed = resumed
+            if was_foreground and terminal.is_foreground(own_group):
                 terminal.set_foreground(self._group)
-            if wants and not resumed:
+            if wants_terminal and not resumed:
                 self._send(signal.SIGHUP)  # orphaned: it will never get the terminal
         else:
             return
@@ -290,7 +303,7 @@ class _Job:
         self._terminal.set_foreground(os.getpgrp())
         if number > 0:
             self._terminal.restore()
-        if number in (signal.SIGINT, signal.SIGQUIT) and number not in self._passed_on:
+        if number in (signal.SIGINT, signal.SIGQUIT) and number not in self._forwarded:
             os.killpg(0, number)  # Ctrl-C must also reach our caller, such as make
 
     def _send(self, number: int) -> None:
@@ -306,7 +319,7 @@ def _terminate_with_parent() -> Callable[[], None] | None:
 
 async def _wait_until_nearly_lost(held: Held) -> None:
     """Return shortly before `held` expires, leaving time to stop the command."""
-    margin_s = min(held.remaining_seconds * _MARGIN, CHILD_GRACE_S_MAX)
+    margin_s = min(held.remaining_seconds * _LEASE_MARGIN_SHARE, CHILD_GRACE_S_MAX)
     while (left_s := held.remaining_seconds - margin_s) > 0:
         await held.wait_lost(left_s)
 
@@ -317,17 +330,18 @@ def _handling_signals(handlers: Mapping[signal.Signals, Callable[[], None]], rec
     as nohup requires. `received` collects the signals, also one that arrives too late for its handler.
     """
     loop = asyncio.get_running_loop()
-    before = {number: signal.getsignal(number) for number in handlers}
-    taken = [number for number in handlers if before[number] != signal.SIG_IGN or number == signal.SIGCHLD]
-    for number in taken:
+    previous = {number: signal.getsignal(number) for number in handlers}
+    handled = [number for number in handlers if previous[number] != signal.SIG_IGN or number == signal.SIGCHLD]
+    for number in handled:
         loop.add_signal_handler(number, handlers[number])
         signal.signal(number, lambda got, _frame: received.add(got))  # the loop learns of it from its wakeup descriptor
+
     try:
         yield
     finally:
-        for number in taken:
+        for number in handled:
             loop.remove_signal_handler(number)
-            signal.signal(number, before[number])
+            signal.signal(number, previous[number])
 
 
 def _message(text: str) -> None:

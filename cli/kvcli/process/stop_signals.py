@@ -28,6 +28,7 @@ def _interrupt(_number: int, frame: FrameType | None) -> None:
         signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGTERM))
         signal.setitimer(signal.ITIMER_REAL, _IMPORT_RETRY_S)
         return
+
     # asyncio installs its own SIGINT handler, which cancels running tasks in order.
     handler = signal.getsignal(signal.SIGINT)
     (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)

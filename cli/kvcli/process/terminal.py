@@ -21,7 +21,7 @@ class Terminal:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._modes: list[Any] = termios.tcgetattr(descriptor)
-        self._before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+        self._previous_ttou_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
 
     @classmethod
     def ours(cls) -> Self | None:
@@ -33,7 +33,7 @@ class Terminal:
 
     def close(self) -> None:
         """Close the terminal."""
-        signal.signal(signal.SIGTTOU, self._before)
+        signal.signal(signal.SIGTTOU, self._previous_ttou_handler)
         os.close(self._descriptor)
 
     def is_foreground(self, group: int) -> bool:
@@ -66,11 +66,11 @@ def stop_group(number: int) -> bool:
     cannot be stopped.
     """
     resumed: list[int] = []
-    before = signal.signal(number, signal.SIG_DFL)
-    continued = signal.signal(signal.SIGCONT, lambda got, _frame: resumed.append(got))
+    stop_handler = signal.signal(number, signal.SIG_DFL)
+    continue_handler = signal.signal(signal.SIGCONT, lambda got, _frame: resumed.append(got))
     os.killpg(0, number)
-    signal.signal(signal.SIGCONT, continued)
-    signal.signal(number, before)
+    signal.signal(signal.SIGCONT, continue_handler)
+    signal.signal(number, stop_handler)
     return bool(resumed)
 
 
@@ -90,6 +90,7 @@ def members(group: int) -> Iterator[int]:
     for name in os.listdir("/proc"):
         if name.isdigit():
             with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:  # it may be exiting
+                # The line is "PID (NAME) STATE PARENT GROUP ...", and NAME may contain spaces and parentheses.
                 state, _parent, its_group = file.read().rpartition(b")")[2].split()[:3]
                 if int(its_group) == group and state not in (b"Z", b"X"):
                     yield int(name)

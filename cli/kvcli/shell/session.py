@@ -61,6 +61,7 @@ class Session:
         except ValueError as error:
             output.message(f"{error}: quote as in a shell")
             return Exit.USAGE
+
         if words[:1] == ["kv"]:
             del words[0]
         if not words:
@@ -70,6 +71,7 @@ class Session:
         if words[0] == "shell":
             output.message("already in a shell.")
             return Exit.USAGE
+
         started_at = time.perf_counter()
         code = self._command(words, stdin)
         if self.timing:
@@ -90,8 +92,8 @@ class Session:
 
     def arguments(self) -> list[str]:
         """The options that precede every command."""
-        chosen = ["--endpoints", ",".join(self.endpoints)]
-        return [*self.flags, *chosen, *([] if self.mode is None else ["-o", self.mode])]
+        endpoints = ["--endpoints", ",".join(self.endpoints)]
+        return [*self.flags, *endpoints, *([] if self.mode is None else ["-o", self.mode])]
 
     def defaults(self, words: list[str]) -> dict[str, Any]:
         """The session's level as a default, if the command in `words` supports it."""
@@ -124,7 +126,8 @@ class Session:
     # -- dot commands
 
     def _dot(self, words: list[str]) -> int:
-        name, values = words[0], words[1:]
+        name = words[0]
+        values = words[1:]
         actions: Mapping[str, Callable[[list[str]], None]] = {
             ".help": self._help,
             ".level": self._level,
@@ -137,6 +140,7 @@ class Session:
         if name not in actions:
             output.message(f"unknown command {name!r}.{did_you_mean(name, actions)} See .help.")
             return Exit.USAGE
+
         try:
             actions[name](values)
         except ValueError as error:
@@ -196,11 +200,11 @@ def without_comment(line: str) -> str:
 
 def here_document(line: str) -> tuple[str, str] | None:
     """For a line that ends in `<<WORD`: the command and WORD. Otherwise None."""
-    before, mark, word = without_comment(line).rpartition(_HERE)
+    command, mark, word = without_comment(line).rpartition(_HERE)
     word = word.strip()
-    if not mark or not word.isidentifier() or not before.strip():
+    if not mark or not word.isidentifier() or not command.strip():
         return None
-    return before.strip(), word
+    return command.strip(), word
 
 
 def _one_of(values: list[str], known: tuple[str, ...]) -> str:
@@ -216,7 +220,8 @@ def _standard_input(stdin: IO[bytes] | None) -> Iterator[None]:
     if stdin is None:
         yield
         return
-    before, sys.stdin = sys.stdin, io.TextIOWrapper(stdin, encoding="utf-8", errors="surrogateescape")
+    before = sys.stdin
+    sys.stdin = io.TextIOWrapper(stdin, encoding="utf-8", errors="surrogateescape")
     try:
         yield
     finally:
@@ -243,12 +248,15 @@ def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
         words = shlex.split(line)
     except ValueError:
         return "", []  # within quotes
+
     incomplete = words.pop() if words and not line[-1].isspace() else ""
     if words[:1] == ["kv"]:
         del words[0]
+
     if (words[:1] or [incomplete])[0].startswith("."):
         known = tuple(DOTS) if not words else _VALUES.get(words[0], ()) if len(words) == 1 else ()
         return incomplete, [CompletionItem(word) for word in known if word.startswith(incomplete)]
+
     completer = ShellComplete(main.cli, {}, "kv", "_KV_COMPLETE")
     items = completer.get_completions([*session.arguments(), *words], incomplete)
     return incomplete, [item for item in items if item.type == "plain"]

@@ -54,10 +54,11 @@ def run_typed(session: Session) -> int:
         color_depth=ColorDepth.DEPTH_1_BIT if output.colourless() else None,
     )
     output.message("type commands without 'kv'. See 'help' and '.help'; Ctrl-D exits.")
-    with pooled_clients() as kept, caching_passwords():
+
+    with pooled_clients() as pool, caching_passwords():
         while True:
             try:
-                line = kept.runner.run(_prompt(prompts, session))
+                line = pool.runner.run(_prompt(prompts, session))
                 if line is None:
                     return Exit.OK
                 session.run(line)

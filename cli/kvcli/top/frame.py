@@ -87,64 +87,68 @@ class Frame(NamedTuple):
 
 def frame(now: Sequence[Scrape], before: Sequence[Scrape]) -> Frame:
     """Compute a frame. At least one node has responded in `now`; `before` is empty for the first frame."""
-    view = best([each.view for each in now if isinstance(each.view, ClusterView)])
-    current, former = _by_name(now), _by_name(before)
-    seconds = {name: each.at - former[name].at for name, each in current.items() if name in former}
+    view = best([scrape.view for scrape in now if isinstance(scrape.view, ClusterView)])
+    current = _by_name(now)
+    former = _by_name(before)
+    seconds = {name: scrape.at - former[name].at for name, scrape in current.items() if name in former}
     passed = max(seconds.values(), default=0.0)
     pairs = [(_samples(current[name]), _samples(former[name]), seconds[name]) for name in seconds]
     known = [pair for pair in pairs if pair[0] is not None and pair[1] is not None and pair[2] > 0]
-    leading = next((samples for each in now if each.name == view.leader and (samples := _samples(each))), None)
-    any_samples = leading or next((samples for each in now if (samples := _samples(each))), None)
+    leading = next((samples for scrape in now if scrape.name == view.leader and (samples := _samples(scrape))), None)
+    any_samples = leading or next((samples for scrape in now if (samples := _samples(scrape))), None)
     return Frame(
         view.leader,
         view.term,
         view.revision,
         view.commit_index,
         _sum(any_samples, "kv_store_keys", "kv_collections", "kv_streams"),
-        _whole(any_samples, "kv_raft_leader_changes_total"),
+        _int_total(any_samples, "kv_raft_leader_changes_total"),
         round(passed, 3),
         [_node(member, view, current.get(member.name), former.get(member.name)) for member in view.members],
         sorted([*_loads(known), *_other_loads(known)], key=lambda load: -load.hz),
         _statuses(known),
         view.alarms,
         sorted(
-            each.name or each.endpoint
-            for each in now
-            if each.given and (isinstance(each.view, Exception) or isinstance(each.metrics, Exception))
+            scrape.name or scrape.endpoint
+            for scrape in now
+            if scrape.given and (isinstance(scrape.view, Exception) or isinstance(scrape.metrics, Exception))
         ),
     )
 
 
-def _by_name(scrape: Sequence[Scrape]) -> dict[str, Scrape]:
-    return {each.name: each for each in scrape if each.name is not None}
+def _by_name(scrapes: Sequence[Scrape]) -> dict[str, Scrape]:
+    return {scrape.name: scrape for scrape in scrapes if scrape.name is not None}
 
 
 def _samples(scrape: Scrape | None) -> Samples | None:
     return scrape.metrics if scrape is not None and isinstance(scrape.metrics, Samples) else None
 
 
-def _whole(samples: Samples | None, name: str, **labels: str) -> int | None:
+def _int_total(samples: Samples | None, name: str, **labels: str) -> int | None:
     value = None if samples is None else samples.total(name, **labels)
     return None if value is None else int(value)
 
 
 def _sum(samples: Samples | None, *names: str) -> int | None:
-    values = [value for name in names if (value := _whole(samples, name)) is not None]
+    values = [value for name in names if (value := _int_total(samples, name)) is not None]
     return sum(values) if values else None
 
 
 def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: Scrape | None) -> Node:
-    now, former = _samples(scrape), _samples(before)
+    now = _samples(scrape)
+    former = _samples(before)
     seconds = scrape.at - before.at if scrape is not None and before is not None else 0.0
+
     rates: tuple[float, float] | None = None
-    sync: float | None = None
+    sync_p99_s: float | None = None
     if now is not None and former is not None and seconds > 0:
-        counts = _of_statuses(now, former)
-        others = _of_other_protocols(now, former)
-        failed = sum(n for status, n in counts.items() if status >= "5")
-        failed += sum(n for (_, _, outcome), n in others.items() if outcome == "failed")
-        rates = (sum(counts.values()) + sum(others.values())) / seconds, failed / seconds
-        sync = now.buckets(_SYNCS).since(former.buckets(_SYNCS)).quantile(0.99)
+        by_status = _responses_by_status(now, former)
+        other_protocols = _non_http_requests(now, former)
+        failed = sum(count for status, count in by_status.items() if status >= "5")
+        failed += sum(count for (_, _, outcome), count in other_protocols.items() if outcome == "failed")
+        rates = (sum(by_status.values()) + sum(other_protocols.values())) / seconds, failed / seconds
+        sync_p99_s = now.buckets(_SYNCS).since(former.buckets(_SYNCS)).quantile(0.99)
+
     lag = None if member.applied_index is None else max(0, view.commit_index - member.applied_index)
     return Node(
         member.name,
@@ -155,11 +159,11 @@ def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: 
         member.intents_pending,
         None if rates is None else round(rates[0], 1),
         None if rates is None else round(rates[1], 1),
-        sync,
+        sync_p99_s,
         _sum(now, "kv_http_connections", "kv_redis_connections", "kv_etcd_connections"),
-        _whole(now, "kv_watches"),
-        _whole(now, "process_resident_memory_bytes"),
-        _whole(now, "kv_disk_free_bytes"),
+        _int_total(now, "kv_watches"),
+        _int_total(now, "process_resident_memory_bytes"),
+        _int_total(now, "kv_disk_free_bytes"),
         member.ready,
     )
 
@@ -172,11 +176,12 @@ def _kind(method: str, route: str) -> str:
     return "other"
 
 
-def _place(labels: Mapping[str, str]) -> tuple[str, str, str] | None:
+def _load_key(labels: Mapping[str, str]) -> tuple[str, str, str] | None:
     """Kind, level and outcome of a request histogram's row; None if it is counted elsewhere or is not load."""
     if "outcome" in labels:
         return labels.get("kind", ""), labels.get("level", ""), labels["outcome"]
-    method, route = labels.get("method", ""), labels.get("route", "")
+    method = labels.get("method", "")
+    route = labels.get("route", "")
     return None if is_monitoring(route) else (_kind(method, route), labels.get("level", ""), "")
 
 
@@ -188,15 +193,16 @@ def _loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Ite
     for now, former, seconds in pairs:
         assert now is not None
         assert former is not None
-        outcomes = f"{_OUTCOMES}_count" in now
+        has_outcomes = f"{_OUTCOMES}_count" in now
         for name in (_OUTCOMES, _REQUESTS):
             for labels, _ in now.rows(f"{name}_count"):
-                place = _place(labels)
-                if place is None or (name == _REQUESTS and outcomes and place[1]):
+                key = _load_key(labels)
+                if key is None or (name == _REQUESTS and has_outcomes and key[1]):
                     continue
                 observed = now.buckets(name, **labels).since(former.buckets(name, **labels))
-                buckets, hz = totals.get(place, (_EMPTY, 0.0))
-                totals[place] = buckets.plus(observed), hz + observed.total / seconds
+                buckets, hz = totals.get(key, (_EMPTY, 0.0))
+                totals[key] = buckets.plus(observed), hz + observed.total / seconds
+
     for (kind, level, outcome), (buckets, hz) in totals.items():
         if buckets.total:
             yield Load(kind, level, outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99))
@@ -209,19 +215,21 @@ def _other_loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) 
     for now, former, seconds in pairs:
         assert now is not None
         assert former is not None
-        for place, count in _of_other_protocols(now, former).items():
-            rates[place] = rates.get(place, 0.0) + count / seconds
-        for which, (name, rows) in _LATENCIES.items():
+        for key, count in _non_http_requests(now, former).items():
+            rates[key] = rates.get(key, 0.0) + count / seconds
+        for protocol_and_kind, (name, rows) in _LATENCIES.items():
             for labels in rows:
                 observed = now.buckets(name, **labels).since(former.buckets(name, **labels))
-                latencies[which] = latencies[which].plus(observed)
+                latencies[protocol_and_kind] = latencies[protocol_and_kind].plus(observed)
+
     for (protocol, kind, outcome), hz in rates.items():
         buckets = latencies.get((protocol, kind), _EMPTY) if outcome == "ok" else _EMPTY
         if hz:
             yield Load(kind, "", outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99), protocol)
 
 
-def _of_other_protocols(now: Samples, former: Samples) -> dict[tuple[str, str, str], float]:
+def _non_http_requests(now: Samples, former: Samples) -> dict[tuple[str, str, str], float]:
+    """The number of Redis and etcd requests between two scrapes, by protocol, kind and outcome."""
     return {
         (labels["protocol"], labels["kind"], labels["outcome"]): _increase(value, former.get(_ALL_PROTOCOLS, **labels))
         for labels, value in now.rows(_ALL_PROTOCOLS)
@@ -230,7 +238,7 @@ def _of_other_protocols(now: Samples, former: Samples) -> dict[tuple[str, str, s
 
 
 def _increase(value: float, before: float | None) -> float:
-    """Of a counter, which starts again when its process does."""
+    """The increase of a counter, which starts from zero when its process restarts."""
     return value - before if before is not None and value >= before else value
 
 
@@ -240,12 +248,13 @@ def _statuses(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> 
     for now, former, seconds in pairs:
         assert now is not None
         assert former is not None
-        for status, count in _of_statuses(now, former).items():
+        for status, count in _responses_by_status(now, former).items():
             totals[status] = totals.get(status, 0.0) + count / seconds
     return {status: round(hz, 1) for status, hz in sorted(totals.items()) if hz}
 
 
-def _of_statuses(now: Samples, former: Samples) -> dict[str, float]:
+def _responses_by_status(now: Samples, former: Samples) -> dict[str, float]:
+    """The number of HTTP responses between two scrapes, by status. Monitoring is left out."""
     counts: dict[str, float] = {}
     for labels, value in now.rows(_STATUSES):
         if not is_monitoring(labels.get("route", "")):

@@ -35,6 +35,7 @@ def picture(shown: Frame, width: int = 80) -> "Group":
         if shown.loads
         else [Text("no requests" if shown.seconds else "rates appear once a node has responded twice")]
     )
+
     if shown.statuses:
         parts.append(
             Text("\nHTTP responses per second: " + ", ".join(f"{hz:g} x {code}" for code, hz in shown.statuses.items()))
@@ -46,7 +47,7 @@ def picture(shown: Frame, width: int = 80) -> "Group":
     return Group(*parts)
 
 
-def _nodes(shown: Frame, width: int) -> "Table":
+def _nodes(frame: Frame, width: int) -> "Table":
     rows = [
         (
             node.name,
@@ -61,15 +62,15 @@ def _nodes(shown: Frame, width: int) -> "Table":
             _bytes(node.memory_bytes),
             _bytes(node.disk_free_bytes),
         )
-        for node in shown.nodes
+        for node in frame.nodes
     ]
     styles = [
-        _STYLES.get(node.role, "") if node.reachable and node.ready is not False else "red" for node in shown.nodes
+        _STYLES.get(node.role, "") if node.reachable and node.ready is not False else "red" for node in frame.nodes
     ]
     return _table(_NODES, rows, styles, width)
 
 
-def _loads(shown: Frame, width: int) -> "Table":
+def _loads(frame: Frame, width: int) -> "Table":
     rows = [
         (
             load.protocol,
@@ -80,7 +81,7 @@ def _loads(shown: Frame, width: int) -> "Table":
             _seconds(load.p50_s),
             _seconds(load.p99_s),
         )
-        for load in shown.loads
+        for load in frame.loads
     ]
     return _table(_LOADS, rows, [""] * len(rows), width)
 
@@ -88,10 +89,11 @@ def _loads(shown: Frame, width: int) -> "Table":
 def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], styles: Sequence[str], width: int) -> "Table":
     from rich.table import Table
 
-    widths = {name: max(len(row[at]) for row in (columns, *rows)) + _GAP for at, name in enumerate(columns)}
+    widths = {name: max(len(row[index]) for row in (columns, *rows)) + _GAP for index, name in enumerate(columns)}
     for name in _LEFT_OUT_FIRST:
         if sum(widths.values()) - _GAP > width:
             widths.pop(name, None)
+
     table = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
     for name in widths:
         table.add_column(name, justify="left" if name in _TEXT_COLUMNS else "right", no_wrap=True)
