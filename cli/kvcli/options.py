@@ -97,11 +97,11 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
 
 def common_flags(ctx: click.Context) -> list[str]:
     """The global options on the command line of `ctx`, except --endpoints and -o."""
-    given = {
-        name.removeprefix(_META): value for name, value in ctx.meta.items() if isinstance(name, str) and _META in name
-    }
-    written = {name: flags[0] for flags, _, _, name, _ in _COMMON if name not in ("endpoints", "output")}
-    return [word for name, flag in written.items() if name in given for word in (flag, f"{given[name]}")]
+    words = []
+    for flags, _, _, name, _ in _COMMON:
+        if name not in ("endpoints", "output") and _META + name in ctx.meta:
+            words += [flags[0], str(ctx.meta[_META + name])]
+    return words
 
 
 def parse_endpoint_list(text: str) -> tuple[str, ...]:
@@ -140,7 +140,9 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
 
     source, text = profile.lookup(name)
     try:
-        return parse(text) if text else parse(default) if isinstance(default, str) else default
+        if text:
+            return parse(text)
+        return parse(default) if isinstance(default, str) else default
     except ValueError as error:
         raise click.UsageError(f"{source}: {error}") from error
 

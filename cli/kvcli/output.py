@@ -17,7 +17,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.util.urls import without_passwords
 
@@ -29,10 +29,16 @@ if TYPE_CHECKING:
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 _CONTROLS_OF_JSON: Final = re.compile(r"[\x7f-\x9f]")
 
+
+class _BrokenOutput(NamedTuple):
+    stream: IO[str]
+    error: OSError
+
+
 # Whether several results share one output and need a newline between them.
 _separates_values = False
 # An output that has failed, and its error. It stays failed for later commands of a shell.
-_broken: tuple[IO[str], OSError] | None = None
+_broken: _BrokenOutput | None = None
 # A write error that has not been reported yet.
 _unreported: OSError | None = None
 # Whether an output error must leave the exit code unchanged.
@@ -125,8 +131,9 @@ def deferring_output_errors() -> Iterator[None]:
     try:
         yield
         flush()
-        if _broken is not None and _broken[0] is sys.stdout:
-            message(f"{_broken[1].filename}: {_broken[1].strerror}. The operation succeeded, but its output is lost.")
+        if _broken is not None and _broken.stream is sys.stdout:
+            error = _broken.error
+            message(f"{error.filename}: {error.strerror}. The operation succeeded, but its output is lost.")
     finally:
         _defers_errors = before
 
@@ -173,10 +180,11 @@ def write_explained(columns: Sequence[str], rows: Sequence[Sequence[str]], mode:
         return
 
     room = shutil.get_terminal_size().columns - max(len(name) for name, _ in rows) - 2
-    wrapped = [(name, textwrap.wrap(sentence, max(room, 20))) for name, sentence in rows]
-    write_rows(
-        columns, [("" if index else name, line) for name, lines in wrapped for index, line in enumerate(lines)], mode
-    )
+    wrapped_rows = []
+    for name, description in rows:
+        for index, line in enumerate(textwrap.wrap(description, max(room, 20))):
+            wrapped_rows.append((name if index == 0 else "", line))
+    write_rows(columns, wrapped_rows, mode)
 
 
 def aligned(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -260,7 +268,7 @@ def abandon_stdout() -> None:
 def _flush_quietly() -> None:
     """Flush standard output. An error is kept for `flush` to raise."""
     global _unreported
-    if _broken is None or _broken[0] is not sys.stdout:
+    if _broken is None or _broken.stream is not sys.stdout:
         try:
             _write_unless_broken(sys.stdout.flush)
         except OSError as error:
@@ -270,21 +278,22 @@ def _flush_quietly() -> None:
 def _write_unless_broken(write: Callable[[], object]) -> None:
     """Call `write`, unless standard output has failed. Raises that failure, unless errors are being deferred."""
     global _broken
-    if _broken is None or _broken[0] is not sys.stdout:
+    if _broken is None or _broken.stream is not sys.stdout:
         try:
             write()
             return
         except OSError as error:
-            _broken = sys.stdout, OSError(error.errno, error.strerror, "standard output")
+            _broken = _BrokenOutput(sys.stdout, OSError(error.errno, error.strerror, "standard output"))
             abandon_stdout()
     if not _defers_errors:
-        raise _broken[1]
+        raise _broken.error
 
 
 def _write_all(data: bytes) -> None:
     # With PYTHONUNBUFFERED a write may take a part only, as on a disk that gets full.
     while data:
-        data = data[sys.stdout.buffer.write(data) or 0 :]
+        written = sys.stdout.buffer.write(data) or 0
+        data = data[written:]
 
 
 def _abandon(stream: IO[str]) -> None:

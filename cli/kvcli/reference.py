@@ -94,7 +94,7 @@ def _walk(path: str, command: click.Command, ctx: click.Context) -> Iterator[tup
 
 def page() -> str:
     """The whole page."""
-    root = next(walk())[2]
+    _, _, root = next(walk())
     parts = [_HEAD, *_common(root), *_exits(), _COMPLETION, *_shapes(), "## Commands\n"]
 
     current_group = ""
@@ -147,7 +147,7 @@ def _command(path: str, command: click.Command, ctx: click.Context, described_at
     formatter = ctx.make_formatter()
     command.format_usage(ctx, formatter)
     usage = " ".join(formatter.getvalue().split()).removeprefix("Usage: ")
-    examples = [f"{each.command}{f'  # {each.comment}' if each.comment else ''}" for each in EXAMPLES.get(path, ())]
+    examples = [f"{line}  # {comment}" if comment else line for line, comment in EXAMPLES.get(path, ())]
     yield "\n".join(["```sh", f"# {usage}", *examples, "```\n"])
     yield _text(command.help or "")
 
@@ -166,7 +166,8 @@ def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, 
     """
     by_command: dict[str, list[_Option]] = {}
     for option in options:
-        by_command.setdefault(described_at.setdefault(option, path), []).append(option)
+        first_command = described_at.setdefault(option, path)
+        by_command.setdefault(first_command, []).append(option)
     linked = {
         other: shared
         for other, shared in by_command.items()

@@ -141,8 +141,9 @@ def _word(text: str) -> bytes:
 
 def _comparison(line: str) -> Comparison:
     if match := _EXISTS.fullmatch(line):
-        exists = txn.exists(_word(match[2]))
-        return ~exists if match[1] else exists
+        negated, quoted_key = match.groups()
+        exists = txn.exists(_word(quoted_key))
+        return ~exists if negated else exists
 
     match = _COMPARISON.fullmatch(line)
     if match is None or match[1] not in _TARGETS:
@@ -150,9 +151,8 @@ def _comparison(line: str) -> Comparison:
             raise ValueError("comparisons come first; put an empty line before the requests")
         raise ValueError('a comparison is like value("k") = "v", mod("k") > 5 or !exists("k")')
 
-    target = _TARGETS[match[1]]
-    relation = match[3]
-    operand = match[4]
+    target_name, quoted_key, relation, operand = match.groups()
+    target = _TARGETS[target_name]
     if len(relation) == 2 and relation != "!=":
         # A second = without a space belongs to the value: value(k) ==x.
         if relation == "==" and operand[:1].isspace():
@@ -163,11 +163,12 @@ def _comparison(line: str) -> Comparison:
             relation = relation[0]
             operand = f"={operand}"
 
-    operand = _word(operand)
-    key = _word(match[2])
+    value = _word(operand)
+    key = _word(quoted_key)
     if target == "value":
-        return Comparison(target, key, relation, operand)  # type: ignore[arg-type]
-    return Comparison(target, key, relation, _number(operand, f"{match[1]} is compared to a whole number"))  # type: ignore[arg-type]
+        return Comparison(target, key, relation, value)  # type: ignore[arg-type]
+    number = _number(value, f"{target_name} is compared to a whole number")
+    return Comparison(target, key, relation, number)  # type: ignore[arg-type]
 
 
 def _step(line: str) -> Step:
@@ -180,7 +181,7 @@ def _step(line: str) -> Step:
         if word == "--prefix":
             is_prefix = True
         elif word.startswith("--lease="):
-            lease = _number(_unquoted(word)[8:], "a lease is a whole number")
+            lease = _number(_unquoted(word).removeprefix(b"--lease="), "a lease is a whole number")
         else:
             arguments.append(_unquoted(word))
 

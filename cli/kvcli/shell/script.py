@@ -44,14 +44,16 @@ def _with_input(line: str, lines: Iterator[tuple[int, str]]) -> tuple[str, IO[by
     here = here_document(line)
     if here is None:
         return line, io.BytesIO()
-    taken: list[str] = []
+
+    command, terminator = here
+    body: list[str] = []
     for _, text in lines:
-        if text.strip() == here[1]:
+        if text.strip() == terminator:
             break
-        taken.append(text)
+        body.append(text)
     else:
-        output.message(f"<<{here[1]} is not terminated: add a line with only {here[1]}")
-    return here[0], io.BytesIO("".join(f"{text}\n" for text in taken).encode("utf-8", "surrogateescape"))
+        output.message(f"<<{terminator} is not terminated: add a line with only {terminator}")
+    return command, io.BytesIO("".join(f"{text}\n" for text in body).encode("utf-8", "surrogateescape"))
 
 
 def _lines(source: IO[bytes]) -> Iterator[tuple[int, str]]:

@@ -99,25 +99,19 @@ class Session:
         """The session's level as a default, if the command in `words` supports it."""
         if self.level is None:
             return {}
-        from kvcli import main
-
-        path, root, at = [], main.cli, click.Context(main.cli, info_name="kv")
-        inner: click.Command | None = root
-        for word in words:
-            if not isinstance(inner, click.Group):
-                break
-            below = inner.get_command(at, word)
-            if below is None:
-                return {}
-            path.append(word)
-            inner = below
-        takes = [each for each in inner.params if each.name == "level"] if inner is not None else []
-        if not takes:
+        path, command = _find_command(words)
+        if command is None:
             return {}
-        known = takes[0].type.choices if isinstance(takes[0].type, Choice) else ()
-        if self.level not in known:
+        level_option = next((param for param in command.params if param.name == "level"), None)
+        if level_option is None:
+            return {}
+
+        levels = level_option.type.choices if isinstance(level_option.type, Choice) else ()
+        if self.level not in levels:
             output.message(f"{' '.join(path)} does not support level {self.level}; using its default.")
             return {}
+
+        # click's `default_map` is nested like the commands: {"bench": {"put": {"level": "one"}}}.
         nested: dict[str, Any] = {"level": self.level}
         for name in reversed(path):
             nested = {name: nested}
@@ -191,6 +185,21 @@ DOTS: Final[dict[str, tuple[str, str]]] = {
 }
 
 
+def _find_command(words: list[str]) -> tuple[list[str], click.Command | None]:
+    """The leading `words` that name a command, such as ["bench", "put"], and that command; None if it is unknown."""
+    from kvcli import main
+
+    context = click.Context(main.cli, info_name="kv")
+    path = []
+    command: click.Command | None = main.cli
+    for word in words:
+        if not isinstance(command, click.Group):
+            break
+        path.append(word)
+        command = command.get_command(context, word)
+    return path, command
+
+
 def without_comment(line: str) -> str:
     """`line` without its trailing # comment."""
     words = _WORDS.match(line)
@@ -253,8 +262,11 @@ def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
     if words[:1] == ["kv"]:
         del words[0]
 
-    if (words[:1] or [incomplete])[0].startswith("."):
-        known = tuple(DOTS) if not words else _VALUES.get(words[0], ()) if len(words) == 1 else ()
+    first_word = words[0] if words else incomplete
+    if first_word.startswith("."):
+        if len(words) > 1:  # only the first value is completed
+            return incomplete, []
+        known = _VALUES.get(first_word, ()) if words else tuple(DOTS)
         return incomplete, [CompletionItem(word) for word in known if word.startswith(incomplete)]
 
     completer = ShellComplete(main.cli, {}, "kv", "_KV_COMPLETE")

@@ -33,10 +33,10 @@ class _Words(Completer):
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
         line = document.text_before_cursor
         incomplete, items = complete(self._session, line)
-        typed = line[len(line.rstrip()) :] if not incomplete else line.split()[-1]
+        # A completion replaces the last word as it was typed, with its quotes.
+        start = -len(line.split()[-1]) if incomplete else 0
         for item in items:
-            replaces = -len(typed) if incomplete else 0
-            yield Completion(as_typed(str(item.value)), replaces, display=str(item.value), display_meta=item.help or "")
+            yield Completion(as_typed(str(item.value)), start, display=str(item.value), display_meta=item.help or "")
 
 
 class _History(FileHistory):
@@ -70,7 +70,7 @@ def run_typed(session: Session) -> int:
 
 async def _prompt(prompts: "PromptSession[str]", session: Session) -> str | None:
     try:
-        return await prompts.prompt_async(f"kv{'' if session.level is None else f' {session.level}'}> ")
+        return await prompts.prompt_async("kv> " if session.level is None else f"kv {session.level}> ")
     except EOFError:
         return None
     except asyncio.CancelledError:

@@ -85,35 +85,54 @@ class Frame(NamedTuple):
         }
 
 
+class _Interval(NamedTuple):
+    """The metrics of one node in two rounds, and the time between them."""
+
+    now: Samples
+    former: Samples
+    seconds: float
+
+
 def frame(now: Sequence[Scrape], before: Sequence[Scrape]) -> Frame:
     """Compute a frame. At least one node has responded in `now`; `before` is empty for the first frame."""
     view = best([scrape.view for scrape in now if isinstance(scrape.view, ClusterView)])
     current = _by_name(now)
     former = _by_name(before)
-    seconds = {name: scrape.at - former[name].at for name, scrape in current.items() if name in former}
-    passed = max(seconds.values(), default=0.0)
-    pairs = [(_samples(current[name]), _samples(former[name]), seconds[name]) for name in seconds]
-    known = [pair for pair in pairs if pair[0] is not None and pair[1] is not None and pair[2] > 0]
-    leading = next((samples for scrape in now if scrape.name == view.leader and (samples := _samples(scrape))), None)
-    any_samples = leading or next((samples for scrape in now if (samples := _samples(scrape))), None)
+    scraped_twice = [name for name in current if name in former]
+    seconds = max((current[name].at - former[name].at for name in scraped_twice), default=0.0)
+    intervals = [interval for name in scraped_twice if (interval := _interval(current[name], former[name]))]
+
+    samples = _cluster_samples(now, view.leader)
+    failed = [scrape for scrape in now if isinstance(scrape.view, Exception) or isinstance(scrape.metrics, Exception)]
     return Frame(
-        view.leader,
-        view.term,
-        view.revision,
-        view.commit_index,
-        _sum(any_samples, "kv_store_keys", "kv_collections", "kv_streams"),
-        _int_total(any_samples, "kv_raft_leader_changes_total"),
-        round(passed, 3),
-        [_node(member, view, current.get(member.name), former.get(member.name)) for member in view.members],
-        sorted([*_loads(known), *_other_loads(known)], key=lambda load: -load.hz),
-        _statuses(known),
-        view.alarms,
-        sorted(
-            scrape.name or scrape.endpoint
-            for scrape in now
-            if scrape.given and (isinstance(scrape.view, Exception) or isinstance(scrape.metrics, Exception))
-        ),
+        leader=view.leader,
+        term=view.term,
+        revision=view.revision,
+        commit_index=view.commit_index,
+        keys=_sum(samples, "kv_store_keys", "kv_collections", "kv_streams"),
+        leader_changes=_int_total(samples, "kv_raft_leader_changes_total"),
+        seconds=round(seconds, 3),
+        nodes=[_node(member, view, current.get(member.name), former.get(member.name)) for member in view.members],
+        loads=sorted([*_loads(intervals), *_other_loads(intervals)], key=lambda load: -load.hz),
+        statuses=_statuses(intervals),
+        alarms=view.alarms,
+        silent=sorted(scrape.name or scrape.endpoint for scrape in failed if scrape.given),
     )
+
+
+def _interval(scrape: Scrape | None, before: Scrape | None) -> _Interval | None:
+    """The interval between two scrapes of a node; None unless both have metrics, and time has passed."""
+    if scrape is None or before is None or scrape.at <= before.at:
+        return None
+    if isinstance(scrape.metrics, Samples) and isinstance(before.metrics, Samples):
+        return _Interval(scrape.metrics, before.metrics, scrape.at - before.at)
+    return None
+
+
+def _cluster_samples(scrapes: Sequence[Scrape], leader: str | None) -> Samples | None:
+    """The metrics for the figures of the whole cluster: the leader's, or else any node's."""
+    leader_first = sorted(scrapes, key=lambda scrape: scrape.name != leader)
+    return next((scrape.metrics for scrape in leader_first if isinstance(scrape.metrics, Samples)), None)
 
 
 def _by_name(scrapes: Sequence[Scrape]) -> dict[str, Scrape]:
@@ -135,36 +154,36 @@ def _sum(samples: Samples | None, *names: str) -> int | None:
 
 
 def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: Scrape | None) -> Node:
-    now = _samples(scrape)
-    former = _samples(before)
-    seconds = scrape.at - before.at if scrape is not None and before is not None else 0.0
-
-    rates: tuple[float, float] | None = None
-    sync_p99_s: float | None = None
-    if now is not None and former is not None and seconds > 0:
+    requests_hz = None
+    errors_hz = None
+    sync_p99_s = None
+    if interval := _interval(scrape, before):
+        now, former, seconds = interval
         by_status = _responses_by_status(now, former)
         other_protocols = _non_http_requests(now, former)
         failed = sum(count for status, count in by_status.items() if status >= "5")
         failed += sum(count for (_, _, outcome), count in other_protocols.items() if outcome == "failed")
-        rates = (sum(by_status.values()) + sum(other_protocols.values())) / seconds, failed / seconds
+        requests_hz = round((sum(by_status.values()) + sum(other_protocols.values())) / seconds, 1)
+        errors_hz = round(failed / seconds, 1)
         sync_p99_s = now.buckets(_SYNCS).since(former.buckets(_SYNCS)).quantile(0.99)
 
     lag = None if member.applied_index is None else max(0, view.commit_index - member.applied_index)
+    samples = _samples(scrape)
     return Node(
-        member.name,
-        member.role,
-        member.reachable,
-        member.applied_index,
-        lag,
-        member.intents_pending,
-        None if rates is None else round(rates[0], 1),
-        None if rates is None else round(rates[1], 1),
-        sync_p99_s,
-        _sum(now, "kv_http_connections", "kv_redis_connections", "kv_etcd_connections"),
-        _int_total(now, "kv_watches"),
-        _int_total(now, "process_resident_memory_bytes"),
-        _int_total(now, "kv_disk_free_bytes"),
-        member.ready,
+        name=member.name,
+        role=member.role,
+        reachable=member.reachable,
+        applied_index=member.applied_index,
+        lag=lag,
+        pending=member.intents_pending,
+        requests_hz=requests_hz,
+        errors_hz=errors_hz,
+        sync_p99_s=sync_p99_s,
+        connections=_sum(samples, "kv_http_connections", "kv_redis_connections", "kv_etcd_connections"),
+        watches=_int_total(samples, "kv_watches"),
+        memory_bytes=_int_total(samples, "process_resident_memory_bytes"),
+        disk_free_bytes=_int_total(samples, "kv_disk_free_bytes"),
+        ready=member.ready,
     )
 
 
@@ -185,19 +204,18 @@ def _load_key(labels: Mapping[str, str]) -> tuple[str, str, str] | None:
     return None if is_monitoring(route) else (_kind(method, route), labels.get("level", ""), "")
 
 
-def _loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Iterable[Load]:
+def _loads(intervals: Iterable[_Interval]) -> Iterable[Load]:
     """The HTTP load by kind, level and outcome. Requests with a level use the outcome histogram if the node
     exports it.
     """
     totals: dict[tuple[str, str, str], tuple[Buckets, float]] = {}
-    for now, former, seconds in pairs:
-        assert now is not None
-        assert former is not None
+    for now, former, seconds in intervals:
         has_outcomes = f"{_OUTCOMES}_count" in now
         for name in (_OUTCOMES, _REQUESTS):
             for labels, _ in now.rows(f"{name}_count"):
                 key = _load_key(labels)
-                if key is None or (name == _REQUESTS and has_outcomes and key[1]):
+                is_in_outcomes = name == _REQUESTS and has_outcomes and labels.get("level")
+                if key is None or is_in_outcomes:
                     continue
                 observed = now.buckets(name, **labels).since(former.buckets(name, **labels))
                 buckets, hz = totals.get(key, (_EMPTY, 0.0))
@@ -208,13 +226,11 @@ def _loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Ite
             yield Load(kind, level, outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99))
 
 
-def _other_loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Iterable[Load]:
+def _other_loads(intervals: Iterable[_Interval]) -> Iterable[Load]:
     """The Redis and etcd load by kind and outcome. Latencies are not known by outcome, and go with "ok"."""
     rates: dict[tuple[str, str, str], float] = {}
     latencies = dict.fromkeys(_LATENCIES, _EMPTY)
-    for now, former, seconds in pairs:
-        assert now is not None
-        assert former is not None
+    for now, former, seconds in intervals:
         for key, count in _non_http_requests(now, former).items():
             rates[key] = rates.get(key, 0.0) + count / seconds
         for protocol_and_kind, (name, rows) in _LATENCIES.items():
@@ -242,12 +258,10 @@ def _increase(value: float, before: float | None) -> float:
     return value - before if before is not None and value >= before else value
 
 
-def _statuses(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> dict[str, float]:
+def _statuses(intervals: Iterable[_Interval]) -> dict[str, float]:
     """HTTP responses per second by status."""
     totals: dict[str, float] = {}
-    for now, former, seconds in pairs:
-        assert now is not None
-        assert former is not None
+    for now, former, seconds in intervals:
         for status, count in _responses_by_status(now, former).items():
             totals[status] = totals.get(status, 0.0) + count / seconds
     return {status: round(hz, 1) for status, hz in sorted(totals.items()) if hz}

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvcli.display.progress import human_bytes
 from kvcli.help.sizes import duration
-from kvcli.top.frame import Frame
+from kvcli.top.frame import Frame, Node
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -30,11 +30,10 @@ def picture(shown: Frame, width: int = 80) -> "Group":
     )
     parts: list[Any] = [Text(head, style="bold" if shown.leader else "bold red"), Text("")]
     parts += [_nodes(shown, width), Text("")]
-    parts += (
-        [_loads(shown, width)]
-        if shown.loads
-        else [Text("no requests" if shown.seconds else "rates appear once a node has responded twice")]
-    )
+    if shown.loads:
+        parts.append(_loads(shown, width))
+    else:
+        parts.append(Text("no requests" if shown.seconds else "rates appear once a node has responded twice"))
 
     if shown.statuses:
         parts.append(
@@ -51,7 +50,7 @@ def _nodes(frame: Frame, width: int) -> "Table":
     rows = [
         (
             node.name,
-            "down" if not node.reachable else "not ready" if node.ready is False else node.role,
+            _role(node),
             _count(node.lag),
             f"{node.pending:,}" if node.reachable else "-",
             _rate(node.requests_hz),
@@ -68,6 +67,12 @@ def _nodes(frame: Frame, width: int) -> "Table":
         _STYLES.get(node.role, "") if node.reachable and node.ready is not False else "red" for node in frame.nodes
     ]
     return _table(_NODES, rows, styles, width)
+
+
+def _role(node: Node) -> str:
+    if not node.reachable:
+        return "down"
+    return "not ready" if node.ready is False else node.role
 
 
 def _loads(frame: Frame, width: int) -> "Table":
@@ -107,7 +112,9 @@ def _count(value: int | None) -> str:
 
 
 def _rate(value: float | None) -> str:
-    return "-" if value is None else f"{value:,.0f}" if value >= 10 else f"{value:.1f}"
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if value >= 10 else f"{value:.1f}"
 
 
 def _seconds(value: float | None) -> str:
