@@ -35,15 +35,18 @@ class AppliedState:
         self.budget = MemoryBudget(loop.time)
         self.subscriber_counts = SubscriberCounts()
         self.token_renewals = TokenRenewals()
+
         self._set_machine(machine)
         self.expiry_clock = ExpiryClock(monotonic, self)
         self.clock_ms = self.expiry_clock.now_ms
+
         self.watches = Watches(deadlines, self.budget, self)
         self.end_watches = self.watches.close
         self.unavailable = UnavailableListeners(loop.time)
         self.on_unavailable = self.unavailable.add
         self._stream_waits = StreamWaits(loop, deadlines, self, self.on_unavailable)
         self.wait_for_events = self._stream_waits.wait
+
         self._auth_revision = machine.auth.revision
         self.awaited_auth_change: tuple[int, int] | None = None
         """See NodeStore."""

@@ -43,8 +43,10 @@ class Backlog:
         self.waiting: dict[Pending, asyncio.TimerHandle] = {}
         """The writes that are held back, each with the timer that refuses it."""
         self._heap: list[tuple[float, int, int, Pending]] = []
+        """(virtual time at which it would finish, arrival number, changes, write). Withdrawn writes may linger."""
         self._arrivals = itertools.count()
         self._virtual_time = 0.0
+        """The changes that a write would have had done by now, had it been sharing the work from the start."""
 
     @property
     def has_room(self) -> bool:
@@ -62,9 +64,9 @@ class Backlog:
         room = UNAPPLIED_CHANGES_MAX - self.unapplied_changes
         while room > 0 and self.waiting:
             _, _, changes, pending = heapq.heappop(self._heap)
-            sharing = len(self.waiting)
+            waiting_count = len(self.waiting)
             if self.withdraw(pending):
-                self._virtual_time += changes / sharing
+                self._virtual_time += changes / waiting_count
                 room -= changes
                 yield pending
 
@@ -73,6 +75,7 @@ class Backlog:
         timer = self.waiting.pop(pending, None)
         if timer is None:
             return False
+
         timer.cancel()
         if len(self._heap) > 2 * len(self.waiting):  # so that withdrawn writes do not keep their values in memory
             self._heap = sorted(item for item in self._heap if item[-1] in self.waiting)

@@ -45,18 +45,19 @@ class Announcements:
     def on_handshake(self, peer: Peer) -> None:
         """Remember the announcement of `peer`, which has connected."""
         members = self._engine.configuration.names
-        self._handshakes = {name: each for name, each in self._handshakes.items() if name in members}
+        self._handshakes = {name: handshake for name, handshake in self._handshakes.items() if name in members}
         self._handshakes[peer.name] = peer
 
     def of_members(self) -> dict[str, Peer | None]:
         """The handshake of each member that counts; None for one that must be waited for. Call it on the leader."""
         members = self._engine.configuration.members
-        return {each.name: self._of(each) for each in members if each.identity or self._of(each) is not None}
+        return {member.name: self._of(member) for member in members if member.identity or self._of(member) is not None}
 
     def _of(self, member: Member) -> Peer | None:
         if member.name == self._engine.name:
             return self.own
         if not member.identity:
+            # It has never taken part, so its last announcement counts even while it is down.
             return self._engine.peer(member.name) or self._handshakes.get(member.name)
         return self._engine.peer(member.name) if self._engine.is_responsive(member.name) else None
 
@@ -89,6 +90,7 @@ class FeatureLevel:
         current = self._state.machine.feature_level
         if current >= LEVEL or self.is_rising or not self._engine.leads:
             return
+
         level = self._announcements.lowest()
         if level is None or level <= current:
             return
@@ -140,6 +142,7 @@ def _upgrade_incomplete(level: int, members: dict[str, Peer | None]) -> UpgradeI
     old = [name for name, peer in members.items() if peer and peer.features < level]
     held = [name for name, peer in members.items() if peer and peer.announced_level < level <= peer.features]
     unreachable = [name for name, peer in members.items() if peer is None]
+
     reasons = (
         (old, "{} must be upgraded"),
         (held, "feature_level_max holds the level on {}"),

@@ -1,11 +1,15 @@
-"""The leader's queue of operations.
+"""The leader's queue of operations, which it combines into log entries.
 
-The queue holds operations of clients, which are combined into entries, and batches of hints.
+A request goes through three steps:
 
-Everything that arrives in one loop iteration goes into one entry, in order of arrival (a few entries if it is large).
-While another entry is in flight, the queue waits a few iterations as long as each brings more: fewer, larger entries
-cost every member less. Each request gets its own results at the end of a step of the engine, so that its response
-leaves without another iteration. Expensive writes wait while the log holds too much work (`backlog`).
+1. `enqueue` adds it to the queue and wakes the Raft engine. While another entry is in flight, it first waits a few
+   loop iterations, as long as each brings more requests: fewer, larger entries cost every member less.
+2. The engine calls `take`, which packs the queue into one entry, in order of arrival (into a few if it is large).
+   Expensive writes wait instead while the log holds too much work (`backlog`).
+3. Once the entry is applied, its callback hands each request its own results. That happens at the end of a step of the
+   engine, so the response leaves without another iteration.
+
+A batch of hints (`add_hints`) becomes an entry of its own.
 """
 
 import asyncio
@@ -132,18 +136,22 @@ class Proposals:
         self._monotonic = monotonic
         self._committed = committed
         self._expiry_clock = expiry_clock
+
         self._queue: dict[Pending, bool] = {}
         """The requests in the order of arrival, and whether each may be held back."""
         self._backlog = Backlog(loop)
         self._released: list[Pending] = []
         """The requests from the backlog that are still in the queue. Their work is not counted yet."""
         self._batches: list[_HintBatch] = []
+
         self._members: Configuration | None = None
         self._required = 0
         """The size of a majority of `_members`."""
         self._entries_in_flight = 0
         """The number of entries whose outcome is not known yet."""
         self._last_checked: tuple[bytes, Command] | None = None
+
+        """The entry that the gate has checked last, and its decoded form."""
         self.open = 0
         self.open_bytes = 0
 
@@ -172,23 +180,23 @@ class Proposals:
                 self._engine.notify_proposals()
         self._queue[pending] = may_wait
 
-    def _wake_engine_after_batching(self, before: int, turns: int) -> None:
+    def _wake_engine_after_batching(self, queued_before: int, turns_left: int) -> None:
         """Tell the Raft engine that operations are queued, unless it is worth waiting for more.
 
         The call is repeated in the next loop iteration instead if an entry is in flight and the queue is still growing.
-        `before` is the queue's length at the previous call. `turns` is the number of repetitions left.
+        `queued_before` is the queue's length at the previous call.
         """
         queued = len(self._queue)
-        if queued > before and turns and self._entries_in_flight:
-            self._loop.call_soon(self._wake_engine_after_batching, queued, turns - 1)
+        if queued > queued_before and turns_left and self._entries_in_flight:
+            self._loop.call_soon(self._wake_engine_after_batching, queued, turns_left - 1)
         elif queued:
             self._engine.notify_proposals()
 
     def add(self, op: Op) -> "asyncio.Future[tuple[Sequence[Any], Acks]]":
         """Queue an operation that the node itself issues. The future yields its results and their `Acks`."""
-        waiting = AwaitedProposal(self._loop, (op,))
-        self.enqueue(waiting, may_wait=False)
-        return waiting.future
+        proposal = AwaitedProposal(self._loop, (op,))
+        self.enqueue(proposal, may_wait=False)
+        return proposal.future
 
     def add_hints(self, ops: Sequence[HintedWrite], origin: Origin) -> "asyncio.Future[tuple[list[OpResult], int]]":
         """Queue a batch of hints. The future gives their results and the entry's index."""
@@ -213,52 +221,74 @@ class Proposals:
         if backlog.waiting and not self._released:
             self._released = list(backlog.release())
             self._queue.update(dict.fromkeys(self._released, False))
+
         if full:
             self._refuse_queued_ops(_disk_refusal)
             self._refuse_hint_batches()
         elif quota is not None and quota.is_any_limit_reached():
             self._refuse_queued_ops(quota.refusal)
+
         entries: list[tuple[bytes, ProposalCallback]] = []
         if self._queue:
             entries = self._entries_from_queue()
         if self._released:
             self._released = [pending for pending in self._released if pending in self._queue]
         if self._batches:
-            batches, self._batches = self._batches, []
-            entries += filter(None, (self._make_hints_entry(batch) for batch in batches if not batch.future.done()))
+            batches = self._batches
+            self._batches = []
+            for batch in batches:
+                if not batch.future.done() and (entry := self._make_hints_entry(batch)):
+                    entries.append(entry)
+
         if self._queue or (backlog.waiting and backlog.has_room):
             self._engine.notify_proposals()
         return entries
 
     def _entries_from_queue(self) -> list[tuple[bytes, ProposalCallback]]:
-        waiting, self._queue = self._queue, {}
+        """Pack the queued requests into entries. Those that exceed the size of one Raft step stay in the queue."""
+        queued = self._queue
+        self._queue = {}
+        backlog = self._backlog
         entries: list[tuple[bytes, ProposalCallback]] = []
+        step_bytes = 0
+
+        # The entry that is being filled.
         requests: list[Pending] = []
         ops: list[Op] = []
-        size = taken = entry_changes = 0
-        backlog = self._backlog
-        for pending, may_wait in waiting.items():
-            if self._queue or (taken and taken + pending.size > limits.STEP_BYTES_MAX):
+        entry_bytes = 0
+        entry_changes = 0
+
+        for pending, may_wait in queued.items():
+            # Once a request stays behind, all later ones do, to keep their order. The first one always fits.
+            if self._queue or (step_bytes and step_bytes + pending.size > limits.STEP_BYTES_MAX):
                 self._queue[pending] = may_wait
                 continue
+
             if pending.count == 1 and type(pending.ops[0]) in PUT_AND_DELETE:
-                changes = 1
+                changes = 1  # the usual request needs no estimate
             else:
                 changes = sum(map(self.estimate_changes, pending.ops))
                 if may_wait and is_expensive(changes, pending.count) and (backlog.waiting or not backlog.has_room):
                     backlog.hold(pending, changes)
                     continue
+
+            # A request is never split: if it does not fit, it begins the next entry.
             if requests and (
-                size + pending.size > limits.ENTRY_BYTES_MAX or entry_changes + changes > limits.ENTRY_OPS_MAX
+                entry_bytes + pending.size > limits.ENTRY_BYTES_MAX or entry_changes + changes > limits.ENTRY_OPS_MAX
             ):
                 entries.append(self._make_entry(requests, ops, entry_changes))
-                requests, ops, size, entry_changes = [], [], 0, 0
+                requests = []
+                ops = []
+                entry_bytes = 0
+                entry_changes = 0
+
             requests.append(pending)
             ops += pending.ops
-            size += pending.size
-            taken += pending.size
+            entry_bytes += pending.size
             entry_changes += changes
+            step_bytes += pending.size
             backlog.unapplied_changes += changes
+
         if requests:
             entries.append(self._make_entry(requests, ops, entry_changes))
         return entries
@@ -270,73 +300,84 @@ class Proposals:
                 pending.set_exception(error)
 
     def _refuse_hint_batches(self) -> None:
-        batches, self._batches = self._batches, []
+        batches = self._batches
+        self._batches = []
         for batch in batches:
             if not batch.future.done():
                 batch.future.set_exception(write_failures.error(write_failures.STORAGE_FULL, DISK_FULL_DETAIL))
 
     def _make_entry(self, requests: list[Pending], ops: list[Op], changes: int) -> tuple[bytes, ProposalCallback]:
-        began, backlog = self._monotonic(), self._backlog
-        stamp, clock = self._next_stamp(), self._expiry_clock(ops)
+        """Encode `ops`, the operations of all `requests`. Returns the entry, and the callback for its outcome."""
+        began = self._monotonic()
+        stamp = self._next_stamp()
+        clock = self._expiry_clock(ops)
         if AwaitedProposal in map(type, requests):
             ops += _tickets_of(requests)
+
         try:
-            command = self._checked(commands.encode(ops, stamp, clock))
+            entry = self._checked(commands.encode(ops, stamp, clock))
         except gate.ERRORS:
             requests = self._without_invalid(requests)
             ops = [op for pending in requests for op in pending.ops] + _tickets_of(requests)
             # If this fails too, the envelope is at fault. The node then stops, and its log stays intact.
-            command = self._checked(commands.encode(ops, stamp, clock))
-        if revoked := [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]:
-            backlog.unapplied_revocations.update(revoked)
+            entry = self._checked(commands.encode(ops, stamp, clock))
+
+        backlog = self._backlog  # of this leadership, which may have ended when `done` is called
+        revoked_leases = [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]
+        if revoked_leases:
+            backlog.unapplied_revocations.update(revoked_leases)
         self._entries_in_flight += 1
 
         def done(results: Any, index: int, error: KvError | None) -> None:
             self._entries_in_flight -= 1
             backlog.unapplied_changes -= changes
-            if revoked:
-                backlog.unapplied_revocations -= Counter(revoked)
+            if revoked_leases:
+                backlog.unapplied_revocations -= Counter(revoked_leases)
             if backlog.waiting:
                 self._engine.notify_proposals()
+
             if error is not None:
-                for pending in requests:
-                    if not pending.ended:
-                        # Each caller adds its own level and leader to the error, so each gets one of its own.
-                        pending.set_exception(type(error)(error.detail, outcome=error.outcome))
+                _fail_all(requests, error)
                 return
+
             self._committed(self._monotonic() - began)
             engine = self._engine
             if self._members is not engine.configuration:
                 self._members = engine.configuration
                 self._required = majority(len(self._members.voters))
             acks = Acks(index, self._required, engine.count_voters_holding(index), engine.name)
-            first = 0
+
+            # `results` has one item for each operation, in the order of the requests.
+            first_result = 0
             for pending in requests:
                 if not pending.ended:
                     pending.ended = True
                     if pending.deadline_bucket is not None:
+                        # It no longer needs its timeout, or its share of the `waiting_limit`.
                         del pending.deadline_bucket[pending]
                         self.open -= pending.count
                         self.open_bytes -= pending.size
                     try:
-                        pending.on_result(results, first, acks)
+                        pending.on_result(results, first_result, acks)
                     except Exception:  # a fault in one response must not stop the node or delay the others
                         log.exception("answer_failed")
-                first += pending.count
+                first_result += pending.count
 
-        return command, done
+        return entry, done
 
     def _checked(self, entry: bytes) -> bytes:
+        """Return `entry` if it passes the gate. Raises one of `gate.ERRORS`."""
         self._last_checked = entry, gate.check(entry)
         return entry
 
     def decode(self, entry: bytes) -> Command:
         """Like `commands.decode`, but an entry that the gate has just decoded is not decoded again."""
-        last = self._last_checked
-        if last is None or last[0] != entry:
-            return commands.decode(entry)
-        self._last_checked = None
-        return last[1]
+        if self._last_checked is not None:
+            checked_entry, command = self._last_checked
+            if checked_entry == entry:
+                self._last_checked = None
+                return command
+        return commands.decode(entry)
 
     @staticmethod
     def _without_invalid(requests: list[Pending]) -> list[Pending]:
@@ -368,17 +409,27 @@ class Proposals:
 
     def leadership_lost(self) -> None:
         """Fail all queued operations with NotProposed, so that their callers can send them to the next leader."""
-        queue, self._queue = [*self._backlog.withdraw_all(), *self._queue], {}
+        queue = [*self._backlog.withdraw_all(), *self._queue]
+        self._queue = {}
         self._backlog = Backlog(self._loop)  # the outcome of the appended entries may stay open for long
         self._released = []
         self._last_checked = None
-        batches, self._batches = self._batches, []
+        batches = self._batches
+        self._batches = []
+
         for pending in queue:
             if not pending.ended:
                 pending.set_exception(NotProposed())
         for batch in batches:
             if not batch.future.done():
                 batch.future.set_exception(NotProposed())
+
+
+def _fail_all(requests: list[Pending], error: KvError) -> None:
+    for pending in requests:
+        if not pending.ended:
+            # Each caller adds its own level and leader to the error, so each gets a copy.
+            pending.set_exception(type(error)(error.detail, outcome=error.outcome))
 
 
 def _tickets_of(requests: list[Pending]) -> list[Op]:

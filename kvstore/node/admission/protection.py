@@ -28,9 +28,12 @@ def has_client_lease(machine: Machine, key: bytes) -> bool:
     Before feature level 8, the time to live of a Redis key was stored as an ordinary lease. So a lease is assumed to be
     only a time to live if it predates that level, is long, and has a single key.
     """
-    record, leases, deadlines = machine.get(key), machine.leases, machine.deadlines
+    record = machine.get(key)
+    leases = machine.leases
+    deadlines = machine.deadlines
     if record is None or not record.lease or leases.ends_with_last_key(record.lease):
         return False
+
     is_old = not deadlines.running or record.lease < deadlines.first_lease
     is_long = (leases.ttl_ms(record.lease) or 0) > limits.LONG_LEASE_MS
     return not (is_old and is_long and leases.count(record.lease) == 1)

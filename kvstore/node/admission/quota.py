@@ -73,16 +73,19 @@ class _ReserveSpace:
     """
 
     def __init__(self, size: int, bytes_max: int) -> None:
-        self._lock_bytes = self._consumer_bytes = 0  # admitted
-        self._lowest = size
+        self._lock_bytes = 0  # admitted
+        self._consumer_bytes = 0  # admitted
+        self._lowest = size  # the smallest size of the data since the limit was reached
         self._growth = 0
         self._new_record_bytes = 0  # admitted since `observe`
         self._bytes_max = max(int(bytes_max * RESERVE_SHARE), RESERVE_BYTES_MIN)
         self._record_bytes_max = 0
 
     def observe(self, size: int, handout_bytes: int) -> None:
+        """Take in the current `size` of the data, and that of the hand-outs (Q4)."""
         self._lowest = min(self._lowest, size)
-        self._growth, self._new_record_bytes = size - self._lowest, 0
+        self._growth = size - self._lowest
+        self._new_record_bytes = 0
         self._record_bytes_max = int(self._bytes_max * RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
 
     def admits(self, exemption: _Exemption, size: int) -> bool:
@@ -90,8 +93,11 @@ class _ReserveSpace:
             # Growth that consumers may have caused does not count against locks.
             growth = self._growth - min(self._consumer_bytes, self._record_bytes_max)
             return min(self._lock_bytes, growth) < self._bytes_max
+
         used = min(self._consumer_bytes, self._growth + self._new_record_bytes)
-        return used < self._bytes_max if exemption is _Exemption.DELIVERY else used + size <= self._record_bytes_max
+        if exemption is _Exemption.DELIVERY:
+            return used < self._bytes_max
+        return used + size <= self._record_bytes_max
 
     def add(self, exemption: _Exemption, size: int) -> None:
         if exemption is _Exemption.LOCK:
@@ -105,7 +111,7 @@ class _ReserveSpace:
 class Quota:
     """Enforces the storage bounds on one node. The whole store is unbounded until `bytes_max` is set.
 
-    `low_on_memory` returns the name of a member that is, or None.
+    `low_on_memory` returns the name of a member that is close to its memory limit, or None.
     """
 
     def __init__(
@@ -133,9 +139,10 @@ class Quota:
     def is_any_limit_reached(self) -> bool:
         """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
         machine = self._state.machine
-        reached = machine.full_databases()
+        reached = machine.full_databases()  # scope -> (size, bound)
         if (size := machine.data_bytes) >= self.bytes_max or self._low_on_memory():
             reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))
+
         if reached or self._reserves:
             self._reserves = {
                 scope: self._reserves.get(scope) or _ReserveSpace(*sizes) for scope, sizes in reached.items()
@@ -151,27 +158,32 @@ class Quota:
         op = commands.plain(op)
         if OPERATIONS[type(op)].ignores_quota:
             return None
+
         additions = list(self._batch_additions(op) if isinstance(op, AtomicBatch) else self._additions(op))
         databases = {database_of(addition.name) for addition in additions}
         scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE_SCOPE or scope in databases]
         if not scopes or not additions:
             return None
+
+        # An exemption counts only if every addition has it.
         exemptions = ~_Exemption.NONE
-        for name, own, _ in additions:
-            exemptions &= own | _Exemption.LOCK if name.startswith(self._protected) else own
+        for name, own_exemptions, _ in additions:
+            exemptions &= (own_exemptions | _Exemption.LOCK) if name.startswith(self._protected) else own_exemptions
         size = op_bytes(op) + sum(addition.overhead_bytes for addition in additions)
-        full, more = scopes, ""
+
+        full_scopes = scopes
+        remark = ""
         for exemption in exemptions:
-            full = [scope for scope in scopes if not self._reserves[scope].admits(exemption, size)]
-            if not full:
+            full_scopes = [scope for scope in scopes if not self._reserves[scope].admits(exemption, size)]
+            if not full_scopes:
                 for scope in scopes:
                     self._reserves[scope].add(exemption, size)
                 return None
-            more = f", and the reserve for {'locks' if exemption is _Exemption.LOCK else 'consumers'} is used up"
-        return self._limit_error(full[0], more)
+            remark = f", and the reserve for {'locks' if exemption is _Exemption.LOCK else 'consumers'} is used up"
+        return self._limit_error(full_scopes[0], remark)
 
     def _batch_additions(self, batch: AtomicBatch) -> Iterator[_Addition]:
-        pops = any(_role(step) is QuotaRole.POP for step in batch.steps)
+        has_pop = any(_role(step) is QuotaRole.POP for step in batch.steps)
         for step in batch.steps:
             if isinstance(step, steps.ChangeStream | steps.Consume):
                 yield from self._stream_additions(step.name, step.action)
@@ -179,8 +191,8 @@ class Quota:
                 yield _Addition(_target(step), _Exemption.DELIVERY, _COLLECTION_BYTES)
             elif _role(step) is not QuotaRole.EXEMPT and not STEPS[type(step)].frees_room(step):
                 exemptions = _Exemption.LOCK if _is_redis_lock(step, batch.guards) else _Exemption.NONE
-                if _role(step) is QuotaRole.BOOKKEEPING and (pops or self._may_record_job(_target(step))):
-                    exemptions |= _Exemption.DELIVERY if pops else _Exemption.JOB_RECORD
+                if _role(step) is QuotaRole.BOOKKEEPING and (has_pop or self._may_record_job(_target(step))):
+                    exemptions |= _Exemption.DELIVERY if has_pop else _Exemption.JOB_RECORD
                 yield _Addition(_target(step), exemptions, self._overhead_bytes(step))
 
     def _overhead_bytes(self, step: steps.Step) -> int:
@@ -197,8 +209,8 @@ class Quota:
         """The writes of `op`, which is not an atomic batch, that may add data."""
         for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
             if isinstance(part, commands.PutLeased | txn_steps.Put):
-                kept = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
-                is_lock = (part.lease > 0 or kept) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
+                keeps_client_lease = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
+                is_lock = (part.lease > 0 or keeps_client_lease) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
                 yield _Addition(part.key, _Exemption.LOCK if is_lock else _Exemption.NONE)
             elif isinstance(part, commands.Put | commands.PutTtl):
                 yield _Addition(part.key)
@@ -218,11 +230,12 @@ class Quota:
         elif events := _new_pending_events_max(action):
             yield _Addition(name, _Exemption.DELIVERY, CONSUMER_BYTES + PENDING_EVENT_BYTES * events)
         else:
+            # A reread or a claim adds data only if it creates its consumer (Q3, Q4).
             group = None if stream is None else stream.groups.get(action.group)
             if group is not None and action.consumer not in group.consumers:
                 yield _Addition(name, _Exemption.JOB_RECORD | _Exemption.DELIVERY, CONSUMER_BYTES)
 
-    def _limit_error(self, scope: int, more: str = "") -> KvError:
+    def _limit_error(self, scope: int, remark: str = "") -> KvError:
         machine = self._state.machine
         advice = "delete keys or raise the setting"
         if scope != _WHOLE_STORE_SCOPE:
@@ -233,9 +246,10 @@ class Quota:
             advice = "delete keys or give it more memory"
         else:
             reached = f"stored data has reached 'data_bytes_max' of {self._node} ({format_mib(self.bytes_max)})"
+
         if scope == _WHOLE_STORE_SCOPE:
             advice += self._history_advice()
-        return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; {advice}")
+        return write_failures.error(write_failures.DATA_FULL, f"{reached}{remark}; {advice}")
 
     def _history_advice(self) -> str:
         """A clause for messages while the history counts: deleting keys then only moves their values there."""
@@ -249,10 +263,11 @@ class Quota:
         size = self._state.machine.data_bytes
         usage = f"stored data takes {format_mib(size)} of memory, and 'data_bytes_max' is {format_mib(self.bytes_max)}"
         usage += self._history_advice()
-        full = size >= self.bytes_max
+
+        is_full = size >= self.bytes_max
         for code, active, detail in (
-            (DATA_NEARLY_FULL, not full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
-            (DATA_FULL, full, f"{usage}; puts are refused"),
+            (DATA_NEARLY_FULL, not is_full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
+            (DATA_FULL, is_full, f"{usage}; puts are refused"),
         ):
             if active:
                 self._alarms.set(Alarm(code, self._node, detail))

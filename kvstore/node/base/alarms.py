@@ -91,8 +91,8 @@ class Alarms:
 
     def clear_except(self, code: str, nodes: Collection[str]) -> None:
         """Clears the alarms of `code`, except those about `nodes`."""
-        for raised in [raised for raised in self._raised if raised[0] == code and raised[1] not in nodes]:
-            del self._raised[raised]
+        for key in [key for key in self._raised if key[0] == code and key[1] not in nodes]:
+            del self._raised[key]
 
     def counts(self) -> dict[str, float]:
         """The number of active alarms for each alarm code, for metrics."""
@@ -108,7 +108,7 @@ def minority_nodes(contents: Mapping[str, object], own: str) -> list[str]:
     `own` is the name of this node. If several values are equally common, this node's value is preferred.
     """
     counts = Counter(contents.values())
-    most = max(counts.values())
-    likely = [content for content, count in counts.items() if count == most]
-    majority = contents[own] if contents.get(own) in likely else likely[0]
+    highest_count = max(counts.values())
+    most_common = [content for content, count in counts.items() if count == highest_count]
+    majority = contents[own] if contents.get(own) in most_common else most_common[0]
     return [name for name, content in contents.items() if content != majority]

@@ -113,6 +113,7 @@ class Calls:
         self._slow = slow or SlowRequests()
         self._next_id = first_id
         self._open: dict[int, tuple[str, asyncio.Future[list[Any]], bool]] = {}
+        """The calls that await a response, by id: (peer, future, `while_leading`)."""
         self._routes: dict[str, _Route] = {}
         self._tasks = Tasks("peer calls", loop)
         self._awaiting_connection: dict[asyncio.Future[None], str] = {}
@@ -152,13 +153,15 @@ class Calls:
         `context` identifies the client's request. A caller that passes the `future` for the response can end the call
         early, by failing that.
         """
-        self._next_id = number = self._next_id + 1
+        self._next_id += 1
+        call_id = self._next_id
         if context is not None and self._traces(peer):
-            message: Call = TracedCall(number, method.name, request.to_wire(), *context)
+            message: Call = TracedCall(call_id, method.name, request.to_wire(), *context)
         else:
-            message = Call(number, method.name, request.to_wire())
+            message = Call(call_id, method.name, request.to_wire())
+
         future = future or self._loop.create_future()
-        self._open[number] = (peer, future, while_leading)
+        self._open[call_id] = (peer, future, while_leading)
         try:
             if not self._send(peer, message):
                 raise NotSent(peer)
@@ -166,31 +169,33 @@ class Calls:
         except ValidationError as error:
             raise MalformedResponse(f"the response of {peer} to {method.name!r} is malformed: {error}") from None
         finally:
-            del self._open[number]
+            del self._open[call_id]
 
     async def call_each(
         self, peers: Iterable[str], method: Method[Request, Response], request: Request, deadline: float
     ) -> dict[str, Response]:
         """Call `method` on all `peers` at once, and return their responses. A peer whose call fails is left out."""
-        numbers = []
+        call_ids = []
         responses = {}
         try:
             for peer in peers:
-                self._next_id = number = self._next_id + 1
+                self._next_id += 1
+                call_id = self._next_id
                 future: asyncio.Future[list[Any]] = self._loop.create_future()
-                self._open[number] = (peer, future, False)
-                numbers.append(number)
-                if not self._send(peer, Call(number, method.name, request.to_wire())) and not future.done():
+                self._open[call_id] = (peer, future, False)
+                call_ids.append(call_id)
+                if not self._send(peer, Call(call_id, method.name, request.to_wire())) and not future.done():
                     future.set_exception(NotSent(peer))
-            for number in numbers:
-                peer, future, _ = self._open[number]
+
+            for call_id in call_ids:
+                peer, future, _ = self._open[call_id]
                 try:
                     responses[peer] = method.response.from_wire(await self._deadlines.wait(future, deadline))
                 except (*CALL_ERRORS, ValidationError):
                     continue
         finally:
-            for number in numbers:
-                _, future, _ = self._open.pop(number)
+            for call_id in call_ids:
+                _, future, _ = self._open.pop(call_id)
                 future.cancel()  # if this task is cancelled, asyncio would log the errors that were never awaited
         return responses
 
@@ -208,12 +213,14 @@ class Calls:
             else:
                 self._tasks.start(self._serve_call(peer, message, route))
             return
+
         try:
             callee, future, _ = self._open[message.id]
         except KeyError:
             return  # the caller has given up
         if callee != peer or future.done():
             return  # from the wrong peer, or too late
+
         if message.error is not None:
             future.set_exception(from_problem(message.error))
         else:

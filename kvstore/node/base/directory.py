@@ -102,7 +102,7 @@ class UnfinishedDirectory(LocalError):
 
 
 def cluster_id_of(bootstrap: Bootstrap, rng: random.Random) -> str:
-    """The id of a new cluster, which every initial member computes alike.
+    """The id of a new cluster, which every founder computes alike.
 
     It is a hash of the token and the members' names. Without a token it also covers their peer addresses, provided that
     all members see the same ones. A single node without a token gets a random id.
@@ -110,6 +110,7 @@ def cluster_id_of(bootstrap: Bootstrap, rng: random.Random) -> str:
     token = bootstrap.cluster_token
     if len(bootstrap.members) == 1 and not token:
         return f"{rng.getrandbits(64):016x}"
+
     members = sorted(bootstrap.members.items())
     by_address = bootstrap.same_addresses and not token
     text = "\n".join([token, *(f"{name}={peer}" if by_address else name for name, peer in members)])
@@ -135,9 +136,11 @@ def open_directory(
             f"{directory}: a restore or recovery into this directory did not finish. Run the same command again "
             "(kv snapshot restore, kv member recover), then start the node"
         )
+
     make_durable_directory(disk, directory)
     identity, initial, journal_exists = _load_identity(disk, directory, bootstrap, rng)
     snapshots = SnapshotStore(disk, os.path.join(directory, "snapshots"), vault)
+
     if journal_exists and not has_segments(disk, os.path.join(directory, "journal")):
         raise CorruptData(
             os.path.join(directory, "journal"),
@@ -153,6 +156,7 @@ def open_directory(
         vault=vault,
         evicts=True,
     )
+
     if journal_exists and not has_segments(disk, os.path.join(directory, "intents")):
         raise CorruptData(
             os.path.join(directory, "intents"),
@@ -160,15 +164,18 @@ def open_directory(
             "the hint log is missing, and with it writes that this node may have acknowledged",
             "Restore it from a backup, or replace this member by a new one.",
         )
+
     machine = _load_state(directory, journal, snapshots, initial)
-    # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
-    info = snapshots.latest()
+    snapshot = snapshots.latest()
     stored = identity, initial
-    if info is None and (journal.term, journal.last_index) == (0, 1):
+    if snapshot is None and (journal.term, journal.last_index) == (0, 1):
         identity, initial = _adopt_current_settings(identity, initial, bootstrap, rng)
-    below_log = initial if info is None else info.configuration
+
+    # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
+    below_log = initial if snapshot is None else snapshot.configuration
     journal.set_configuration(membership.latest_configuration(journal.log.configuration_candidates(), below_log))
     journal.sync()
+
     hints = Journal.open(
         disk,
         os.path.join(directory, "intents"),
@@ -177,6 +184,7 @@ def open_directory(
         vault=vault,
         has_snapshots=False,
     )
+
     if not journal_exists or (identity, initial) != stored:
         write_identity(disk, directory, identity, initial, journal_exists=True)
     return DataDirectory(identity, initial, journal, snapshots, machine, hints, disk, directory, vault)
@@ -211,15 +219,15 @@ def _load_identity(
     """The directory's identity, its first configuration, and whether its journal was created."""
     path = os.path.join(directory, IDENTITY_FILE)
     if disk.exists(path):
-        known, initial, journal_exists = read_identity(disk, path)
-        if known.name != bootstrap.name:
+        stored, initial, journal_exists = read_identity(disk, path)
+        if stored.name != bootstrap.name:
             raise CorruptData(
                 path,
                 0,
-                f"this directory belongs to node {known.name!r}, not to {bootstrap.name!r}",
-                f"Start it with --name {known.name}, or give another --data-dir.",
+                f"this directory belongs to node {stored.name!r}, not to {bootstrap.name!r}",
+                f"Start it with --name {stored.name}, or give another --data-dir.",
             )
-        identity = known._replace(incarnation=known.incarnation + 1)
+        identity = stored._replace(incarnation=stored.incarnation + 1)
     else:
         if disk.exists(os.path.join(directory, "journal")) or has_snapshot(disk, os.path.join(directory, "snapshots")):
             raise CorruptData(
@@ -230,7 +238,9 @@ def _load_identity(
             )
         cluster_id = bootstrap.joins or cluster_id_of(bootstrap, rng)
         identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 1)
-        initial, journal_exists = first_configuration(bootstrap), False
+        initial = first_configuration(bootstrap)
+        journal_exists = False
+
     write_identity(disk, directory, identity, initial, journal_exists=journal_exists)
     return identity, initial, journal_exists
 
@@ -253,7 +263,7 @@ def read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]
     """The identity, the first configuration and `journal_exists` from the file at `path`. Raises CorruptData."""
     try:
         stored = json.loads(read_file(disk, path, IDENTITY_BYTES_MAX))
-        known = Identity(
+        identity = Identity(
             str(stored["cluster_id"]), str(stored["name"]), str(stored["identity"]), int(stored["incarnation"])
         )
         initial = Configuration.from_wire(stored["configuration"])
@@ -270,7 +280,7 @@ def read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]
             f"not an identity file ({error})",
             "Restore it from a backup, or replace this member by a new one.",
         ) from error
-    return known, initial, journal_exists
+    return identity, initial, journal_exists
 
 
 def write_identity(
@@ -302,23 +312,24 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore, init
     """
     info = snapshots.latest()
     # The log of a restored directory starts at the index of its first configuration, even before there is a journal.
-    base = max(journal.log.first_index, initial.index)
+    log_start = max(journal.log.first_index, initial.index)
     if info is None:
-        if base > 1:
+        if log_start > 1:
             raise CorruptData(
                 os.path.join(directory, "snapshots"),
                 0,
-                f"there is no snapshot, but the log starts at index {base}",
+                f"there is no snapshot, but the log starts at index {log_start}",
                 "Restore the snapshot from a backup, or replace this member by a new one.",
             )
         return Machine()
-    if base > info.index:
+    if log_start > info.index:
         raise CorruptData(
             info.path,
             0,
-            f"the snapshot ends at index {info.index}, but the log starts only at {base}",
+            f"the snapshot ends at index {info.index}, but the log starts only at {log_start}",
             "Restore the newer snapshot from a backup, or replace this member by a new one.",
         )
+
     _continue_log_from(journal, info)
     loader = Machine.loader(rehash=False)  # see `record_check`
     for frame in snapshots.frames(info):

@@ -42,6 +42,7 @@ class Fence:
         self._alarms = alarms
         self._diverged: str | None = None
         self._duplicates: dict[str, tuple[str, asyncio.TimerHandle]] = {}
+        """For each member that runs twice: the alarm's detail, and the timer that clears it."""
         self._refused_by = ""
         self._replaced: str | None = None
         self.removed: str | None = None
@@ -104,16 +105,18 @@ class Fence:
 
     def report_duplicate_process(self, name: str, detail: str) -> None:
         """Raise the alarm that two processes use the data directory of the member `name`."""
-        before = self._duplicates.get(name)
-        if before is not None:
-            before[1].cancel()
+        if name in self._duplicates:
+            _, timer = self._duplicates[name]
+            timer.cancel()
+
         self._duplicates[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._clear_duplicate_alarm, name)
         self._update_reason()
         self._alarms.set(Alarm(DUPLICATE_PROCESS, name, detail))
 
     def _clear_duplicate_alarm(self, name: str) -> None:
-        if (duplicate := self._duplicates.pop(name, None)) is not None:
-            duplicate[1].cancel()
+        if name in self._duplicates:
+            _, timer = self._duplicates.pop(name)
+            timer.cancel()
             self._update_reason()
             self._alarms.clear(DUPLICATE_PROCESS, name)
 

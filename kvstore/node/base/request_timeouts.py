@@ -49,9 +49,11 @@ class RequestTimeouts:
         If that deadline has already passed, the timer is set `bucket_s` from now. This short grace period usually lets
         a request that is almost complete finish instead of timing out.
         """
-        due, now = number * self._bucket_s, self.loop.time()
+        due = number * self._bucket_s
+        now = self.loop.time()
         if due <= now:
             due = now + self._bucket_s
+
         if self._timer is not None:
             if self._timer_at <= due:
                 return
@@ -73,11 +75,12 @@ class RequestTimeouts:
 
     def _sweep(self) -> None:
         self._timer = None
-        now = int(self.loop.time() / self._bucket_s)
-        for number in [number for number, bucket in self._buckets.items() if number <= now or not bucket]:
+        current_bucket = int(self.loop.time() / self._bucket_s)
+        for number in [number for number, bucket in self._buckets.items() if number <= current_bucket or not bucket]:
             for future in list(self._buckets.pop(number)):
                 if not future.done():
                     future.set_exception(Expired())
+
         if self._buckets:
             self._schedule_sweep(min(self._buckets))
 

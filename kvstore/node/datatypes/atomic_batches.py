@@ -78,23 +78,26 @@ class AtomicBatchWriter:
         timeout_s: float,
     ) -> tuple[StepResult, ...] | None:
         """Write an atomic batch and return its steps' results; None if a guard did not hold. Raises KvError."""
-        until = self._loop.time() + timeout_s
+        deadline = self._loop.time() + timeout_s
         if self._store.machine.feature_level < DEADLINES:  # a time to live is a lease, which has a minimum
             steps = [with_ttl_at_least(step, limits.LEASE_TTL_MS_MIN) for step in steps]
+
         session = await self._usable_session(timeout_s / 2)
         if session is None:
             op = commands.checked(commands.atomic_batch(guards, steps), auth_revision)
-            return await self._write_with_retries(lambda: op, level, until)
+            return await self._write_with_retries(lambda: op, level, deadline)
+
         session.used_s = self._loop.time()
-        sequence = session.last = session.last + 1
+        session.last += 1
+        sequence = session.last
         session.in_flight[sequence] = None
 
         def with_current_floor() -> Op:
-            token = session.number, sequence, session.lowest_unanswered
-            return commands.checked(commands.atomic_batch(guards, steps, token), auth_revision)
+            name = session.number, sequence, session.lowest_unanswered
+            return commands.checked(commands.atomic_batch(guards, steps, name), auth_revision)
 
         try:
-            return await self._write_with_retries(with_current_floor, level, until)
+            return await self._write_with_retries(with_current_floor, level, deadline)
         except (IdempotencyExpired, IdempotencyConflict):
             if self._session is session:
                 self._session = None
@@ -103,34 +106,37 @@ class AtomicBatchWriter:
             del session.in_flight[sequence]
 
     async def _write_with_retries(
-        self, build: Callable[[], Op], level: Level, until: float
+        self, build: Callable[[], Op], level: Level, deadline: float
     ) -> tuple[StepResult, ...] | None:
-        unknown: KvError | None = None
+        unknown_error: KvError | None = None
         while True:
             op = build()
             try:
-                timeout_s = max(until - self._loop.time(), limits.RETRY_REMAINING_S_MIN)
+                timeout_s = max(deadline - self._loop.time(), limits.RETRY_REMAINING_S_MIN)
                 result = (await self._store.write(op, level=level, timeout_s=timeout_s)).result
                 return unpack_results(result.detail) if result.conditions_held else None
             except KvError as error:
                 if error.outcome == "unknown":
-                    unknown = error
-                    retry = commands.is_repeatable(op) and not isinstance(error, IdempotencyExpired)
+                    unknown_error = error
+                    may_retry = commands.is_repeatable(op) and not isinstance(error, IdempotencyExpired)
                 else:
-                    retry = isinstance(error, _TRANSIENT_ERRORS)
-                has_failed_over = unknown is not None or not isinstance(error, SessionFull)
-                if not retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= until:
-                    # A refusal says nothing about an earlier attempt.
-                    raise (unknown if unknown is not None and error.outcome == "not_applied" else error) from None
+                    may_retry = isinstance(error, _TRANSIENT_ERRORS)
+                has_failed_over = unknown_error is not None or not isinstance(error, SessionFull)
+                if not may_retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= deadline:
+                    if unknown_error is not None and error.outcome == "not_applied":
+                        raise unknown_error from None  # a refusal says nothing about an earlier attempt
+                    raise error from None
             await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
 
             if has_failed_over and client_has_left():  # it could overwrite what that client has written since (WG1)
-                if unknown is None:
+                if unknown_error is None:
                     raise write_failures.error(write_failures.NOT_REPEATED)
-                return await self._tasks.start(self._withdraw(op, level, until, unknown), awaited=True)
+                return await self._tasks.start(self._withdraw(op, level, deadline, unknown_error), awaited=True)
 
-    async def _withdraw(self, op: Op, level: Level, until: float, unknown: KvError) -> tuple[StepResult, ...] | None:
-        """Find the outcome of the abandoned batch `op` without applying it. Raises `unknown` if that fails.
+    async def _withdraw(
+        self, op: Op, level: Level, deadline: float, unknown_error: KvError
+    ) -> tuple[StepResult, ...] | None:
+        """Find the outcome of the abandoned batch `op` without applying it. Raises `unknown_error` if that fails.
 
         Other clients may share the batch, and what it has popped must be put back. So an empty batch is written under
         the same name: of the two, only the first is applied.
@@ -139,11 +145,13 @@ class AtomicBatchWriter:
         empty = commands.checked(commands.atomic_batch((), (), commands.plain(op).token), self.auth_revision)
         try:
             try:
-                await self._write_with_retries(lambda: empty, Level.QUORUM, until)
+                await self._write_with_retries(lambda: empty, Level.QUORUM, deadline)
             except IdempotencyConflict:
-                return await self._write_with_retries(lambda: op, level, until)  # this only fetches its stored result
+                return await self._write_with_retries(
+                    lambda: op, level, deadline
+                )  # this only fetches its stored result
         except KvError:
-            raise unknown from None
+            raise unknown_error from None
         raise write_failures.error(write_failures.NOT_REPEATED)
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
@@ -154,19 +162,19 @@ class AtomicBatchWriter:
         machine = self._store.machine
         if machine.feature_level < COLLECTIONS:
             return None  # the batch may be refused, and should then leave nothing in the log
-        idle_s_max = machine.settings[SESSION_WINDOW_MS] / 2_000
-        gone = self._session is not None and machine.session_user(self._session.number) == ""
-        if self._session is None or gone or self._loop.time() - self._session.used_s > idle_s_max:
+
+        idle_s_max = machine.settings[SESSION_WINDOW_MS] / 2_000  # half of the window, in seconds
+        has_expired = self._session is not None and machine.session_user(self._session.number) == ""
+        if self._session is None or has_expired or self._loop.time() - self._session.used_s > idle_s_max:
             self._session = None
             if self._opening is None:
                 self._opening = self._tasks.start(self._open_session(timeout_s))
             await asyncio.shield(self._opening)
+
         session = self._session
-        return (
-            None
-            if session is None or session.last - session.lowest_unanswered >= limits.ATOMIC_BATCH_SESSION_WRITES_MAX
-            else session
-        )
+        if session is None or session.last - session.lowest_unanswered >= limits.ATOMIC_BATCH_SESSION_WRITES_MAX:
+            return None
+        return session
 
     async def _open_session(self, timeout_s: float) -> None:
         detach_from_client()

@@ -115,17 +115,21 @@ class _Database(NamedTuple):
 
     def name_segments_after(self, start: bytes) -> Iterator[bytes]:
         """Yield each distinct NAME for which a collection's key begins with `start` + NAME + ":"."""
-        first = start = self.prefix + start
+        start = self.prefix + start
+        cursor = start
         for _ in range(limits.JOB_KEYS_EXAMINED_MAX):
-            name = next(self.machine.collections.names(first, prefix_end(start)), None)
+            name = next(self.machine.collections.names(cursor, prefix_end(start)), None)
             if name is None:
                 return
-            folder, colon, _ = name.removeprefix(start).partition(b":")
-            if colon:
-                yield folder
-            first = start + folder + b";" if colon else name + b"\0"
 
-        if next(self.machine.collections.names(first, prefix_end(start)), None) is not None:
+            segment, colon, _ = name.removeprefix(start).partition(b":")
+            if colon:
+                yield segment
+                cursor = start + segment + b";"  # skips the other keys of this segment: ";" follows ":"
+            else:
+                cursor = name + b"\0"
+
+        if next(self.machine.collections.names(cursor, prefix_end(start)), None) is not None:
             self.limiter.truncated = True
 
 
@@ -135,7 +139,7 @@ def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
     Each queue is a sorted set of jobs, scored by due time. A job stays in the set while it runs.
     """
     in_progress = dict.fromkeys(keys.suffixes(b"arq:in-progress:"))
-    for name in sorted({b"arq:queue" + each.removesuffix(b":health-check") for each in keys.suffixes(b"arq:queue")}):
+    for name in sorted({b"arq:queue" + key.removesuffix(b":health-check") for key in keys.suffixes(b"arq:queue")}):
         jobs = keys.get(name, SortedSet)
         running = len(jobs.scores.keys() & in_progress.keys())
         scheduled = len(jobs.ranks(keys.now_ms, 1, float("inf"), 0))
@@ -146,7 +150,7 @@ def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for name in keys.name_segments_after(b"bull:"):
         if keys.length(b"bull:%b:meta" % name):
             states = (b"wait", b"paused", b"prioritized", b"active", b"delayed", b"failed")
-            *waiting, running, scheduled, failed = (keys.length(b"bull:%b:%b" % (name, each)) for each in states)
+            *waiting, running, scheduled, failed = (keys.length(b"bull:%b:%b" % (name, state)) for state in states)
             yield QueueSizes(name, sum(waiting), running, scheduled, failed)
 
 
@@ -167,10 +171,10 @@ def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
 
     unacked = keys.get(b"unacked", Hash).fields
     countable = len(unacked) <= limits.JOB_KEYS_EXAMINED_MAX
-    held = Counter(routes.get(_kombu_route(message)) for message in unacked.values() if countable)
+    running = Counter(routes.get(_kombu_route(message)) for message in unacked.values() if countable)
     for name in sorted(set(routes.values())):
-        waiting = keys.length(name, *(b"%b%b%d" % (name, _KOMBU_SEPARATOR, each) for each in _KOMBU_PRIORITIES))
-        yield QueueSizes(name, waiting, held[name] if countable else None)
+        waiting = keys.length(name, *(b"%b%b%d" % (name, _KOMBU_SEPARATOR, priority) for priority in _KOMBU_PRIORITIES))
+        yield QueueSizes(name, waiting, running[name] if countable else None)
 
 
 def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
@@ -188,8 +192,8 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
 
 def _dramatiq_queues(keys: _Database) -> Iterator[QueueSizes]:
     """The queues of Dramatiq. It keeps unacknowledged messages in a hash, and the ids of waiting ones in a list."""
-    hashes = (each.removesuffix(b".msgs") for each in keys.suffixes(b"dramatiq:") if each.endswith(b".msgs"))
-    for name in sorted({each.removesuffix(b".DQ").removesuffix(b".XQ") for each in hashes}):
+    hashes = (key.removesuffix(b".msgs") for key in keys.suffixes(b"dramatiq:") if key.endswith(b".msgs"))
+    for name in sorted({key.removesuffix(b".DQ").removesuffix(b".XQ") for key in hashes}):
         parts = (b"", b".msgs", b".DQ.msgs", b".XQ.msgs")
         waiting, unfinished, scheduled, failed = (keys.length(b"dramatiq:" + name + part) for part in parts)
         yield QueueSizes(name, waiting, max(unfinished - waiting, 0), scheduled, failed)
@@ -207,7 +211,8 @@ def _rq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for key in sorted(keys.members(b"rq:queues")):
         name = key.removeprefix(b"rq:queue:")
         running = keys.length(b"rq:wip:" + name, key + b":intermediate")
-        scheduled, failed = keys.length(b"rq:scheduled:" + name), keys.length(b"rq:failed:" + name)
+        scheduled = keys.length(b"rq:scheduled:" + name)
+        failed = keys.length(b"rq:failed:" + name)
         yield QueueSizes(name, keys.length(key), running, scheduled, failed)
 
 

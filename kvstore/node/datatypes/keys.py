@@ -157,7 +157,8 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
     """
 
     def run(state: State) -> Usage:
-        end, limit = prefix_end(prefix), limits.USAGE_PAGE_KEYS_MAX
+        end = prefix_end(prefix)
+        limit = limits.USAGE_PAGE_KEYS_MAX
         keys, following = inventory.page(state.machine, first, end, limit, state.clock_ms)
         if database is not None:
             keys = [info for info in keys if database_of(info.key) == database]
@@ -175,7 +176,8 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
 
 def next_to_delete(op: DeleteKeys) -> Query[tuple[list[bytes], int]]:
     """A query for the keys that `op` would delete, and the number of those that would remain in its range."""
-    start, end = op.start, op.end
+    start = op.start
+    end = op.end
     return Query(
         "next_to_delete",
         permissions.on_range(DELETE, start, end),

@@ -66,13 +66,14 @@ class Waiters:
         limits each read of the store. Raises KvError. It is for `interruptible` to end the wait if the node
         cannot serve.
         """
-        until = self._loop.time() + wait_s
+        deadline = self._loop.time() + wait_s
         waiter = _Waiter(kind, self._loop.create_future())
         for name in names:
             self._queues.setdefault(name, {})[waiter] = None
         self.blocked += 1
+
         try:
-            while (left_s := until - self._loop.time()) > 0:
+            while (left_s := deadline - self._loop.time()) > 0:
                 self._wake(names)
                 if not await interruptible(self._wait_until_woken(waiter, left_s)):
                     break
@@ -105,14 +106,16 @@ class Waiters:
             collection = self._store.machine.collections.get(name) if queue else None
             if not queue or collection is None:
                 continue
-            elements = min(len(collection), QUEUE_WOKEN_MAX)
+
+            unclaimed = min(len(collection), QUEUE_WOKEN_MAX)
             for waiter in queue:
                 if waiter.kind != collection.kind:
                     continue
                 if not waiter.woken.done():
                     waiter.woken.set_result(None)
-                elements -= 1
-                if not elements:
+                # A client that was woken earlier counts too: its pop is still to come.
+                unclaimed -= 1
+                if not unclaimed:
                     break
 
 

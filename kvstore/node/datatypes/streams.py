@@ -44,9 +44,12 @@ def check_group_names(machine: Machine, op: Op) -> BadRequest | None:
     op = plain(op)
     if type(op) is not Consume and type(op) is not ChangeStream:
         return None
+
     stream = machine.streams.get(op.stream)
-    group_name, consumer_name = getattr(op.action, "group", b""), getattr(op.action, "consumer", b"")
+    group_name = getattr(op.action, "group", b"")
+    consumer_name = getattr(op.action, "consumer", b"")
     group = None if stream is None else stream.groups.get(group_name)
+
     if len(group_name) > limits.GROUP_NAME_BYTES_MAX and group is None:
         return BadRequest(f"a group name may have at most {limits.GROUP_NAME_BYTES_MAX} bytes")
     if len(consumer_name) > limits.GROUP_NAME_BYTES_MAX and (group is None or consumer_name not in group.consumers):
@@ -62,17 +65,17 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
     op = plain(op)
     if type(op) is not Consume or type(op.action) is not stream_actions.Claim:
         return None
+
     stream = machine.streams.get(op.stream)
     group = None if stream is None else stream.groups.get(op.action.group)
     if stream is None or group is None or not op.action.options.force:
         return None
-    new = sum(event not in group.pending and event in stream for event in {*op.action.ids})
+
+    added = sum(event not in group.pending and event in stream for event in {*op.action.ids})
     bound = stream_bound(machine.settings, "stream_pending_max")
-    return (
-        StreamFull(f"a group has at most {bound:,} events pending")
-        if new and len(group.pending) + new > bound
-        else None
-    )
+    if added and len(group.pending) + added > bound:
+        return StreamFull(f"a group has at most {bound:,} events pending")
+    return None
 
 
 class StreamWaits:
@@ -106,10 +109,12 @@ class StreamWaits:
             return True
         if self.waits >= limits.STREAM_WAITS_MAX:
             raise Overloaded(f"{self.waits} readers of streams are waiting already", read=True)
+
         woken: asyncio.Future[None] = self._loop.create_future()
         for name in after:
             self._waiting.setdefault((name, group), {})[woken] = None
         self.waits += 1
+
         try:
             with nullcontext() if level is Level.ONE else self._on_unavailable(partial(fail_wait, woken)):
                 await (woken if math.isinf(timeout_s) else self._deadlines.wait(woken, self._loop.time() + timeout_s))
@@ -146,13 +151,12 @@ class StreamWaits:
         if not appended:
             return
         if self._waiting:
-            for key in [key for key in self._waiting if key[0] in appended]:
-                waiting = self._waiting[key]
-                if key[1] is None:
-                    for woken in waiting:
+            for name, group in [(name, group) for name, group in self._waiting if name in appended]:
+                if group is None:
+                    for woken in self._waiting[name, group]:
                         _wake(woken)
                 else:
-                    self._wake_next_consumer(key)
+                    self._wake_next_consumer((name, group))
         appended.clear()
 
     def _wake_next_consumer(self, key: tuple[bytes, bytes | None]) -> None:
@@ -160,13 +164,16 @@ class StreamWaits:
 
         If the stream or the group no longer exists, wake all of the group's consumers.
         """
-        stream = self._state.machine.streams.get(key[0])
-        if stream is None or key[1] not in stream.groups:
-            for each in self._waiting.get(key, ()):
-                _wake(each)
+        name, group = key
+        waiters = self._waiting.get(key, ())
+        stream = self._state.machine.streams.get(name)
+        if stream is None or group not in stream.groups:
+            for waiter in waiters:
+                _wake(waiter)
             return
-        woken = next((each for each in self._waiting.get(key, ()) if not each.done()), None)
-        if woken is not None and self._has_undelivered_events(*key, b""):
+
+        woken = next((waiter for waiter in waiters if not waiter.done()), None)
+        if woken is not None and self._has_undelivered_events(name, group, b""):
             woken.set_result(None)
             # It may have disconnected, or its request may fail.
             self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_next_consumer, key)
@@ -211,9 +218,9 @@ async def deliver_next_events(
     If there are none, wait up to `wait_s` seconds; with None, do not wait. Raises StreamNotFound.
     """
     loop = asyncio.get_running_loop()
-    until = loop.time() + (wait_s or 0.0)
+    deadline = loop.time() + (wait_s or 0.0)
 
-    def waiting(stream: Stream | None) -> int | None:
+    def undelivered_bytes(stream: Stream | None) -> int | None:
         """How many bytes the next events of the group have; None if there is no such group."""
         consumers = None if stream is None else stream.groups.get(group)
         return None if stream is None or consumers is None else stream.bytes_of_events_after(consumers.last_id, count)
@@ -222,7 +229,7 @@ async def deliver_next_events(
         """The streams that have events for the group, with the bytes to deliver from each."""
         sizes: dict[bytes, int] = {}
         for name in names:
-            query = queries.stream(name, waiting, as_consumer=True)
+            query = queries.stream(name, undelivered_bytes, as_consumer=True)
             size = await view_applied(store, query, timeout_s) if level is Level.ONE else None
             if size is None:  # the group may have been created just now
                 size = await store.view(query, timeout_s=timeout_s)
@@ -234,7 +241,7 @@ async def deliver_next_events(
         return sizes
 
     async def wait(left_s: float) -> tuple[Level, dict[bytes, int]]:
-        """The sizes after a wait, and the level of their read, which may take long too."""
+        """Wait for events. Returns the level at which `next_sizes` was then read, and its result."""
         woken = left_s > 0 and await store.wait_for_events(dict.fromkeys(names, b""), group=group, timeout_s=left_s)
         level = Level.ONE if woken else Level.QUORUM
         return level, await next_sizes(level)
@@ -253,9 +260,10 @@ async def deliver_next_events(
                 by_stream[name] = delivered
         return by_stream
 
-    level, sizes = Level.ONE, await next_sizes(Level.ONE)
+    level = Level.ONE
+    sizes = await next_sizes(Level.ONE)
     while not (by_stream := await deliver(sizes)):
-        left_s = until - loop.time()
+        left_s = deadline - loop.time()
         if level is Level.QUORUM and left_s <= 0:
             break  # only a linearizable read may conclude that there is nothing
         level, sizes = await (wait(0.0) if wait_s is None else interruptible(wait(left_s)))
@@ -283,23 +291,28 @@ async def claim_idle_events(
     """
     now_ms = store.host_clock.wall_ms()
 
-    def waiting(stream: Stream | None) -> bool | None:
+    def has_idle_events(stream: Stream | None) -> bool | None:
+        """None if there is no such group."""
         consumers = None if stream is None else stream.groups.get(group)
-        if consumers is None or not idle_ms:  # log time may be ahead of this clock
-            return None if consumers is None else bool(consumers.pending)
-        return any(now_ms - ms >= idle_ms for _, ms, _ in consumers.pending.values())
+        if consumers is None:
+            return None
+        if not idle_ms:
+            return bool(consumers.pending)  # no comparison, because log time may be ahead of this clock
+        return any(now_ms - delivered_ms >= idle_ms for _, delivered_ms, _ in consumers.pending.values())
 
-    any_idle = await store.view(queries.stream(name, waiting, as_consumer=True), timeout_s=timeout_s)
+    any_idle = await store.view(queries.stream(name, has_idle_events, as_consumer=True), timeout_s=timeout_s)
     if any_idle is None:
         raise _group_not_found(name, group)
     if not any_idle:
         return Delivered(())
-    size = limits.EVENTS_BYTES_AT_ONCE_MAX
-    first, delivered = FIRST_ID, Delivered(())
+
+    bytes_max = limits.EVENTS_BYTES_AT_ONCE_MAX
+    cursor = FIRST_ID
+    delivered = Delivered(())
     while not delivered.events:
-        op = consume(name, stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, 0, size))
+        op = consume(name, stream_actions.ClaimIdle(group, consumer, idle_ms, cursor, count, 0, bytes_max))
         delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
-        first = delivered.next_id
-        if first == FIRST_ID:
-            break
+        cursor = delivered.next_id
+        if cursor == FIRST_ID:
+            break  # the whole pending list has been scanned
     return delivered

@@ -46,7 +46,7 @@ class _Outbox:
         self.sender: asyncio.Task[None] | None = None
 
     def add(self, rows: Iterable[Row]) -> None:
-        self.names.update((row[:2], None) for row in rows)
+        self.names.update(((name, is_pattern), None) for name, is_pattern, _ in rows)
 
     def take(self) -> Iterator[tuple[bytes, bool]]:
         """The names for one report."""
@@ -76,6 +76,7 @@ class SubscriberReports:
         """The members that `refresh` does not wait for, because they have not answered an earlier call."""
         self._tasks = Tasks("subscriber reports", context.loop)
         self._timer: asyncio.TimerHandle | None = None
+
         counts.observers.append(self._on_update)
         context.calls.serve(peer_api.REPORT_SUBSCRIBERS, self._on_report)
         context.calls.serve(peer_api.FLUSH_SUBSCRIBERS, self._on_flush)
@@ -96,7 +97,7 @@ class SubscriberReports:
         return sorted(peer.name for peer in peers if peer and peer.features >= features.SUBSCRIBER_COUNTS)
 
     def _tick(self) -> None:
-        """Rule RS2."""
+        """Drop the tables of silent members, and report to all members (RS2)."""
         for member, reported_at in list(self._reported_at.items()):
             if member in self._counts.tables and self._loop.time() - reported_at > SUBSCRIBERS_SILENCE_S_MAX:
                 self.forget(member)
@@ -114,7 +115,8 @@ class SubscriberReports:
         if rows and self._timer is None:
             self._timer = self._loop.call_later(SUBSCRIBERS_REPORT_S, self._tick)
         if isinstance(source, str):
-            return
+            return  # the table of another member
+
         # A connection that closes ends thousands of subscriptions in one turn, so they are only noted here.
         self._changed += self._counts.tables.get(source, Table()).rows() if rows is None else rows
         # A channel without subscribers can wait for the next report: Celery opens and leaves one for each job.
@@ -128,7 +130,8 @@ class SubscriberReports:
 
     def _queue_changes(self) -> None:
         self._cancel_scheduled()
-        changed, self._changed = self._changed, []
+        changed = self._changed
+        self._changed = []
         if changed:
             # The report to a member that has disconnected fails, which removes its outbox.
             for member in sorted({*self._members(), *self._outboxes}):
@@ -153,6 +156,7 @@ class SubscriberReports:
         except CALL_ERRORS:
             del self._outboxes[member]  # the next tick starts over
         else:
+            # The member has dropped the earlier reports, so it needs all numbers again.
             del self._outboxes[member]
             self._report_soon(member)
 
@@ -160,9 +164,12 @@ class SubscriberReports:
         """Returns False if the member has dropped the earlier reports."""
         if member not in self._members():
             raise NotSent(member)
+
         tables = self._own_tables()
         rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
-        is_first, outbox.is_new = outbox.is_new, False
+        is_first = outbox.is_new
+        outbox.is_new = False
+
         deadline = self._loop.time() + SUBSCRIBERS_SILENCE_S_MAX
         report = SubscribersReport(is_first, rows)
         try:
@@ -178,6 +185,7 @@ class SubscriberReports:
         outbox = self._outboxes.get(member)
         if outbox is None and self._own_tables():
             outbox = self._report_soon(member)
+
         if outbox is not None:
             target = outbox.taken_total + len(outbox.names)
             while outbox.taken_total < target and self._loop.time() < deadline:
@@ -193,8 +201,10 @@ class SubscriberReports:
         elif member not in self._reported_at:
             return SubscribersResponse(accepted=False)
         self._reported_at[member] = self._loop.time()
+
         table = self._counts.tables.get(member)
         if table is not None and table.memory_bytes > SUBSCRIBERS_TABLE_BYTES_MAX:
+            # The table must not grow, so only the names that it has are updated.
             rows = [row for row in rows if table.get(*row[:2])]
             if member not in self._truncated:
                 self._truncated.add(member)
