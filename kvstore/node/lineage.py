@@ -70,11 +70,13 @@ class LineageGuard:
         self._cluster_id = cluster_id
         self._disk = disk
         self._directory = config.data_dir
+
         self._own_digest = token_digest(config.cluster_token) if config.cluster_token else None
         # Two clusters with the same token would fence each other.
-        self._replaces = tuple(each for each in config.fence_tokens if each != self._own_digest)
+        self._replaces = tuple(digest for digest in config.fence_tokens if digest != self._own_digest)
         self._former_peers = config.fence_peers
         self._last_contact_s: dict[str, float] = {}
+
         self._lifted = _clusters(disk, self._directory, _LIFTED_PREFIX)
         self._fenced_by = _clusters(disk, self._directory, _FENCED_PREFIX)
         self._update_fence()
@@ -91,6 +93,7 @@ class LineageGuard:
         theirs = theirs or Lineage("", began_ms=0)  # a version before 0.12
         if theirs.cluster_id == self._cluster_id:
             return
+
         if authenticated and self._own_digest in theirs.replaces:
             if theirs.cluster_id not in self._fenced_by | self._lifted:
                 self._fenced_by.add(theirs.cluster_id)
@@ -141,7 +144,8 @@ class LineageGuard:
 
     def _update_fence(self) -> None:
         """Bring the files and the node's fence up to date. The fence also holds if the disk fails."""
-        disk, directory = self._disk, self._directory
+        disk = self._disk
+        directory = self._directory
         try:
             self._lifted = _clusters(disk, directory, _LIFTED_PREFIX)
             self._fenced_by -= self._lifted
@@ -150,6 +154,7 @@ class LineageGuard:
                 disk.sync_dir(directory)
         except OSError as error:
             log.error("fence_not_stored", problem=str(error))
+
         successors = " and ".join(sorted(self._fenced_by))
         detail = f"{self._node.name} is fenced, because the restored cluster {successors} has replaced its cluster"
         self._node.fence.set_replaced(detail if successors else None)

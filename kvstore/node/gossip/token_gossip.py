@@ -36,6 +36,7 @@ class TokenGossip:
         self._senders: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
+
         renewals.observers.append(self._on_renewed)
         context.calls.serve(peer_api.RENEW_TOKENS, self._on_report)
 
@@ -61,9 +62,11 @@ class TokenGossip:
             self._timer = self._context.loop.call_later(_INTERVAL_S, self._tick)
 
     def _tick(self) -> None:
-        loop, engine = self._context.loop, self._context.engine
+        loop = self._context.loop
+        engine = self._context.engine
         self._renewals.drop_expired(self._clock.wall_ms() / 1000)
         self._timer = loop.call_later(_INTERVAL_S, self._tick) if self._renewals.expiries else None
+
         members = [name for name in engine.configuration.names if name != engine.name and engine.peer(name)]
         self._unsent = {member: unsent for member, unsent in self._unsent.items() if member in members}
         for member in members:

@@ -57,14 +57,17 @@ class CommitWatchdog:
         self._engine = engine
         self._trace = trace
         self._writable_from = writable_from
+
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("commit watchdog", loop)
         self._queried_s = float("-inf")
-        self._waiting_at: tuple[int, int] | None = None
+
+        self._waiting_at: tuple[int, int] | None = None  # the `_position` at the last check
         self._waiting_since_s = 0.0
         self._stall_logged = False
         self._timed_entry = (0, 0)  # the term and index of the entry whose commit is being timed
         self._timed_since_s = 0.0
+
         self._late_after_s = settings.election_s_max
         self._checked_s = 0.0
         self._late_checks = 0  # in a row
@@ -93,9 +96,11 @@ class CommitWatchdog:
 
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
+
         self._track_commits()
         self._late_checks = self._late_checks + 1 if self._are_replies_late() else 0
         self._checked_s = self._loop.time()
+
         has_symptom = self._engine.leads and (self._may_be_the_obstacle() or self._is_commit_late())
         if has_symptom and self._checked_s - self._queried_s >= QUERY_EVERY_S:
             self._query_followers()
@@ -108,13 +113,18 @@ class CommitWatchdog:
         if position != self._waiting_at:
             if self._stall_logged:
                 self._trace("commit_resumed", stalled_s=round(self.stalled_s, 1))
-            self._waiting_at, self._waiting_since_s, self._stall_logged = position, self._loop.time(), False
+            self._waiting_at = position
+            self._waiting_since_s = self._loop.time()
+            self._stall_logged = False
+
         if self.stalled_s > STALLED_S_MIN and not self._stall_logged:
             self._stall_logged = True
             status = self._engine.status()
             facts = {"commit": status.commit_index, "last": status.last_index, "match": status.match}
             self._trace("commit_stalled", **facts)
             log.warning("commit_stalled", **facts)
+
+        # Once the timed entry is committed, time the newest one.
         if position is not None and position >= self._timed_entry:
             self._timed_entry = self._engine.term, self._engine.status().last_index
             self._timed_since_s = self._loop.time()
@@ -126,7 +136,8 @@ class CommitWatchdog:
 
     def _are_replies_late(self) -> bool:
         """Whether a majority replies late, and neither load nor a long turn of this node's loop explains that."""
-        lead, now_s = self._engine.leadership, self._loop.time()
+        lead = self._engine.leadership
+        now_s = self._loop.time()
         if lead is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
             return False
         return lead.has_late_replies(self._late_after_s)
@@ -150,30 +161,37 @@ class CommitWatchdog:
                 self._tasks.start(self._step_down_if_better(name))
 
     async def _step_down_if_better(self, follower: str) -> None:
-        engine, lead = self._engine, self._engine.leadership
+        engine = self._engine
+        lead = self._engine.leadership
         try:
             writable = await self._writable_from(follower, LATE_ANSWER_S_MAX)
         except Unavailable:
             return
         if lead is None or lead is not engine.leadership:
-            return
+            return  # the leadership has changed meanwhile
+
         if writable is None:
             # A follower of 0.11 or earlier cannot say. If this node's disk has failed, assume that it is the only one.
             has_failed = self._has_disk_failed()
             writable = [name for name in lead.peers if has_failed and lead.progress[name].room]
+
         if follower in writable and follower not in engine.backlogs() and self._is_better_majority(writable):
             log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=follower)
             engine.step_down_for(follower)
 
     def _is_better_majority(self, writable: Collection[str]) -> bool:
-        engine, voters = self._engine, self._engine.configuration.voters
+        """Whether the `writable` members, which a follower reaches, could commit where this leader cannot."""
+        engine = self._engine
+        voters = self._engine.configuration.voters
         if not is_majority(writable, voters):
             return False
+
         if self._may_be_the_obstacle():
             if engine.name not in writable:
                 return True
         elif not self._is_commit_late():
             return False  # the symptom has passed
+
         # Load makes commits late too, and must cause no election. But it does not silence a voter.
         others = (name for name in voters if name in writable and name != engine.name)
         return any(not engine.has_contact_within(name, SILENT_S) for name in others)

@@ -20,6 +20,7 @@ def update_database_alarms(alarms: Alarms, node: str, databases: Mapping[int, Da
             details[DATABASE_NEARLY_FULL].append(
                 f"keys that database {database} cannot evict take {percent}% of {bound}"
             )
+
     for code, sentences in details.items():
         if sentences:
             alarms.set(Alarm(code, node, "; ".join(sentences)))

@@ -70,11 +70,13 @@ class DivergenceCheck:
     ) -> None:
         self._context = context
         self._engine = engine
-        self._disk, self._directory = opened.disk, opened.path
+        self._disk = opened.disk
+        self._directory = opened.path
         self._digests = digests
         self._health = health
         self._retirement = retirement
         self._on_diverged = on_diverged
+
         self._unstored_marker: str | None = None
         self._is_replaying = False
         for name in self._disk.list(self._directory):
@@ -85,32 +87,39 @@ class DivergenceCheck:
     async def run_once(self) -> None:
         """Compare the digests, and fence this node if it has diverged."""
         self._store_marker()
+
         # After a restart, a fenced node still applies its own log: without its users, its metrics could not be read.
         if self._is_replaying and self._engine.applied_index >= self._engine.status().commit_index:
             self._is_replaying = False
             self._engine.stop()
+
         disagreement = await self._compare()
         if disagreement is None:
             return
+
         # Without consensus, the writes that this node has acknowledged at level ONE could no longer reach the log.
         await self._retirement.retire(self._engine.name, self._context.deadline_in(_RETIRE_S_MAX))
-        match = self._engine.status().match
-        self._engine.step_down_for(max(disagreement.voters, key=lambda name: match.get(name, 0)))
+        match_index = self._engine.status().match
+        self._engine.step_down_for(max(disagreement.voters, key=lambda name: match_index.get(name, 0)))
         self._engine.stop()
+
         self._on_diverged(Diverged(self._reason(str(disagreement.at_index))))
         self._unstored_marker = f"{DIVERGED_MARKER_PREFIX}{disagreement.at_index}"
         self._store_marker()
 
     async def _compare(self) -> Disagreement | None:
-        configuration, machine = self._engine.configuration, self._context.state.machine
+        configuration = self._engine.configuration
+        machine = self._context.state.machine
         # A node that is catching up has an old configuration, whose majority may be a minority of today's voters.
         if self._health.reason() is not None or configuration.index > machine.applied_index:
             return None
+
         own = self._digests.by_index(machine)
         others = [name for name in configuration.voters if name != self._engine.name]
         voters = dict(zip(others, await asyncio.gather(*map(self._query_digests, others)), strict=True))
         if self._engine.name in configuration.voters:
             voters[self._engine.name] = own
+
         if self._engine.configuration != configuration or self._context.state.machine is not machine:
             return None  # meanwhile the voters have changed, or the leader's snapshot has replaced the data
         return find_disagreement(own, voters)
@@ -127,9 +136,10 @@ class DivergenceCheck:
         return dict(response.status.digests)
 
     def _store_marker(self) -> None:
-        """If the disk fails, the fence holds all the same, and the next check tries again."""
+        """Store the fence, if that is still to do. If the disk fails, the next check tries again."""
         if self._unstored_marker is None:
             return
+
         path = os.path.join(self._directory, self._unstored_marker)
         try:
             if not self._disk.exists(path):

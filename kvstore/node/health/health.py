@@ -65,6 +65,7 @@ class Health:
         self._on_check = on_check
         self._patience_s = max(limits.UNAVAILABLE_AFTER_S, limits.UNAVAILABLE_AFTER_ELECTIONS * settings.election_s_max)
         self._staleness_s_max = settings.election_s_max
+
         self._started_s: float | None = None
         self._serving = False
         self._has_served = False
@@ -90,10 +91,12 @@ class Health:
             return "the node is starting"
         if self._context.fence.reason is not None:
             return self._context.fence.reason
+
         if not self._serving and self._engine.leader is not None and self._is_fresh():
             self._on_progress()
         if not self._serving:
             return self._diagnosis()
+
         # Once it is registered, the node can serve level ONE after a restart even if it reaches no peer.
         own = self._engine.configuration.member(self._engine.name)
         if own is not None and not own.identity:
@@ -116,6 +119,7 @@ class Health:
     def _check(self) -> None:
         self._timer = self._loop.call_later(limits.HEALTH_CHECK_S, self._check)
         self._syncs.check()
+
         if self._syncs.not_ready is not None or self._has_lost_quorum():
             self._on_stuck()
         elif self._is_fresh():
@@ -140,8 +144,8 @@ class Health:
         return not self._engine.disk_may_be_slow and not self._reaches_majority()
 
     def _reaches_majority(self) -> bool:
-        voters = len(self._engine.configuration.voters)
-        return voters - len(self._context.leaders.unreachable()) >= majority(voters)
+        voter_count = len(self._engine.configuration.voters)
+        return voter_count - len(self._context.leaders.unreachable()) >= majority(voter_count)
 
     async def _try_quorum_read(self) -> None:
         began_s = self._loop.time()
@@ -155,9 +159,11 @@ class Health:
     def _on_progress(self) -> None:
         if self._syncs.not_ready is not None:
             return  # the state stays fresh without a disk
+
         if self._has_served and not self._serving:
             log.info("available")
-        self._serving = self._has_served = True
+        self._serving = True
+        self._has_served = True
         self._failed_checks = 0
 
     def _on_stuck(self) -> None:
@@ -170,7 +176,8 @@ class Health:
     def _diagnosis(self) -> str:
         """The most likely cause of the lack of progress, for the operator."""
         engine = self._engine
-        name, leader = engine.name, engine.leader
+        name = engine.name
+        leader = engine.leader
         if self._syncs.not_ready is not None:
             return self._syncs.not_ready
         if leader is None:
@@ -241,9 +248,9 @@ class UnavailableListeners:
             self._due_s = float("-inf")
         elif self._now_s() >= self._due_s:
             self._due_s = self._now_s() + limits.UNAVAILABLE_NOTICE_S
-            for key in list(self._listeners):
-                slices.call(partial(self._notify, key, reason), _LISTENER_COST_ITEMS)
+            for registration in list(self._listeners):
+                slices.call(partial(self._notify, registration, reason), _LISTENER_COST_ITEMS)
 
-    def _notify(self, key: ExitStack, reason: str) -> None:
-        if (listener := self._listeners.get(key)) is not None:
+    def _notify(self, registration: ExitStack, reason: str) -> None:
+        if (listener := self._listeners.get(registration)) is not None:
             listener(reason)

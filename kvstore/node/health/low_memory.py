@@ -44,11 +44,13 @@ class LowMemory:
     async def report(self, shortage: str | None) -> None:
         """Call this after each measurement, with the text for the alarm, or with None if there is enough memory."""
         engine = self._context.engine
-        was_low, self._is_low = self._is_low, shortage is not None
+        was_low = self._is_low
+        self._is_low = shortage is not None
         if shortage is None:
             self._alarms.clear(MEMORY_LOW, engine.name)
         else:
             self._alarms.set(Alarm(MEMORY_LOW, engine.name, f"{shortage}; writes that add data are refused"))
+
         if was_low or self._is_low:
             await asyncio.gather(*(self._send(name) for name in engine.configuration.names if name != engine.name))
 

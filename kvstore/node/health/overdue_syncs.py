@@ -55,12 +55,14 @@ class OverdueSyncs:
 
     def check(self) -> None:
         """Raise or clear the alarm. Call it periodically."""
-        name, now_s = self._engine.name, self._monotonic()
+        name = self._engine.name
+        now_s = self._monotonic()
         if self._search is None and now_s - self._checked_s >= _STALL_S_MIN:
             # A stalled event loop sees the end of a sync late. Blaming the disk would let load cause an election (R14).
             for syncs in self._logs:
                 syncs.excuse_until(now_s)
         self._checked_s = now_s
+
         is_overdue = any(syncs.is_overdue(now_s) for syncs in self._logs)
         if is_overdue and self._search is None:
             detail = f"the disk of {name} does not respond within {limits.SYNC_OVERDUE_S:g} s"
@@ -69,7 +71,8 @@ class OverdueSyncs:
         elif not is_overdue and self._search is not None:
             self._alarms.clear(SYNC_OVERDUE, name)
             self._search.cancel()
-            self._search = self.not_ready = None
+            self._search = None
+            self.not_ready = None
 
     def close(self) -> None:
         """Stop querying the leader."""

@@ -52,19 +52,20 @@ class KeyExpiry:
 
         Call it after entries were applied or the leader has changed.
         """
-        if (
-            self._in_flight >= EXPIRY_ENTRIES_IN_FLIGHT_MAX
-            or self._closed
-            or (wait_ms := self._next_proposal_in_ms()) is None
-        ):
+        if self._in_flight >= EXPIRY_ENTRIES_IN_FLIGHT_MAX or self._closed:
             return
+        wait_ms = self._next_proposal_in_ms()
+        if wait_ms is None:
+            return
+
         loop = self._context.loop
         deadline = max(loop.time() + wait_ms / 1000, self._paused_until)
         if self._timer is not None:
             if self._timer_at <= deadline + EXPIRY_PAUSE_S:
                 return
             self._timer.cancel()
-        self._timer, self._timer_at = loop.call_later(deadline - loop.time(), self._on_timer), deadline
+        self._timer = loop.call_later(deadline - loop.time(), self._on_timer)
+        self._timer_at = deadline
 
     def _next_proposal_in_ms(self) -> int | None:
         """The milliseconds until the next expiry entry may be due.
@@ -80,14 +81,16 @@ class KeyExpiry:
             return None
         if self._clock.has_unrecorded_downtime:
             return 0
+
         log_at_ms = deadlines.clock_ms + int(EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
 
     def _on_timer(self) -> None:
         self._timer = None
         if self._in_flight and not self._has_backlog():
-            return
-        self._state.machine.deadlines.find_earliest()
+            return  # `_on_proposal_done` sets the timer again
+
+        self._state.machine.deadlines.find_earliest()  # brings `earliest_ms` up to date
         if self._next_proposal_in_ms() == 0:
             self._in_flight += 1
             proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
@@ -97,9 +100,10 @@ class KeyExpiry:
 
     def _has_backlog(self) -> bool:
         """Whether more keys have expired than the expiry entries already proposed will delete."""
-        now_ms, taken = self._clock.now_ms(), self._in_flight * limits.KEYS_EXPIRED_AT_ONCE_MAX
+        now_ms = self._clock.now_ms()
+        proposed_count = self._in_flight * limits.KEYS_EXPIRED_AT_ONCE_MAX
         due = takewhile(lambda key: key[0] < now_ms, self._state.machine.deadlines.ascending())
-        return any(islice(due, taken, taken + 1))
+        return any(islice(due, proposed_count, proposed_count + 1))
 
     def _on_proposal_done(self, proposal: "asyncio.Future[Any]") -> None:
         self._in_flight -= 1

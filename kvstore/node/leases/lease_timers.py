@@ -41,19 +41,26 @@ class LeaseTimers:
     ) -> None:
         self._renewing = renewing
         self._busy_followers = busy_followers
-        self._unread_since = self._last_busy_at = -math.inf
         self._loop = loop
         self._state = state
         self._clock_ms = clock_ms
         self._on_due = on_due
+
         self._expires_at: dict[int, float] = {}
-        self._heap: list[tuple[float, int]] = []
+        self._heap: list[tuple[float, int]] = []  # (time of the next check, lease)
         self._next_id = state.machine.leases.next_id
         self._credits = state.machine.deadlines.credits
+
+        # The long turns of followers: when the earliest began, and when one was last seen.
+        self._unread_since = -math.inf
+        self._last_busy_at = -math.inf
+
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_at = self._timer_at = 0.0
+        self._armed_at = 0.0  # the loop time at which the timer was set
+        self._timer_at = 0.0  # and at which it is due
         self._paused = False
+
         self.without_checkpoint: list[int] = []
         """Long leases that lacked a checkpoint when their timers started."""
         self._tasks = Tasks("lease timers", loop, essential=True)
@@ -81,8 +88,8 @@ class LeaseTimers:
 
     def remaining_s(self, lease: int) -> float:
         """The remaining time of an existing lease."""
-        end = self._expires_at.get(lease)
-        return self._initial_s(lease) if end is None else max(end - self._now(), 0.0)
+        expires_at = self._expires_at.get(lease)
+        return self._initial_s(lease) if expires_at is None else max(expires_at - self._now(), 0.0)
 
     def resume(self) -> None:
         """Allow the next call of `on_due`, now that the last batch has been handled."""
@@ -111,15 +118,18 @@ class LeaseTimers:
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
 
     def _start_timers(self, leases: Iterable[int]) -> None:
-        machine, now = self._state.machine, self._now()
+        machine = self._state.machine
+        now = self._now()
         for lease in leases:
             ttl_ms = machine.leases.ttl_ms(lease)
             if ttl_ms is None:
                 self._expires_at.pop(lease, None)
                 continue
+
             # One more millisecond, because a checkpoint is rounded down.
-            first = now + self._initial_s(lease) + 0.001
-            deadline = self._expires_at[lease] = min(self._expires_at.get(lease, first), first)
+            initial_deadline = now + self._initial_s(lease) + 0.001
+            deadline = min(self._expires_at.get(lease, initial_deadline), initial_deadline)
+            self._expires_at[lease] = deadline
             heapq.heappush(self._heap, (deadline, lease))
             if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
                 self.without_checkpoint.append(lease)
@@ -131,7 +141,8 @@ class LeaseTimers:
 
     def _rebuild_heap(self) -> None:
         """Rebuild the timer heap incrementally, dropping ended leases and using the latest checkpoints."""
-        self._heap, self.without_checkpoint = [], []
+        self._heap = []
+        self.without_checkpoint = []
         self._loading = self._tasks.start(self._start_timers_gradually(list(self._expires_at)))
 
     def _now(self) -> float:
@@ -143,29 +154,36 @@ class LeaseTimers:
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
             self._stalled_s += now - (self._armed_at + self._timer_at) / 2
-            self._armed_at = self._timer_at = now
+            self._armed_at = now
+            self._timer_at = now
         return now - self._stalled_s
 
     def _schedule_timer(self) -> None:
         if not self._expires_at:
             return
-        now, wait_s = self._now(), LEASE_CHECK_S
+
+        now = self._now()
+        wait_s = LEASE_CHECK_S
         if self._heap and not self._paused:
             wait_s = min(max(self._heap[0][0] - now, 0.0), wait_s)
+
         armed_at = self._loop.time()
         if self._timer is not None:
             if self._timer_at <= armed_at + wait_s + 0.001:
                 return
             self._timer.cancel()
-        self._armed_at, self._timer_at = armed_at, armed_at + wait_s
+        self._armed_at = armed_at
+        self._timer_at = armed_at + wait_s
         self._timer = self._loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
         now = self._now()
         self._timer = None
+
         if self._credits != self._state.machine.deadlines.credits and self._loading.done():
             self._credits = self._state.machine.deadlines.credits
             self._rebuild_heap()
+
         if not self._paused and (due := self._pop_expired_leases(now)):
             self._paused = True
             self._on_due(due)
@@ -174,24 +192,35 @@ class LeaseTimers:
     def _renewals_read_until(self, now: float) -> float:
         """The time up to which the followers have read their clients' renewals; infinite if none is in a long turn."""
         if busy := self._busy_followers():
-            self._unread_since, self._last_busy_at = now - max(busy.values()), now
+            self._unread_since = now - max(busy.values())
+            self._last_busy_at = now
         # After its turn, a follower gets at least one more interval to forward them.
         return self._unread_since if now - self._last_busy_at < 2 * LEASE_CHECK_S else math.inf
 
     def _pop_expired_leases(self, now: float) -> list[int]:
-        leases, heap = self._state.machine.leases, self._heap
+        """Remove and return the leases that are due, as many as one log entry may expire."""
+        leases = self._state.machine.leases
+        heap = self._heap
+        due_until = now + 1e-6  # allows for rounding errors
+        read_until = self._renewals_read_until(now)
+
         due: list[int] = []
-        keys, read_until = 0, self._renewals_read_until(now)
+        key_count = 0
         for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):
-            if not heap or heap[0][0] > now + 1e-6 or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
+            if not heap or heap[0][0] > due_until or key_count > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
                 break
             _, lease = heapq.heappop(heap)
-            end = self._expires_at.get(lease)
-            if end is not None and end > now + 1e-6 and lease in leases:
-                heapq.heappush(heap, (end, lease))
-            elif end is not None and (lease in self._renewing or read_until < end <= now + 1e-6):
-                heapq.heappush(heap, (now + LEASE_CHECK_S, lease))
-            elif self._expires_at.pop(lease, None) is not None and lease in leases:
-                due.append(lease)
-                keys += leases.count(lease)
+            expires_at = self._expires_at.get(lease)
+            if expires_at is None:
+                continue  # its timer has ended already
+
+            if expires_at > due_until and lease in leases:
+                heapq.heappush(heap, (expires_at, lease))  # it was renewed
+            elif lease in self._renewing or read_until < expires_at <= due_until:
+                heapq.heappush(heap, (now + LEASE_CHECK_S, lease))  # a renewal may be waiting (LK6)
+            else:
+                del self._expires_at[lease]
+                if lease in leases:
+                    due.append(lease)
+                    key_count += leases.count(lease)
         return due

@@ -68,12 +68,14 @@ class LeaseKeeper:
         self._state = context.state
         self._clock = clock
         self._catch_up = catch_up
+
         # Used on the leader only.
         self._timers: LeaseTimers | None = None
         self._tasks = Tasks("leases", context.loop, essential=True)
         self._expiring: dict[int, asyncio.Future[Any]] = {}
         self._renewing: Counter[int] = Counter()
         self.expired_total = 0
+
         context.calls.serve(peer_api.KEEP_ALIVE, self._serve_keep_alive_call)
 
     # -- clients
@@ -132,7 +134,8 @@ class LeaseKeeper:
     # -- the leader
 
     async def _query_locally(self, leases: Sequence[int], deadline: float, *, renew: bool) -> list[tuple[int, int]]:
-        term, renewing = self._engine.status().term, leases if renew else ()
+        term = self._engine.status().term
+        renewing = leases if renew else ()
         self._renewing.update(renewing)
         try:
             index = await confirm_leadership(self._context, deadline)
@@ -149,7 +152,8 @@ class LeaseKeeper:
         """Whether an entry that is not applied yet could grant or end one of `leases`, other than by its expiry."""
         if self._timers is None:
             return True  # entries of former leaders may be unapplied
-        granted, is_revoked = self._state.machine.leases, self._proposals.has_unapplied_revocation
+        granted = self._state.machine.leases
+        is_revoked = self._proposals.has_unapplied_revocation
         return any(lease not in granted or is_revoked(lease) or granted.ends_with_last_key(lease) for lease in leases)
 
     async def _query_in_slices(
@@ -169,6 +173,7 @@ class LeaseKeeper:
     async def _query_lease_batch(
         self, leases: Sequence[int], term: int, deadline: float, *, renew: bool
     ) -> list[tuple[int, int]]:
+        # A lease whose expiry is in the log must not be renewed, so wait for the outcome (LK3).
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
             ended, _ = await asyncio.wait(expiring[:1], timeout=deadline - self._context.loop.time())
@@ -177,17 +182,23 @@ class LeaseKeeper:
                     "the request arrived while the lease was expiring; it may be gone", read=not renew
                 )
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
+
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
             raise NoLeader("this node does not lead, or has only just been elected")
+
         granted = self._state.machine.leases
         ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
         if renew:
             await self._renew(timers, term, ttls_ms, deadline)
-        return [
-            (ttls_ms[lease], min(int(timers.remaining_s(lease) * 1000), ttls_ms[lease])) if lease in ttls_ms else (0, 0)
-            for lease in leases
-        ]
+
+        def times_ms(lease: int) -> tuple[int, int]:
+            if lease not in ttls_ms:
+                return 0, 0
+            remaining_ms = int(timers.remaining_s(lease) * 1000)
+            return ttls_ms[lease], min(remaining_ms, ttls_ms[lease])
+
+        return [times_ms(lease) for lease in leases]
 
     async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], deadline: float) -> None:
         """Restart the timers of the leases in `ttls_ms`.
@@ -196,12 +207,14 @@ class LeaseKeeper:
         """
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
-        long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
-        if not long or self._state.machine.feature_level < DEADLINES:
+
+        long_leases = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
+        if not long_leases or self._state.machine.feature_level < DEADLINES:
             return
+
         try:
             results, _ = await self._context.deadlines.wait(
-                self._proposals.add(commands.checkpoint(term, long)), deadline
+                self._proposals.add(commands.checkpoint(term, long_leases)), deadline
             )
         except Expired:
             raise DeadlineExceeded("the keepalive was not committed in time") from None
@@ -209,7 +222,8 @@ class LeaseKeeper:
             raise NoLeader("the keepalive was not committed") from None
         if results[0].status != APPLIED or timers is not self._timers:
             raise NoLeader("this node has stopped leading")
-        for lease, ttl_ms in long:  # the timers may have been reloaded from the former checkpoints meanwhile
+
+        for lease, ttl_ms in long_leases:  # the timers may have been reloaded from the former checkpoints meanwhile
             timers.renew(lease, ttl_ms / 1000)
 
     def leadership_changed(self) -> None:
@@ -261,6 +275,7 @@ class LeaseKeeper:
                 )
             if not self._engine.leads:
                 return
+
         timers = self._timers
         while True:
             with suppress(KvError, NotProposed):
@@ -270,17 +285,17 @@ class LeaseKeeper:
     async def _write_missing_checkpoints(self, timers: LeaseTimers, term: int) -> None:
         machine = self._state.machine
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
-            some = waiting[-LEASES_CHECKPOINTED_AT_ONCE_MAX:]
-            del waiting[-len(some) :]
+            batch = waiting[-LEASES_CHECKPOINTED_AT_ONCE_MAX:]
+            del waiting[-len(batch) :]
             remaining = [
                 (lease, int(timers.remaining_s(lease) * 1000) + 1)
-                for lease in some
+                for lease in batch
                 if lease in machine.leases and machine.deadlines.leases.get(lease) is None
             ]
             try:
                 await self._proposals.add(commands.checkpoint(term, remaining, convert=True))
             except KvError:
-                waiting += some
+                waiting += batch
                 raise
 
     def _expire(self, leases: list[int]) -> None:
@@ -293,17 +308,28 @@ class LeaseKeeper:
         for lease in leases:
             self._expiring[lease] = future
 
-        def done(ended: "asyncio.Future[Any]") -> None:
+        def done(proposal: "asyncio.Future[Any]") -> None:
             for lease in leases:
-                if self._expiring.get(lease) is ended:
+                if self._expiring.get(lease) is proposal:
                     del self._expiring[lease]
-            expired = not ended.cancelled() and ended.exception() is None and ended.result()[0][0].status == APPLIED
+
+            expired = _was_applied(proposal)
             if expired:
                 self.expired_total += len(leases)
                 log.info("leases_expired", count=len(leases))
+
             if timers is not None and timers is self._timers:
-                for lease in () if expired else leases:  # a lease that lives longer does no harm
-                    timers.renew(lease, limits.EXPIRY_RETRY_S)
+                if not expired:
+                    for lease in leases:  # try again later: a lease that lives longer does no harm
+                        timers.renew(lease, limits.EXPIRY_RETRY_S)
                 timers.resume()
 
         future.add_done_callback(done)
+
+
+def _was_applied(proposal: "asyncio.Future[Any]") -> bool:
+    """Whether the operation of a finished `Proposals.add` has taken effect."""
+    if proposal.cancelled() or proposal.exception() is not None:
+        return False
+    results, _ = proposal.result()
+    return bool(results[0].status == APPLIED)

@@ -38,7 +38,8 @@ class Table:
     def put(self, name: bytes, is_pattern: bool, count: int) -> None:
         """Set the number of subscribers to a channel or a pattern."""
         counts = self.patterns if is_pattern else self.channels
-        self.memory_bytes += ((count > 0) - (name in counts)) * (len(name) + _ROW_OVERHEAD_BYTES)
+        added_rows = (count > 0) - (name in counts)  # 1, 0 or -1
+        self.memory_bytes += added_rows * (len(name) + _ROW_OVERHEAD_BYTES)
         if count:
             counts[name] = count
         else:
@@ -51,7 +52,7 @@ class Table:
 
 
 class SubscriberCounts:
-    """The tables that one process keeps. None is empty."""
+    """The tables that one process keeps, by source. A table that becomes empty is dropped."""
 
     def __init__(self) -> None:
         self.tables: dict[Source, Table] = {}
@@ -61,6 +62,7 @@ class SubscriberCounts:
         """Change the table of `source` or, with None, drop it."""
         for observer in self.observers:
             observer(source, rows)
+
         table = self.tables.pop(source, None) or Table()
         if rows is not None:
             for row in rows:

@@ -34,15 +34,16 @@ class TokenRenewals:
 
     def merge(self, renewals: Iterable[Renewal]) -> None:
         """Record the renewals that extend the life of their token."""
-        new = [(token, expires_s) for token, expires_s in renewals if expires_s > self.expires_s(token)]
-        self.expiries.update(new)
-        for token, _ in new:
+        extended = [(token, expires_s) for token, expires_s in renewals if expires_s > self.expires_s(token)]
+        self.expiries.update(extended)
+        for token, _ in extended:
             self.expiries.move_to_end(token)
         while len(self.expiries) > TOKENS_MAX:
             self.expiries.popitem(last=False)
-        if new:
+
+        if extended:
             for observer in self.observers:
-                observer(new)
+                observer(extended)
 
     def drop_expired(self, now_s: float) -> None:
         """Free the memory of expired tokens. The order of renewal is close enough to that of expiry."""

@@ -118,7 +118,8 @@ class Event(Change):
         """
         encoding = self._encodings.get(encode)
         if encoding is None:
-            encoding = self._encodings[encode] = encode(self)
+            encoding = encode(self)
+            self._encodings[encode] = encoding
         return encoding
 
 
@@ -177,6 +178,7 @@ class Watch:
         self.overflowed = False
         """Whether its queue has been full since it was last synced."""
         self.ended: WatchEnd | None = None
+
         self._watches = watches
         self._deadlines = deadlines
         self._queue: list[Event] = []
@@ -197,6 +199,7 @@ class Watch:
             self._resume()
             if not self.progress_due:
                 await self._wait(deadline)
+
         if self._queue:
             events = self._take_queue()
             self.revision = events[-1].revision
@@ -205,6 +208,7 @@ class Watch:
         if self.ended is not None:
             # The changes that were queued when it ended have been delivered since.
             return self.ended._replace(revision=max(self.ended.revision, self.revision + 1))
+
         if self.progress_due:
             self._progress_at = None
             self._watches.awaiting_progress.pop(self, None)
@@ -231,7 +235,9 @@ class Watch:
             self._watches.register(self)
 
     def _take_queue(self) -> list[Event]:
-        events, self._queue, self._queue_bytes = self._queue, [], 0
+        events = self._queue
+        self._queue = []
+        self._queue_bytes = 0
         if self._account is not None:
             self._account.close()
             self._account = None
@@ -245,10 +251,12 @@ class Watch:
 
     def _pause(self, position: int) -> None:
         self._watches.unregister(self)
-        self.position, self.overflowed = position, True
+        self.position = position
+        self.overflowed = True
 
     async def _wait(self, deadline: float) -> None:
-        reader = self._reader = _WaitingReader(self._deadlines.loop.create_future())
+        reader = _WaitingReader(self._deadlines.loop.create_future())
+        self._reader = reader
         bucket = self._deadlines.add_waiter(reader, deadline)
         try:
             await reader.future
@@ -271,28 +279,35 @@ class Watch:
     @property
     def queue_length_and_revision(self) -> tuple[int, int]:
         """The number of queued changes, and the revision up to which the reader has received all changes."""
-        return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered_revision
+        delivered = self._queue[0].revision - 1 if self._queue else self.offered_revision
+        return len(self._queue), delivered
 
     def offer(self, batch: Batch) -> None:
         """Queue the events of `batch` that are newer than this watch's `position`.
 
         If the queue fills up, the watch is paused before the first revision that does not fit.
         """
-        events, offsets = batch.events, batch.offsets
-        first = end = bisect_right(events, self.position, key=_revision_of)
+        events = batch.events
+        offsets = batch.offsets
+        first = bisect_right(events, self.position, key=_revision_of)
         if first == len(events):
             return
+
+        end = first  # of the events that fit
         room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
         room_bytes = self._watches.queue_bytes_max() - self._queue_bytes
         if room > 0 and room_bytes > 0:
             end = min(first + room, bisect_left(offsets, offsets[first] + room_bytes), len(events))
+            # A revision is never split, even if it exceeds the room.
             end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision_of)
             self._queue += events[first:end]
             self._queue_bytes += offsets[end] - offsets[first]
+
         if end < len(events):
             self._pause(events[end].revision - 1)
         if self.state != "unsynced":  # one large response costs less than many small ones
             self.wake_reader()
+
         if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
             self._account = self._account or self._watches.budget.account("watches", self._on_evicted)
             self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
@@ -306,7 +321,8 @@ class Watch:
 
     def mark_synced(self) -> None:
         """Mark the watch as caught up with the dispatched changes."""
-        self.state, self.overflowed = "synced", False
+        self.state = "synced"
+        self.overflowed = False
         if self._queue:
             self.wake_reader()
 
@@ -322,6 +338,7 @@ class _WatchIndex:
     def __init__(self) -> None:
         self.watches: dict[Watch, None] = {}
         self._targets: dict[tuple[bytes, bool], dict[_Range | None, dict[Watch, None]]] = {}
+        """(key, whether it is a prefix) -> `WatchTarget.within` -> the watches of exactly those keys."""
         self._prefix_lengths: dict[int, int] = {}
         """How many of the prefixes have each length."""
 
@@ -349,22 +366,25 @@ class _WatchIndex:
         """Offer `changes` to each matching watch that is in `eligible`. `changes` must consist of whole revisions."""
         events = _LazyEvents(changes)
         for target, positions in (await self._positions_by_target(changes)).items():
-            by_key: list[int] = []
-            for within, same in list(self._targets.get(target, {}).items()):
+            by_key: list[int] = []  # sorted only if a range needs it
+            for within, candidates in list(self._targets.get(target, {}).items()):
                 selected = positions
                 if within is not None:
                     by_key = by_key or sorted(positions, key=events.key_at)
                     selected = events.positions_in_range(by_key, within)
-                watches = [watch for watch in same if watch in eligible] if selected else []
-                offers = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
-                await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_COST_ITEM)
+
+                watches = [watch for watch in candidates if watch in eligible] if selected else []
+                offers_cost = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # of the first slice
+                lookups_cost = (len(candidates) + len(selected)) // _LOOKUPS_PER_COST_ITEM
+                await slices.take(1 + offers_cost + lookups_cost)
                 if watches:
                     await _offer_batch(Batch(await events.events_at(selected)), watches, eligible)
 
     async def _positions_by_target(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
         """A map from each watched (key, is prefix) pair to the indexes of the matching items in `changes`."""
         matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
-        targets, lengths = self._targets, self._prefix_lengths
+        targets = self._targets
+        lengths = self._prefix_lengths
         async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_COST_ITEM):
             for position in part:
                 key = changes[position][1]
@@ -384,9 +404,10 @@ class _LazyEvents(dict[int, Event]):
 
     def __missing__(self, position: int) -> Event:
         revision, key, after, before, _ = self._changes[position]
-        event = self[position] = Event.create(
-            revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
-        )
+        record = None if after is None else record_of(after)
+        previous = None if before is None else record_of(before)
+        event = Event.create(revision, key, record, previous)
+        self[position] = event
         return event
 
     async def events_at(self, positions: list[int]) -> list[Event]:
@@ -412,7 +433,7 @@ async def _offer_batch(batch: Batch, watches: list[Watch], eligible: Container[W
     weight = _OFFER_COST_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
     at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
     for first in range(0, len(watches), at_once):
-        if first:
+        if first:  # the caller has paid for the first slice
             await slices.take(limits.SLICE_ITEMS_MAX)
         for watch in watches[first : first + at_once]:
             if watch in eligible:  # it may have been paused or closed meanwhile
@@ -460,19 +481,21 @@ class Watches:
         compacted = self.state.machine.compacted
         if start <= compacted:
             raise Compacted.at(compacted + 1, f"the history begins at revision {compacted + 1}")
+
         watch = Watch(self, self._deadlines, watched.simplified(), start)
         self._all[watch] = None
         return watch
 
     def queued_changes_and_lag(self) -> tuple[int, int]:
         """The number of queued changes, and the lag in revisions of the slowest watch."""
-        changes = behind = 0
+        changes = 0
+        lag = 0
         revision = self.state.machine.revision
         for watch in list(self._all):
-            queued, current = watch.queue_length_and_revision
+            queued, delivered = watch.queue_length_and_revision
             changes += queued
-            behind = max(behind, revision - current)
-        return changes, behind
+            lag = max(lag, revision - delivered)
+        return changes, lag
 
     def on_applied(self) -> None:
         """Capture the changes that were applied since the last call, and have them dispatched."""
@@ -527,9 +550,11 @@ class Watches:
             self._tasks.start_unless_running(self._run)
 
     def _remove(self, watch: Watch) -> None:
-        (self._synced if watch.state == "synced" else self._unsynced).remove(watch)
+        index = self._synced if watch.state == "synced" else self._unsynced
+        index.remove(watch)
         self._scanning.pop(watch, None)
-        watch.position, watch.state = watch.offered_revision, "paused"
+        watch.position = watch.offered_revision
+        watch.state = "paused"
 
     # -- dispatching
 
@@ -545,24 +570,29 @@ class Watches:
             self._scanned = limits.REVISION_MAX
 
     def _skip_to_current_revision(self) -> None:
-        self.dispatched = self._dispatching = self._captured = self.state.machine.revision
+        revision = self.state.machine.revision
+        self.dispatched = revision
+        self._dispatching = revision
+        self._captured = revision
 
     def _copy_changes_to_backlog(self) -> None:
         """Copy newly applied changes from the history to the backlog of changes to dispatch.
 
         If the backlog is full, the rest is copied by a later call, unless the history has been compacted by then.
         """
-        machine, room = self.state.machine, WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
+        machine = self.state.machine
+        room = WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured < machine.compacted:
             # An entry that exceeds the bounds of the history by itself must not end the watches that are current.
             set_aside = machine.changes_set_aside
             if set_aside and _revision_of(set_aside[0]) == self._captured + 1:
                 self._backlog += set_aside
                 self._captured = _revision_of(set_aside[-1])
+
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes
-            self._captured = changes[-1][0] if len(changes) >= room else machine.revision
+            self._captured = _revision_of(changes[-1]) if len(changes) >= room else machine.revision
 
     async def _dispatch_backlog(self) -> None:
         self._copy_changes_to_backlog()
@@ -574,7 +604,9 @@ class Watches:
             self._skip_to_current_revision()
             for watch in synced:
                 self._insert(watch)
-        changes, self._backlog = self._backlog, []
+
+        changes = self._backlog
+        self._backlog = []
         self._dispatching = self._captured
         if changes and self._synced.watches:
             await self._synced.dispatch(changes, self._synced.watches)
@@ -587,9 +619,11 @@ class Watches:
         scan, so that new watches cannot keep the others from catching up.
         """
         await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_COST_ITEM)
-        machine, waiting = self.state.machine, self._unsynced.watches
+        machine = self.state.machine
+        waiting = self._unsynced.watches
         if not waiting:
             return
+
         ahead = [watch for watch in waiting if watch.position >= self._scanned]
         if not ahead:
             await self._start_scan_pass()
@@ -598,17 +632,20 @@ class Watches:
         if begin < machine.compacted:
             await self._end_compacted_watches([watch for watch in ahead if watch.position < machine.compacted])
             return
+
         # Each step has a fixed cost per watch, so with more watches a step reads more changes.
         step = min(limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), WATCH_BACKLOG_CHANGES_MAX)
         changes = machine.changes(begin, step)
-        end = self._scanned = changes[-1][0] if len(changes) >= step else machine.revision
+        end = _revision_of(changes[-1]) if len(changes) >= step else machine.revision
+        self._scanned = end
         self._scanning = {watch: None for watch in ahead if watch.position <= end}
         await self._unsynced.dispatch(changes, self._scanning)
+
         async for part in slices.split(list(self._scanning)):
             for watch in part:
                 if watch in self._scanning:
                     watch.position = end
-                    if end >= self._dispatching:
+                    if end >= self._dispatching:  # it has caught up, and moves to the synced watches
                         self._remove(watch)
                         self._insert(watch)
         self._scanning = {}
@@ -619,10 +656,10 @@ class Watches:
         Watches tend to resume in bursts, so first wait briefly while more arrive.
         """
         for _ in range(_SCAN_DELAY_ITERATIONS_MAX):
-            before = len(self._unsynced.watches)
+            count_before = len(self._unsynced.watches)
             await asyncio.sleep(0)
             await slices.take(limits.SLICE_ITEMS_MAX)
-            if len(self._unsynced.watches) <= before:
+            if len(self._unsynced.watches) <= count_before:
                 break
             await self._dispatch_backlog()
         self._scanned = 0

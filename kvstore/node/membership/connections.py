@@ -86,6 +86,7 @@ class Connections:
         self._last_position = last_position
         self._feature_level = feature_level
         self._founding = founding
+
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
@@ -115,6 +116,7 @@ class Connections:
         transport = self._transport
         if transport is None:
             return
+
         self._reported_leader = {}
         may_reuse_name = any(member.is_unregistered_learner for member in configuration.members)
         if may_reuse_name or self._dialed - set(configuration.names):
@@ -124,6 +126,7 @@ class Connections:
 
     def _dial_members(self, transport: PeerTransport, configuration: Configuration) -> None:
         transport.disconnect_if(self._is_refused_now)
+
         wanted = addresses_to_dial(
             self._own,
             configuration,
@@ -137,6 +140,7 @@ class Connections:
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
         self._dialed |= wanted.keys()
+
         if wanted and self._started and not transport.listens and self._opening is None:
             self._opening = self._tasks.start(self._open_port(transport))
 
@@ -158,9 +162,9 @@ class Connections:
 
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
-        own = self._founding()
-        if is_other_founding(own, peer.began_ms):
-            earlier = self._name if (own or 0) < (peer.began_ms or 0) else peer.name
+        own_founding = self._founding()
+        if is_other_founding(own_founding, peer.began_ms):
+            earlier = self._name if (own_founding or 0) < (peer.began_ms or 0) else peer.name
             return (
                 f"{ANOTHER_FOUNDING}: {self._name} and {peer.name} hold unrelated data, and {earlier} has that of the "
                 "earlier founding; keep both directories, and see docs/runbooks/diverged-member.md"
@@ -171,6 +175,7 @@ class Connections:
                 f"the cluster uses feature level {level}, but the version of {peer.name} knows only levels up to "
                 f"{peer.features}: upgrade {peer.name}"
             )
+
         identity = self._expected_identity(peer)
         if identity in ("", peer.identity):
             return None
@@ -181,7 +186,8 @@ class Connections:
 
     def _expected_identity(self, peer: Peer) -> str:
         """The identity of the member with the name of `peer`, according to the newest evidence; "" if there is none."""
-        position, last_position = peer.identity_position or NO_POSITION, self._last_position()
+        position = peer.identity_position or NO_POSITION
+        last_position = self._last_position()
         advertised = self._advertised.get(peer.name)
         if advertised is not None and advertised.position > max(position, last_position):
             return advertised.identity
@@ -225,9 +231,11 @@ class Connections:
 
     def dial_leader(self, name: str, reported: str) -> None:
         """Also dial the leader at the address that a peer has `reported`, unless this node reaches it already."""
-        transport, configuration = self._transport, self._configuration()
+        transport = self._transport
+        configuration = self._configuration()
         if transport is None or name == self._name or transport.peer(name) is not None:
             return
+
         with suppress(ValueError):
             address = parse_address(reported)
             self._reported_leader = {name: address}
@@ -246,14 +254,16 @@ class Connections:
         transport = self._transport
         if transport is None:
             return
+
         with suppress(ValueError):
             address = parse_address(peer.address)
-            before = self._advertised.get(peer.name)
-            moved = before is not None and (
-                before.moved or (before.identity, before.address) != (peer.identity, address)
+            previous = self._advertised.get(peer.name)
+            moved = previous is not None and (
+                previous.moved or (previous.identity, previous.address) != (peer.identity, address)
             )
             position = peer.identity_position or NO_POSITION
             self._advertised[peer.name] = AdvertisedAddress(peer.identity, address, moved, position)
+
             if peer.name in self._configuration().names:
                 self._dial_members(transport, self._configuration())
             elif moved:
@@ -262,12 +272,14 @@ class Connections:
 
     def _drop_non_members(self) -> None:
         """Disconnect the removed nodes. One that still runs dials again, and the handshake reports its removal."""
-        transport, configuration = self._transport, self._configuration()
+        transport = self._transport
+        configuration = self._configuration()
         assert transport is not None
         for former in sorted(self._dialed - set(configuration.names)):
             self._dialed.discard(former)
             self._advertised.pop(former, None)
             transport.drop_peer(former)
+
         added = {member.name for member in configuration.members if member.is_unregistered_learner}
         transport.disconnect_if(lambda peer: peer.name in added and not self._is_reached(peer))
 
@@ -295,22 +307,29 @@ def addresses_to_dial(
     if not fixed:
         for former in own.keys() - set(configuration.names):
             del own[former]
+
     candidates: dict[str, list[Address]] = {}
     for member in configuration.members:
         if member.name == me:
             continue
-        configured, replicated, claimed = own.get(member.name), parse_address(member.peer), advertised.get(member.name)
+
+        configured = own.get(member.name)
+        replicated = parse_address(member.peer)
+        claimed = advertised.get(member.name)
         if fixed:
-            places = [configured or replicated]
+            addresses = [configured or replicated]
         elif configured is None or member.is_unregistered_learner:  # the settings may name its predecessor's address
-            places = [replicated]
+            addresses = [replicated]
         else:
-            places = [configured, replicated]
+            addresses = [configured, replicated]
+
         if not fixed and claimed is not None and _is_from_member(claimed, member, last_position):
-            places.insert(0 if claimed.moved else len(places), claimed.address)
+            addresses.insert(0 if claimed.moved else len(addresses), claimed.address)
         if not fixed and reported and member.name in reported:
-            places.append(reported[member.name])
-        candidates[member.name] = [place for place in dict.fromkeys(places) if not place.is_wildcard] or [replicated]
+            addresses.append(reported[member.name])
+        candidates[member.name] = [address for address in dict.fromkeys(addresses) if not address.is_wildcard] or [
+            replicated
+        ]
     return candidates
 
 

@@ -34,6 +34,7 @@ async def fetch_bootstrap(
     alone = bootstrap_of(config)
     if not config.join:
         return alone
+
     endpoints = config.join.split(",")
     if rng is not None:
         rng.shuffle(endpoints)  # the first may be so outdated that its members lack the leader

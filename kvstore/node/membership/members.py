@@ -109,7 +109,8 @@ class Membership:
         raise self._context.leaders.unreached_error()
 
     async def _serve_change_call(self, _peer: str, request: ChangeRequest) -> ChangeResponse:
-        done, lost = False, None
+        done = False
+        lost = None
         try:
             if self._engine.leads:
                 done, lost = await self._execute(request, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000))
@@ -124,10 +125,12 @@ class Membership:
 
         `done` is False if this node has transferred leadership instead. The next leader must then execute the request.
         """
-        name, detail = request.name, request.detail
+        name = request.name
+        detail = request.detail
         is_new_member = request.verb == ADD and name not in self._engine.configuration.names
         if not is_new_member:  # the commit of an addition is confirmation enough
             await self._confirm_leadership(deadline)
+
         if request.verb == TRANSFER:
             await self._transfer(name or None, deadline)
             return True, 0
@@ -206,27 +209,30 @@ class Membership:
 
         `failed` has the reason for each voter that has failed an earlier check. The result adds those that fail now.
         """
-        left = self._voters_without(name)
+        remaining = self._voters_without(name)
         if name not in self._engine.configuration.voters:
             return {}  # the removal of a learner changes no majority
-        candidates = [voter for voter in left if voter not in failed]
-        failed = failed | await self._preflight.check(candidates, majority(len(left)), deadline, test_disks=test_disks)
+
+        candidates = [voter for voter in remaining if voter not in failed]
+        failed = failed | await self._preflight.check(
+            candidates, majority(len(remaining)), deadline, test_disks=test_disks
+        )
         self._require_majority_without(name, failed)
         return failed
 
     def _require_majority_without(self, name: str, failed: Mapping[str, str]) -> None:
-        left = self._voters_without(name)
-        missing = {voter: failed[voter] for voter in left if voter in failed}
-        if len(left) - len(missing) < majority(len(left)):
-            raise _refusal(f"without {name}, there would be no majority among {', '.join(left)}", missing)
+        remaining = self._voters_without(name)
+        missing = {voter: failed[voter] for voter in remaining if voter in failed}
+        if len(remaining) - len(missing) < majority(len(remaining)):
+            raise _refusal(f"without {name}, there would be no majority among {', '.join(remaining)}", missing)
 
     def _voters_without(self, name: str) -> list[str]:
         """Raises MembershipRefused if `name` is not a member, or is the only voter."""
         member = self._member(name)
-        left = [voter for voter in self._engine.configuration.voters if voter != member.name]
-        if not left:
+        remaining = [voter for voter in self._engine.configuration.voters if voter != member.name]
+        if not remaining:
             raise MembershipRefused(f"{name} is the only voter")
-        return left
+        return remaining
 
     async def _commit_change(self, wanted: Callable[[Configuration], tuple[Member, ...]], deadline: float) -> None:
         """Propose a membership change as soon as Raft allows one, and wait until it is committed.
@@ -274,6 +280,7 @@ class Membership:
         target = max((name for name in candidates if name not in failed), key=self._successor_rank, default=None)
         if target is None:
             raise _refusal(f"{self._engine.name} remains the leader", failed)
+
         future: asyncio.Future[None] = self._context.loop.create_future()
 
         def done(error: KvError | None) -> None:
@@ -293,7 +300,8 @@ class Membership:
 
     def identity_position(self) -> tuple[int, int]:
         """(term, index) of the last applied entry, if this data directory is a member as of that entry; else (0, 0)."""
-        configuration, machine = self._engine.configuration, self._context.state.machine
+        configuration = self._engine.configuration
+        machine = self._context.state.machine
         if configuration.index > machine.applied_index:
             configuration = self._engine.configuration_at(machine.applied_index)
         own = configuration.member(self._engine.name)
@@ -321,15 +329,18 @@ class Membership:
         # A node is ready once its identity is recorded, and a new cluster must have its feature level by then.
         if not self._engine.leads or self._feature_level.is_rising:
             return
+
         present = self._engine.configuration
-        known = {self._engine.name: self.identity}
+        identities = {self._engine.name: self.identity}
         addresses = {self._engine.name: own} if (own := self.own_address()) else {}
         for member in present.members:
             if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
-                known[member.name] = peer.identity
+                identities[member.name] = peer.identity
                 if peer.found:
                     addresses[member.name] = peer.address
-        wanted = membership.with_identities(present, known)
+
+        # One change at a time: identities first, then addresses, then promotions.
+        wanted = membership.with_identities(present, identities)
         if wanted == present.members:
             wanted = membership.with_addresses(present, addresses)
         if wanted != present.members:
@@ -342,8 +353,8 @@ class Membership:
         if member.voter or not member.identity or not self._engine.is_responsive(member.name):
             return False
         status = self._engine.status()
-        match = status.match.get(member.name, 0)
-        return match > 0 and status.last_index - match <= membership.PROMOTION_LAG_ENTRIES_MAX
+        match_index = status.match.get(member.name, 0)
+        return match_index > 0 and status.last_index - match_index <= membership.PROMOTION_LAG_ENTRIES_MAX
 
     async def _promote_a_learner(self, present: Configuration) -> None:
         """Promote the first healthy learner. Applying the log may take it much longer than storing it."""

@@ -91,13 +91,13 @@ class Overview:
 
     def _local_status(self) -> MemberStatus:
         status = self._engine.status()
-        shown = sorted(self.digests.by_index(self._state.machine).items())
+        digests = sorted(self.digests.by_index(self._state.machine).items())
         return MemberStatus(
             status.role,
             status.applied_index,
             status.last_index,
             self.http,
-            shown,
+            digests,
             len(self._hints),
             list(self._alarms),
         )
@@ -127,6 +127,7 @@ class Overview:
             poll.backlogs.update(self._engine.backlogs())
             poll.health[name] = self._local_health()
             return self._local_status()
+
         try:
             deadline = self._context.deadline_in(timeout_s)
             response = await self._context.calls.call(
@@ -138,6 +139,7 @@ class Overview:
             return None
         except CALL_ERRORS:
             return None
+
         if response.backlogs is not None:
             poll.backlogs.update(response.backlogs)
         if response.health is not None:
@@ -148,7 +150,8 @@ class Overview:
 
     async def _writable_members(self) -> list[str]:
         """The members that respond to this node and can store entries. One that is too old to say is included."""
-        names, poll = self._engine.configuration.names, _StatusPoll({}, set(), {})
+        names = self._engine.configuration.names
+        poll = _StatusPoll({}, set(), {})
         answers = await asyncio.gather(*(self._query_member_status(name, poll) for name in names))
         unable = {name for name, health in poll.health.items() if not health.writable}
         return [name for name, answer in zip(names, answers, strict=True) if answer is not None and name not in unable]
@@ -160,6 +163,7 @@ class Overview:
         """
         if name == self._engine.name:
             return await self._writable_members()
+
         deadline = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
             response = await self._context.calls.call(name, peer_api.STATUS, StatusRequest(writable=True), deadline)
@@ -174,10 +178,12 @@ class Overview:
         poll = _StatusPoll({}, set(), {})
         timeout_s = self._status_timeout_s()
         answers = await asyncio.gather(*(self._query_member_status(member.name, poll, timeout_s) for member in members))
+
         digests = [dict(response.digests) for response in answers if response is not None]
-        common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
+        common_indexes = set.intersection(*(set(by_index) for by_index in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
-        digest_index = max(common, default=None)
+        digest_index = max(common_indexes, default=None)
+
         return ClusterView(
             self._cluster_id,
             self._engine.name,
@@ -201,18 +207,20 @@ class Overview:
         """
         if self._engine.leader is None:
             return
-        seen: dict[int, dict[str, int]] = {}
+
+        digests_by_index: dict[int, dict[str, int]] = {}
         for name, response in zip(names, answers, strict=True):
             if response is None:
                 continue
             if any(alarm.code == DIVERGENCE and alarm.node == name for alarm in response.alarms):
                 continue
             for index, digest in response.digests:
-                seen.setdefault(index, {})[name] = digest
-        for index, held in seen.items():
-            minority = minority_nodes(held, self._engine.name)
+                digests_by_index.setdefault(index, {})[name] = digest
+
+        for index, digests in digests_by_index.items():
+            minority = minority_nodes(digests, self._engine.name)
             for name in minority:
-                majority_node = next(each for each in held if each not in minority)
+                majority_node = next(other for other in digests if other not in minority)
                 detail = f"{name} and {majority_node} hold different content at log index {index}"
                 self._alarms.set(Alarm(DIVERGENCE, name, detail))
 
@@ -232,22 +240,27 @@ class Overview:
     ) -> MemberView:
         name = member.name
         peer = self._engine.peer(name)
-        http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
+        if name == self._engine.name:
+            http: str | None = self.http
+        else:
+            http = (peer.http if peer else member.http) or None
         role = "follower" if member.voter else "learner"
         catch_up = poll.backlogs[name]._asdict() if name in poll.backlogs else None
         handshake = self._own if name == self._engine.name else peer
         round_trip_s = self.peer_poll.round_trips_s().get(name)
+
+        # First what this node knows without a response.
         view = MemberView(
-            name,
-            role,
-            member.voter,
-            True,
-            http,
-            member.peer,
-            match,
-            None,
-            0,
-            None,
+            name=name,
+            role=role,
+            voter=member.voter,
+            reachable=True,
+            http=http,
+            peer=member.peer,
+            match_index=match,
+            applied_index=None,
+            intents_pending=0,
+            digest=None,
             catch_up=catch_up,
             round_trip_ms=None if round_trip_s is None else round(1000 * round_trip_s),
             priority=handshake.priority if handshake else None,
@@ -256,11 +269,10 @@ class Overview:
         )
         if response is None:
             return view._replace(reachable=name in poll.busy_members, refusal=self._engine.refusal(name))
-        digest = (
-            None
-            if digest_index is None
-            else {"index": digest_index, "value": f"{dict(response.digests)[digest_index]:016x}"}
-        )
+
+        digest = None
+        if digest_index is not None:
+            digest = {"index": digest_index, "value": f"{dict(response.digests)[digest_index]:016x}"}
         if name == self._engine.name:
             match = response.last_index
         if (health := poll.health.get(name)) is not None:

@@ -44,12 +44,14 @@ class Preflight:
         deadline = now_s + min(limits.SYNC_OVERDUE_S, _TIMEOUT_FRACTION_MAX * (deadline - now_s))
         tolerated = len(names) - needed
         unhealthy = dict.fromkeys(names, UNREACHABLE)
+
         with Tasks("preflight", self._loop) as queries:
             for name in names:
                 queries.start(self._query_until_healthy(name, unhealthy))
             failed = await self._wait(unhealthy.copy, tolerated, deadline)
             if len(failed) > tolerated or not test_disks:
                 return failed
+
             index = self._engine.probe()
             return await self._wait(lambda: self._lacking(names, index) | unhealthy, tolerated, deadline)
 
@@ -68,7 +70,9 @@ class Preflight:
             await asyncio.sleep(_CHECK_EVERY_S)
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
-            failed, now_s = failures(), self._loop.time()
+
+            failed = failures()
+            now_s = self._loop.time()
             if now_s >= deadline or failed.keys() <= set(self._leaders.unreachable()):
                 return failed
             if len(failed) <= tolerated:

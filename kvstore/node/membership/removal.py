@@ -54,6 +54,7 @@ class RemovalCheck:
         engine = self._engine
         if engine.configuration.index == 0 or engine.leader is not None:
             return  # it is still joining, or has a leader
+
         peers = [name for name in engine.configuration.names if name != engine.name]
         deadline = self._context.deadline_in(_RESPONSE_S_MAX)
         responses = await self._context.calls.call_each(peers, peer_api.CHECK_MEMBERSHIP, EMPTY, deadline)
@@ -61,6 +62,7 @@ class RemovalCheck:
         newest = max(verdicts, key=lambda verdict: verdict.configuration_index, default=None)
         if newest is None:
             return
+
         if not newest.is_member:
             self._record_removal(newest.configuration_index)
         elif max(newest.configuration_index, engine.configuration.index) > engine.applied_index:
@@ -98,11 +100,13 @@ class RemovalCheck:
 
     def _update_fence(self) -> None:
         """Fence this node or lift the fence, after a report or a change of leader."""
-        engine, fence = self._engine, self._context.fence
+        engine = self._engine
+        fence = self._context.fence
         # A lagging peer may report an index from before this node was added.
         is_removed = engine.leader is None and 0 < engine.configuration.index <= self._unlisted_at
         if is_removed == bool(fence.removed):
             return
+
         fence.set_removed(is_removed)
         if is_removed:
             with suppress(StorageFull):
@@ -115,11 +119,13 @@ class RemovalCheck:
         if is_other_founding(self._founding, peer.began_ms):
             return 0
 
-        index, configuration = self._engine.applied_index, self._engine.configuration
+        index = self._engine.applied_index
+        configuration = self._engine.configuration
         if configuration.index > index:
             configuration = self._engine.configuration_at(index)
         if not 1 < configuration.index <= index:
             return 0  # it comes from this node's settings, or from a snapshot that is not installed yet
+
         member = configuration.member(peer.name)
         if member is not None and (member.identity == peer.identity or member.is_unregistered_founder):
             return 0
@@ -127,7 +133,8 @@ class RemovalCheck:
 
     async def _serve_membership_call(self, peer: str, _request: Empty) -> MembershipResponse:
         """Only a member that has a leader, and whose configuration is committed, gives a verdict."""
-        engine, configuration = self._engine, self._engine.configuration
+        engine = self._engine
+        configuration = self._engine.configuration
         if engine.leader is None or not engine.is_listed or configuration.index > engine.applied_index:
             return MembershipResponse(None)
         return MembershipResponse(MembershipVerdict(peer in configuration.names, configuration.index))

@@ -70,11 +70,13 @@ class ReplicaComparison:
 
         Returns None if the survey fails, well before `deadline`. All keys then need `verify_key_on_all_voters`.
         """
-        context, engine = self._context, self._context.engine
+        context = self._context
+        engine = self._context.engine
         voters = engine.configuration.voters
         others = [name for name in voters if name != engine.name]
         if engine.unreachable() or any(context.is_older_peer(name, SURVEY_CALLS) for name in others):
             return None
+
         deadline = context.deadline_in(min((deadline - context.loop.time()) / 2, DRAIN_ROUND_S_MAX))
         read_index = self._reads.try_once()
         try:
@@ -89,6 +91,7 @@ class ReplicaComparison:
             return None
         finally:
             read_index.cancel()
+
         if voters != engine.configuration.voters:
             return None  # a new voter was not drained
         return self._unconfirmed_keys(keys, reports, index)
@@ -101,6 +104,7 @@ class ReplicaComparison:
             if report.contents != own:
                 compared = zip(keys, own, report.contents, strict=True)
                 unconfirmed.update(key for key, ours, theirs in compared if ours != theirs)
+
         if any(report.applied_index < index for report in reports):
             # Reports describe only strings. A voter that is behind may lack a change of another type of key.
             unconfirmed.update(key for key in keys if machine.get(key) is None)
@@ -137,6 +141,7 @@ class ReplicaComparison:
         self._context.engine.send_commit()  # the voters wait for it
         answers = await asyncio.gather(*(self._request_key_report(name, key, index, deadline) for name in voters))
         reports = {name: report for name, report in zip(voters, answers, strict=True) if report is not None}
+
         missing = tuple(name for name in voters if name not in reports)
         if missing:
             raise MembersUnreachable(
@@ -154,6 +159,7 @@ class ReplicaComparison:
         for voter, report in reports.items():
             at_revision.setdefault(report.revision, {})[voter] = report.digest
             at_index.setdefault(report.applied_index, {})[voter] = report.revision
+
         for revision, digests in at_revision.items():
             self._check_replicas_agree(digests, f"revision {revision} of the key {key[:64]!r}")
         for index, revisions in at_index.items():

@@ -83,6 +83,7 @@ class Reads:
         self._clock = clock
         self._applied = applied
         self._revisions = revisions
+
         self._tasks = Tasks("reads", context.loop)
         self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
         self._next_survey: list[Pending] = []  # reads at ALL, whose survey has not begun
@@ -111,6 +112,7 @@ class Reads:
             if level is Level.ONE and self._can_read_at_level_one:
                 pending.on_fresh()
                 return
+
         if self.open >= limits.READS_PENDING_MAX:
             # Without a bound, reads would fill the memory while no majority responds.
             pending.on_error(self._overloaded_error(level))
@@ -133,7 +135,8 @@ class Reads:
 
     def _request_read_index(self) -> None:
         """Requests one read index for all reads that have arrived together."""
-        reads, self._arrived = self._arrived, []
+        reads = self._arrived
+        self._arrived = []
         if self._overlay.newest_position:
             for pending in reads:
                 if pending.ended:
@@ -142,6 +145,7 @@ class Reads:
                 # pending on this node (HB1).
                 if position := self._overlay.last_position(pending.footprint()):
                     self._continue_in_task(pending, position)
+
         if not self._read_index.request(partial(self._on_read_index, reads), len(reads)):
             self._on_read_index(reads, 0, NoLeader("no leader is known", read=True))
 
@@ -225,11 +229,12 @@ class Reads:
     async def _survey(self, reads: list[Pending]) -> None:
         self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
         try:
-            keys = list(dict.fromkeys([each.key for each in reads]))
-            unconfirmed = await self._all_reads.survey(keys, min([each.deadline for each in reads]))
+            keys = list(dict.fromkeys([read.key for read in reads]))
+            unconfirmed = await self._all_reads.survey(keys, min([read.deadline for read in reads]))
         except Exception:
             log.exception("read_failed")
             unconfirmed = None
+
         can_read = self._can_read_at_level_one and self._status.refusal(Level.ONE, read=True) is None
         for pending in reads:
             if can_read and unconfirmed is not None and pending.key not in unconfirmed:
@@ -263,9 +268,10 @@ class Reads:
             self.wait(waiting, level, deadline)
             await waiting.future
         else:
-            if (refused := self._status.refusal(level, read=True)) is not None:
-                raise refused
+            if (refusal := self._status.refusal(level, read=True)) is not None:
+                raise refusal
             await self._wait_within_read_limit(level, self._wait_for_freshness(level, deadline, staleness_s_max))
+
         if min_revision is not None and min_revision > self._state.machine.revision:
             # The client has seen that revision on another node. An older state would take it back in time.
             reached = self._revisions.catch_up(
@@ -347,6 +353,7 @@ class Reads:
             # Writes at level ALL do not wait for a learner or a removed member, so its own state could lack one.
             await self._read_index.catch_up(deadline)
             return
+
         # After a restart or a promotion, the state may not have every write acknowledged at level ALL yet.
         await self._applied.catch_up(
             self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, deadline
