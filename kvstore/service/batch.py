@@ -46,32 +46,45 @@ BatchResult = WriteAnswer | Record | KvError
 async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: float) -> list[BatchResult]:
     """The result of each item, in order. Raises only if the batch uses the session of another user (Forbidden)."""
     batch = _Batch(store, items, timeout_s)
-    groups: dict[tuple[Level, bool], list[int]] = {}
+    groups: dict[tuple[Level, bool], list[int]] = {}  # (level, whether they read) -> positions in `items`
     for position, item in enumerate(items):
         groups.setdefault((item.level, item.op is None), []).append(position)
-    tokens = [item.op.token for item in items if item.op is not None] if store.caller is not None else []
-    for session in {idempotency_token[0] for idempotency_token in tokens if isinstance(idempotency_token, tuple)}:
-        await store.check_session(session, timeout_s=batch.left_s)
+
+    if store.caller is not None:
+        # A write's name is an idempotency key, or (session, sequence, floor).
+        names = [item.op.token for item in items if item.op is not None]
+        for session in {name[0] for name in names if isinstance(name, tuple)}:
+            await store.check_session(session, timeout_s=batch.left_s)
+
     await slices.pause(len(items))
-    work = [(batch.read if reads else batch.write)(level, positions) for (level, reads), positions in groups.items()]
-    await (work[0] if len(work) == 1 else asyncio.gather(*work))
+    work = [
+        batch.read(level, positions) if is_read else batch.write(level, positions)
+        for (level, is_read), positions in groups.items()
+    ]
+    if len(work) == 1:
+        await work[0]  # `gather` would create a task
+    else:
+        await asyncio.gather(*work)
+
     await slices.pause(len(items))
     return [batch.results[position] for position in range(len(items))]
 
 
 class _Batch:
+    """Executes the groups of one batch, and collects the `results` by the position of their item."""
+
     def __init__(self, store: Store, items: Sequence[BatchItem], timeout_s: float) -> None:
         self.results: dict[int, BatchResult] = {}
         self._store = store
         self._items = items
         self._loop = asyncio.get_running_loop()
-        self._at = self._loop.time() + timeout_s
+        self._deadline = self._loop.time() + timeout_s
         self._room = limits.BATCH_VALUES_BYTES_MAX
         """How many more bytes of values the response may hold."""
 
     @property
     def left_s(self) -> float:
-        return max(self._at - self._loop.time(), 0.001)
+        return max(self._deadline - self._loop.time(), 0.001)
 
     async def write(self, level: Level, positions: list[int]) -> None:
         ops = [op for position in positions if (op := self._items[position].op) is not None]
@@ -84,8 +97,9 @@ class _Batch:
                 await asyncio.wait(futures)
             submitted_keys |= keys
             await slices.take(_WRITE_ITEMS * len(part))
-            futures.append(submit_future(self._store, part, level, self._at))
-        submitted = zip(positions, ops, strict=True)
+            futures.append(submit_future(self._store, part, level, self._deadline))
+
+        submitted = zip(positions, ops, strict=True)  # each part takes as many as it has results
         for future in futures:
             results, acks = await future
             await slices.take(len(results))

@@ -56,7 +56,7 @@ class GuardedWatch:
         return self.refused is None
 
     def recheck(self) -> None:
-        """Users or roles have changed."""
+        """Make `changes` check the permission again, because users or roles have changed."""
         self.wake()
 
     def wake(self) -> None:
@@ -64,7 +64,7 @@ class GuardedWatch:
         self._watch.wake()
 
     def close(self) -> None:
-        """Ends it. Idempotent."""
+        """End the watch. Idempotent."""
         self._authenticator.remove_guard(self)
         self._watch.close()
 
@@ -85,7 +85,7 @@ class GuardedLines:
         authenticator.add_guard(self)
 
     def check(self) -> None:
-        """Raises Unauthenticated, Forbidden."""
+        """Raise Unauthenticated or Forbidden unless the caller still has the permission."""
         if not self._authenticator.enabled:
             return
         if self._caller is None:
@@ -93,14 +93,14 @@ class GuardedLines:
         self._need(self._authenticator.rights(self._caller))
 
     def recheck(self) -> None:
-        """Users or roles have changed."""
+        """Call `stop` if the caller has lost the permission."""
         try:
             self.check()
         except KvError:
             self._stop()
 
     def _poll(self) -> None:
-        """No event marks the expiry of a token."""
+        """Check periodically, because no event marks the expiry of a token."""
         self._timer = asyncio.get_running_loop().call_later(limits.WATCH_PROGRESS_S, self._poll)
         self.recheck()
 
@@ -129,5 +129,5 @@ class GuardedBackup:
         return await self._backup.read(offset)
 
     def close(self) -> None:
-        """Releases it. Idempotent."""
+        """Release the backup's file. Idempotent."""
         self._backup.close()

@@ -26,8 +26,9 @@ class Login:
         """The store as the caller may use it."""
 
     def set_caller(self, caller: Caller | None) -> None:
-        """Log in, or with None, out."""
-        self.caller, self.store = caller, self._service.store(caller)
+        """Log in as `caller`, or log out if it is None."""
+        self.caller = caller
+        self.store = self._service.store(caller)
 
     def check(self, need: Need) -> None:
         """Raises Unauthenticated, Forbidden, and Unavailable before auth that is required has been enabled."""

@@ -14,7 +14,7 @@ from kvstore.telemetry.slow_requests import SlowRequests
 
 
 class Service:
-    """The service layer of one protocol, "http", "redis" or "etcd". All of a node share its `authenticator`."""
+    """The service layer of one protocol: "http", "redis" or "etcd". A node's services share one `authenticator`."""
 
     def __init__(
         self, protocol: str, node: NodeStore, authenticator: Authenticator | None, slow: SlowRequests | None = None
@@ -26,7 +26,8 @@ class Service:
         self.audited = self.authenticator.audit is not None
         self.slow = slow or SlowRequests()
         self.node = node
-        """Without any permission check."""
+        """The node itself, which checks no permissions."""
+
         self._stores: dict[Caller, Store] = {}
         # The random part makes request ids unique across processes, the counter within one.
         self.id_stem = secrets.token_hex(6).encode()
@@ -49,11 +50,13 @@ class Service:
         """The store as `caller` may use it."""
         if caller is None:
             return self.anonymous
+
         store = self._stores.get(caller)
         if store is None:
             if len(self._stores) >= limits.TOKENS_CACHED_MAX:
                 self._stores.clear()
-            store = self._stores[caller] = Store(self.node, self.authenticator, caller)
+            store = Store(self.node, self.authenticator, caller)
+            self._stores[caller] = store
         return store
 
     @property

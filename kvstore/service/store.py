@@ -37,9 +37,14 @@ class Store:
         self._authenticator = authenticator
         self._authorizer = Authorizer(node, authenticator, caller)
         self.check = self._authorizer.check
+
         # These need no permission.
-        self.name, self.ready, self.stamp, self.observe_stamp = node.name, node.ready, node.stamp, node.observe_stamp
-        self.on_unavailable, self.host_clock = node.on_unavailable, node.host_clock
+        self.name = node.name
+        self.ready = node.ready
+        self.stamp = node.stamp
+        self.observe_stamp = node.observe_stamp
+        self.on_unavailable = node.on_unavailable
+        self.host_clock = node.host_clock
 
     # -- writes
 
@@ -56,9 +61,11 @@ class Store:
 
     async def write_and_catch_up(self, op: Op, *, timeout_s: float) -> Written:
         """Like `write`, but returns only once this node has applied `op` too."""
-        node, now = self._node, asyncio.get_running_loop().time
+        node = self._node
+        now = asyncio.get_running_loop().time
         if (reason := node.ready()) is not None and node.may_be_outdated():
             raise Unavailable(reason)  # the leader would commit it, but this node could not apply it
+
         deadline = now() + timeout_s
         written = await self.write(op, timeout_s=timeout_s)
         try:
@@ -111,6 +118,7 @@ class Store:
         self.check(need)
         auth_revision = self._node.auth.revision
         result = await read()
+
         if self._node.auth.revision != auth_revision:
             try:
                 self.check(need)
@@ -195,6 +203,7 @@ class Store:
             or permissions.may_read_everything(authenticator.rights(self.caller))
         ):
             return view
+
         members = [member._replace(digest=None) for member in view.members]
         # The detail of this alarm may name a key.
         alarms = [

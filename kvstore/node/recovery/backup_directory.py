@@ -100,7 +100,7 @@ class BackupDirectory:
             self.remove_surplus()
 
         now = self._now()
-        past = [each.moment for each in self._oldest_first() if each.moment <= now]
+        past = [backup.moment for backup in self._oldest_first() if backup.moment <= now]
         return datetime.strptime(max(past), _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if past else 0.0
 
     def has_backup_of(self, log_index: int) -> bool:
@@ -176,7 +176,7 @@ class BackupDirectory:
         # One more for the current day, so that the oldest is a full `days` old.
         daily = set([*first_of_day.values()][-days - 1 :] if days else ())
 
-        surplus = [each for each in backups[: -self._schedule.keep] if each not in daily]
+        surplus = [backup for backup in backups[: -self._schedule.keep] if backup not in daily]
         for backup in self._removable(surplus):
             self._disk.remove(self.path(backup))
 
@@ -237,16 +237,16 @@ class BackupDirectory:
         node = self._node_space
         if node is None:
             return 0
-        before = node.free_bytes()
-        missing = node.reserved_bytes() + backup_bytes - before
+        free_before = node.free_bytes()
+        missing = node.reserved_bytes() + backup_bytes - free_before
         if missing <= 0:
             return 0
 
         # Device numbers do not show that space is shared: they differ between subvolumes of btrfs or ZFS. The free
         # space does. It is measured before and after, because the node keeps writing.
-        here = self._disk.free_bytes(self._schedule.directory)
-        after = node.free_bytes()
-        is_shared = min(before, after) - _MIB <= here <= max(before, after) + _MIB
+        free_for_backups = self._disk.free_bytes(self._schedule.directory)
+        free_after = node.free_bytes()
+        is_shared = min(free_before, free_after) - _MIB <= free_for_backups <= max(free_before, free_after) + _MIB
         return missing if is_shared else 0
 
     def _removable(self, candidates: list[BackupFile]) -> list[BackupFile]:
@@ -254,10 +254,11 @@ class BackupDirectory:
         backups = self._oldest_first() if candidates else []
         if not backups:
             return []
+
         protected = {backups[-1], next(filter(self._is_intact, reversed(backups)), None)}
         if self._last_written is None:
             protected.add(max(backups))  # the clock may be wrong now, and not when that one was written
-        return [each for each in candidates if each not in protected]
+        return [backup for backup in candidates if backup not in protected]
 
     def _is_intact(self, backup: BackupFile) -> bool:
         if backup not in self._intact:
@@ -272,21 +273,26 @@ class BackupDirectory:
     def _oldest_first(self) -> list[BackupFile]:
         last = self._last_written
         present = self._now() if last is None else last.moment
-        return sorted(self._own_backups(), key=lambda each: (each == last, each.moment <= present, each))
+
+        def newness(backup: BackupFile) -> tuple[bool, bool, BackupFile]:
+            is_from_future = backup.moment > present  # the clock has gone back since, so it counts as old
+            return backup == last, not is_from_future, backup
+
+        return sorted(self._own_backups(), key=newness)
 
     def _all_backups(self) -> list[BackupFile]:
         matches = map(self._pattern.fullmatch, self._disk.list(self._schedule.directory))
-        return [BackupFile(match[2], int(match[1]), match[0]) for match in matches if match]
+        return [BackupFile(moment=match[2], log_index=int(match[1]), name=match[0]) for match in matches if match]
 
     def _own_backups(self) -> list[BackupFile]:
         backups = self._all_backups()
-        self._foundings = {each: self._foundings[each] for each in backups if each in self._foundings}
+        self._foundings = {backup: self._foundings[backup] for backup in backups if backup in self._foundings}
 
         founding = self._founding()
-        return [each for each in backups if self._belongs_to(each, founding)]
+        return [backup for backup in backups if self._belongs_to(backup, founding)]
 
     def _belongs_to(self, backup: BackupFile, founding: int | None) -> bool:
-        """Rule 4."""
+        """Whether `backup` is of the cluster with this `founding` (rule 4)."""
         if backup not in self._foundings:
             origin = read_origin(self._disk, self.path(backup), self._vault)
             if origin is None:

@@ -101,11 +101,13 @@ class ScheduledBackups:
         self._alarms = alarms
         self._wall_ms = wall_ms
         self._not_ready = not_ready
+
         self._worker = _DaemonWorker()
         self._tasks = Tasks("scheduled backups", loop, essential=True)
         self._removed_early_s = -math.inf  # loop time
         self._was_disk_full = False  # reset by the next backup that fits
         self._stagger_s = stagger_s
+
         self.made_total = 0
         self.failed_total = 0
         self.last_s = 0.0
@@ -132,6 +134,7 @@ class ScheduledBackups:
                     due_s -= self._stagger_s
                     self._stagger_s = 0.0
                 await asyncio.sleep(min(max(due_s, 0.0), every_s))
+
                 await self._wait_until_ready()
                 await self._check_room()
                 await self._take_backup()
@@ -157,7 +160,7 @@ class ScheduledBackups:
         removed = await self._in_thread(partial(self._directory.make_room, backup_bytes))
         if removed:
             self._removed_early_s = self._loop.time()
-            log.warning("backups_removed_early", names=[each.name for each in removed])
+            log.warning("backups_removed_early", names=[backup.name for backup in removed])
             detail = (
                 f"not all backups fit into {self.schedule.directory}, because the node needs the room on that disk: "
                 f"removed {plural(len(removed), 'backup')} early, up to {removed[-1].name}"
@@ -192,6 +195,7 @@ class ScheduledBackups:
         """Raise StorageFull or OSError if the backup cannot fit. Otherwise each retry would cost a snapshot."""
         if await self._in_thread(partial(self._directory.has_backup_of, self._backups.next_index)):
             return
+
         backup_bytes = self._backups.next_bytes_min
         reclaimable_bytes = self._backups.reclaimable_bytes
         await self._in_thread(partial(self._directory.check_room, backup_bytes, reclaimable_bytes))

@@ -33,7 +33,9 @@ class Backup:
     """An open backup; the caller closes it."""
 
     def __init__(self, info: SnapshotInfo, file: File, offload: Offload, closed: Callable[[], None]) -> None:
-        self.index, self.term, self.size = info.index, info.term, info.size
+        self.index = info.index
+        self.term = info.term
+        self.size = info.size
         self._file: File | None = file
         self._offload = offload
         self._closed = closed
@@ -97,6 +99,7 @@ class Backups:
         self._context.fence.check(read=True, level=level)
         if self._open >= limits.BACKUPS_MAX:
             raise Overloaded(f"{self._open} backups are being read from this node already", read=True)
+
         self._open += 1
         try:
             info, file = await self._open_snapshot(level, timeout_s, resume)

@@ -68,7 +68,8 @@ class DiskRecovery:
         self._tasks.cancel()
 
     async def _run(self) -> None:
-        attempted_index, followers_were_stuck = 0, False
+        attempted_index = 0
+        followers_were_stuck = False
         while True:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
@@ -78,12 +79,14 @@ class DiskRecovery:
             elif self._state.machine.applied_index > attempted_index:
                 attempted_index = self._state.machine.applied_index
                 await self._take_snapshot()
+
             # Only the leader can drop the history. Its followers get one interval to find room for it in a snapshot.
             followers_are_stuck = self._history_fills_followers()
             if followers_are_stuck and followers_were_stuck:
                 with suppress(KvError, OSError, NotProposed):
                     await self._drop_history()
             followers_were_stuck = followers_are_stuck
+
             await self._drop_old_log_segments()
 
     async def _snapshot_for_full_follower(self) -> None:
@@ -104,7 +107,8 @@ class DiskRecovery:
 
     def _history_fills_followers(self) -> bool:
         """Whether this leader has room but a majority has none, and most of the state is history."""
-        engine, machine = self._engine, self._state.machine
+        engine = self._engine
+        machine = self._state.machine
         return engine.storage_full() and not engine.full and machine.history_bytes > machine.data_bytes
 
     async def _drop_old_log_segments(self) -> None:

@@ -26,8 +26,8 @@ def refuse_foreign_data(directory: str) -> None:
     if (root / IDENTITY_FILE).exists():
         return
     for store, patterns, command in _STORES:
-        if found := next((path for pattern in patterns for path in root.glob(pattern)), None):
+        if evidence := next((path for pattern in patterns for path in root.glob(pattern)), None):
             raise ForeignData(
-                f"{directory} holds data of {store} ({found.relative_to(root)}), which kvstore cannot open. Give an "
+                f"{directory} holds data of {store} ({evidence.relative_to(root)}), which kvstore cannot open. Give an "
                 f"empty --data-dir, then copy the data from the running {store}: {command} (docs/guides/moving.md)"
             )

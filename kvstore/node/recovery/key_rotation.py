@@ -47,6 +47,7 @@ class KeyRotation:
         self._snapshots = snapshots
         self._compaction = compaction
         self._state = state
+
         self._rotated = asyncio.Event()
         self._since_s = 0.0
         self._tasks = Tasks("key rotation", loop, essential=True)
@@ -82,6 +83,7 @@ class KeyRotation:
             self._rotated.clear()
             if self.done:
                 continue
+
             while not self.done:
                 try:
                     await self._replace_old_files()
@@ -91,6 +93,7 @@ class KeyRotation:
                     self._warned = True
                 # Polled: it may be waiting for disk space, for entries to be applied, or for followers.
                 await asyncio.sleep(limits.ENCRYPTION_RENEWAL_S)
+
             self._warned = False
             log.info("all_files_by_active_key", active=self._vault.active)
 
@@ -103,14 +106,18 @@ class KeyRotation:
         self._hints.switch_to_active_key(self._vault.active)
         if self._journal.segments[-1].key_id != self._vault.active:
             return  # the next sync begins the new segment; an earlier snapshot might not cover the old one
-        machine, old_key_index = self._state.machine, last_index_before_key(self._journal.segments, self._vault.active)
+
+        # The segments with an old key can be dropped once a snapshot with the active key covers them.
+        machine = self._state.machine
+        old_key_index = last_index_before_key(self._journal.segments, self._vault.active)
         newest = self._snapshots.latest()
-        needs_snapshot = not self._snapshots.uses_active_key or (
-            old_key_index and (newest is None or newest.index < old_key_index)
-        )
+        covered_index = 0 if newest is None else newest.index
+        needs_snapshot = not self._snapshots.uses_active_key or covered_index < old_key_index
         if needs_snapshot and machine.applied_index >= old_key_index:
             deadline = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
             newest, file = await self._compaction.open_current_snapshot(self._state, deadline)
             file.close()
+
+        # Followers get some time to fetch those segments first.
         if old_key_index and newest is not None and self._loop.time() >= self._since_s + limits.ENCRYPTION_SETTLE_S:
             self._journal.compact(min(old_key_index, newest.index, machine.applied_index), 0)

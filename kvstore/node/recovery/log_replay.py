@@ -82,7 +82,7 @@ class RecoveredState(NamedTuple):
     @property
     def uncommitted(self) -> int:
         """The number of recovered entries that no survivor knows to be committed."""
-        return self.log.chosen.last.index - max(each.last_committed.index for each in self.survivors)
+        return self.log.chosen.last.index - max(survivor.last_committed.index for survivor in self.survivors)
 
 
 def recover_state(
@@ -103,7 +103,7 @@ def recover_state(
     survivors = [read_survivor(disk, directory, vault) for directory in directories]
     survivors += map(backup_as_survivor, backups)
     if len(survivors) > 1:
-        foundings = {each.path: _founding_of(disk, each, vault) for each in survivors}
+        foundings = {survivor.path: _founding_of(disk, survivor, vault) for survivor in survivors}
         _check_same_cluster(survivors, foundings, accepts_unknown=skip_bad_entries)
     log = merge_logs(survivors)
 
@@ -120,7 +120,7 @@ def recover_state(
             skipped[error.index] = error.description
 
     if state.losses and not skip_bad_entries:
-        damage = "".join(f"\n  {each}" for survivor in survivors for each in survivor.damage)
+        damage = "".join(f"\n  {problem}" for survivor in survivors for problem in survivor.damage)
         raise Unrecoverable(
             f"cannot read {' and '.join(state.losses)}. Add the directory of another member, a newer backup, or "
             f"--skip-bad-entries to recover the rest{damage}"
@@ -193,8 +193,8 @@ def _apply(machine: Machine, entry: LogEntry, skipped: Container[int] = ()) -> N
         except (UnknownFeatureLevel, MemoryError):
             raise  # the entry is good: it needs a newer version, or a larger machine
         except Exception as error:
-            shown = commands.redact_command(data)
-            raise BadEntry(index, f"log entry {index} of term {term}: {error!r}; it holds {shown}") from error
+            redacted = commands.redact_command(data)
+            raise BadEntry(index, f"log entry {index} of term {term}: {error!r}; it holds {redacted}") from error
 
 
 def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> Machine:
@@ -215,7 +215,7 @@ def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> M
 
 def _check_same_cluster(survivors: Sequence[Survivor], foundings: _Foundings, *, accepts_unknown: bool) -> None:
     """Raise Unrecoverable unless the positions of the survivors' logs can be compared."""
-    ids = {each.path: each.identity.cluster_id for each in survivors if each.identity != UNKNOWN_IDENTITY}
+    ids = {source.path: source.identity.cluster_id for source in survivors if source.identity != UNKNOWN_IDENTITY}
     # The same settings give the same id to a cluster that is founded again.
     known_foundings = sorted({number for number in foundings.values() if number is not None})
     if len(set(ids.values())) > 1 or len(known_foundings) > 1:
@@ -230,11 +230,11 @@ def _check_same_cluster(survivors: Sequence[Survivor], foundings: _Foundings, *,
 
     if accepts_unknown:
         return
-    for each in survivors:
-        if not _is_identified(each, survivors, foundings):
-            problem = "a backup has no cluster id, and nothing else links it" if each.is_backup else each.damage[0]
+    for source in survivors:
+        if not _is_identified(source, survivors, foundings):
+            problem = "a backup has no cluster id, and nothing else links it" if source.is_backup else source.damage[0]
             raise Unrecoverable(
-                f"{problem}. If {each.path} belongs to the same cluster as the others, add --skip-bad-entries"
+                f"{problem}. If {source.path} belongs to the same cluster as the others, add --skip-bad-entries"
             )
 
 
@@ -253,13 +253,13 @@ def _is_identified(survivor: Survivor, survivors: Sequence[Survivor], foundings:
         return survivor.identity != UNKNOWN_IDENTITY or all(foundings.values())
 
     # Backups must not vouch for each other against the directories.
-    references = [each for each in survivors if not each.is_backup and not each.is_empty]
-    references = references or [next(each for each in survivors if each.is_backup)]
-    if any(each is survivor or (foundings[survivor.path] and foundings[each.path]) for each in references):
+    references = [other for other in survivors if not other.is_backup and not other.is_empty]
+    references = references or [next(other for other in survivors if other.is_backup)]
+    if any(other is survivor or (foundings[survivor.path] and foundings[other.path]) for other in references):
         return True
 
     # The cluster began before feature level 9, or the directories have lost their snapshots.
-    return any(_member_identities(survivor) & _member_identities(each) for each in references)
+    return any(_member_identities(survivor) & _member_identities(other) for other in references)
 
 
 def _member_identities(survivor: Survivor) -> set[str]:

@@ -148,11 +148,13 @@ def restore(
     """
     backup, machine = verify(BackupDisk(), path, vault)
     machine.reset_for_new_cluster(without_auth=without_auth)
+
     cluster_id = cluster_id_of(bootstrap, rng)
     if len(bootstrap.members) > 1:
         # The old cluster may have had the same members and token.
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
     identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 0)
     _write_directory(disk, directory, machine, identity, first_configuration(bootstrap), vault)
     return identity
@@ -170,8 +172,12 @@ def recover(
 
 def check_empty(disk: Disk, directory: str) -> None:
     """Raise NotEmpty unless `directory` is missing, is empty, or was left by an interrupted attempt."""
-    entries = set(disk.list(directory)) - _IGNORED_FILE_NAMES if disk.exists(directory) else set()
-    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _LEFTOVER_FILE_NAMES):
+    if not disk.exists(directory):
+        return
+
+    entries = set(disk.list(directory)) - _IGNORED_FILE_NAMES
+    was_interrupted = UNFINISHED_MARKER_FILE in entries and entries <= _LEFTOVER_FILE_NAMES
+    if entries and not was_interrupted:
         raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
 
 
@@ -211,7 +217,8 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
 
 
 def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
-    collections, streams = header.get("collections", (0, 0, 0))[2], header.get("streams", (0,))[0]
+    collections = header.get("collections", (0, 0, 0))[2]
+    streams = header.get("streams", (0,))[0]
     return BackupSummary(
         info,
         header["revision"],
@@ -234,19 +241,23 @@ def _write_directory(
     with lock_directory(directory):
         write_file_atomically(disk, directory, UNFINISHED_MARKER_FILE, [b"A new cluster is being made here.\n"])
         _remove_unfinished_files(disk, directory)
-        index, term = machine.applied_index, machine.applied_term
+
+        index = machine.applied_index
+        term = machine.applied_term
         configuration = Configuration(index, members.members)
         writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS_DIRECTORY), vault).writer(
             index, term, configuration
         )
         for frame in machine.snapshot():
             writer.add(frame)
+
         try:
             verify_frames(writer.read_back())
         except CorruptSnapshot as error:
             writer.abort()
             problem = f"the new snapshot cannot be read back: {error}"
             raise CorruptData(directory, 0, problem, "Keep the original data, and restore an older backup.") from error
+
         writer.commit()
         write_identity(disk, directory, identity, configuration, journal_exists=False)
         disk.remove(os.path.join(directory, UNFINISHED_MARKER_FILE))
@@ -258,6 +269,7 @@ def _remove_unfinished_files(disk: Disk, directory: str) -> None:
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
     for part in (_SNAPSHOTS_DIRECTORY, HINTS_DIRECTORY):
-        below = os.path.join(directory, part)
-        for name in disk.list(below) if disk.exists(below) else ():
-            disk.remove(os.path.join(below, name))
+        subdirectory = os.path.join(directory, part)
+        if disk.exists(subdirectory):
+            for name in disk.list(subdirectory):
+                disk.remove(os.path.join(subdirectory, name))

@@ -108,7 +108,9 @@ def _hint_log_writes(survivor: Survivor, machine: Machine) -> dict[int, PendingW
         # Under another name, the writes that it has handed off would be applied again.
         names = (machine.node_of_epoch(record.epoch) for record in records.values())
         node = next(filter(None, names), node)
-    return {position: PendingWrite(node, each.epoch, each.sequence, each.op) for position, each in records.items()}
+    return {
+        position: PendingWrite(node, record.epoch, record.sequence, record.op) for position, record in records.items()
+    }
 
 
 def _handed_off_writes(entries: Iterable[LogEntry]) -> Iterator[PendingWrite]:
@@ -131,18 +133,18 @@ def _without_gaps(writes: Sequence[PendingWrite], epoch: int, mark: int) -> list
 
     A write keeps its number, and so its receipt, unless an earlier one is missing. The others move to a new epoch.
     """
-    kept: list[PendingWrite] = []
+    in_place: list[PendingWrite] = []
     moved: list[PendingWrite] = []
     for write in writes:
         if _number(write) == (epoch, mark + 1) or (write.epoch > epoch and write.sequence == 1):
-            kept.append(write)
+            in_place.append(write)
             epoch, mark = _number(write)
         else:
             moved.append(write)
 
     new_epoch = max(epoch, writes[-1].epoch) + 1
     moved.sort(key=_time)
-    return kept + [write._replace(epoch=new_epoch, sequence=sequence) for sequence, write in enumerate(moved, 1)]
+    return in_place + [write._replace(epoch=new_epoch, sequence=sequence) for sequence, write in enumerate(moved, 1)]
 
 
 def _number(write: PendingWrite) -> tuple[int, int]:

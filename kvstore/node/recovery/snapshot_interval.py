@@ -34,7 +34,8 @@ class SnapshotInterval:
         self._snapshots = snapshots
         self._grows = grows
         self._is_shortened = False
-        self.bytes = self.bytes_min = bytes_min
+        self.bytes = bytes_min
+        self.bytes_min = bytes_min
         self.free_bytes_wanted = 0
 
     def staggered_bytes(self, member: str, snapshot_index: int) -> int:
@@ -74,8 +75,10 @@ class SnapshotInterval:
         # A state that compresses well has a small snapshot, but takes as long to serialize.
         wanted = int(max(snapshot_bytes * LOG_SNAPSHOT_SHARE, state_bytes * LOG_STATE_SHARE))
         if not self._grows or wanted <= self.bytes_min:
-            self.bytes, self.free_bytes_wanted = self.bytes_min, snapshot_bytes
+            self.bytes = self.bytes_min
+            self.free_bytes_wanted = snapshot_bytes
             return
+
         try:
             free_bytes = self._snapshots.free_bytes()
         except OSError:  # the next snapshot reports it
@@ -83,6 +86,7 @@ class SnapshotInterval:
         fitting = (free_bytes + log_bytes - snapshot_bytes) // DISK_SNAPSHOT_INTERVALS
         self.bytes = max(self.bytes_min, min(wanted, fitting))
         self.free_bytes_wanted = snapshot_bytes + max(0, DISK_SNAPSHOT_INTERVALS * wanted - log_bytes)
+
         if fitting < wanted and not self._is_shortened:
             log.warning(
                 "snapshot_interval_shortened",

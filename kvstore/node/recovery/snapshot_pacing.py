@@ -38,9 +38,13 @@ class SnapshotPacing:
         self._loop = loop
         self._journal = journal
         self._resume_writes = resume_writes
-        self._start_index = self._progress_bytes = 0
+
+        self._start_index = 0  # the end of the log when the snapshot began
+        self._progress_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._is_running = self._delay_has_expired = False
+        self._is_running = False
+        self._delay_has_expired = False  # lets one round of entries pass before the next delay
+
         self.delays_total = 0
         self.frames_total = 0
         self.full_speed = False
@@ -49,7 +53,8 @@ class SnapshotPacing:
     @contextmanager
     def running(self) -> Iterator[None]:
         """The time in which the frames of a snapshot are written and read back."""
-        self._start_index, self._progress_bytes = self._journal.last_index, 0
+        self._start_index = self._journal.last_index
+        self._progress_bytes = 0
         self._is_running = True
         try:
             yield
@@ -79,6 +84,7 @@ class SnapshotPacing:
         if not self._is_running or self._delay_has_expired or not self._is_far_behind():
             self._delay_has_expired = False
             return False
+
         if self._timer is None:
             # The delay is bounded, because locks and leases wait too, and the snapshot may hang.
             self._timer = self._loop.call_later(SNAPSHOT_WRITE_DELAY_S_MAX, self._on_delay_expired)

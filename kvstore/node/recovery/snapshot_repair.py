@@ -34,6 +34,7 @@ class SnapshotRepair:
         self._compaction = compaction
         self._offload = offload
         self._alarms = alarms
+
         self._tasks = Tasks("snapshot repair", context.loop)
         self._verifying: asyncio.Task[None] | None = None
         self._verified_s = -math.inf
@@ -64,6 +65,7 @@ class SnapshotRepair:
         self._verified_s = self._context.loop.time()
         if problem is None:
             return
+
         self._compaction.failed_total += 1
         if self._repairing is not None:
             self._repairing.cancel()  # or it would clear the new alarm
@@ -73,6 +75,7 @@ class SnapshotRepair:
         self._set_alarm(f"{problem}; the node cannot restart until it has written a new snapshot")
         while not await self._try_to_replace():
             await asyncio.sleep(_RETRY_S)
+
         self._set_alarm(f"{problem}; a new snapshot has replaced it")
         await asyncio.sleep(ALARM_AFTER_REPAIR_S)
         self._alarms.clear(SNAPSHOT_DAMAGED, self._name)

@@ -72,22 +72,26 @@ class Compaction:
         self._journal = journal
         self._snapshots = snapshots
         self._log_keep_bytes = settings.log_keep_bytes
+
         log_bytes = settings.snapshot_log_bytes
         self.interval = SnapshotInterval(snapshots, log_bytes, grows=settings.snapshot_log_grows)
         self.interval.update(state_bytes, self.log_bytes_since_snapshot)
         self.pacing = SnapshotPacing(loop, journal, resume_writes)
         self._shrinkage = ShrinkDetector(int(log_bytes * RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN), state_bytes)
         self._snapshot_state_bytes = state_bytes
+
         self._offload = offload
         self._configuration_at = configuration_at
         self._done = done
         self._alarms = alarms
         self._node = node
+
         self._tasks = Tasks("compaction", loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self._waiting: list[asyncio.Future[None]] = []
         self._abandoned = False
         self._last_snapshot_index = info.index if (info := snapshots.latest()) is not None else 1
+
         self.pinned_state_bytes = 0
         """The size of the state that is being written, or 0. Data that is deleted meanwhile stays in memory."""
         self.taken_total = 0
@@ -171,6 +175,7 @@ class Compaction:
             is_current = newest is not None and newest.index >= wanted and self._snapshots.uses_active_key
             if is_current and (opened := self._snapshots.open_latest_raw()) is not None:
                 return opened
+
             if self._task is None:
                 self._start_snapshot_task(state.machine)
             ended: asyncio.Future[None] = self._loop.create_future()
@@ -202,12 +207,12 @@ class Compaction:
         self.installed_total += 1
 
     async def _take_snapshot(self, machine: Machine) -> None:
-        failed: Exception | None = None
+        failure: Exception | None = None
         state_bytes = machine.size_bytes
         try:
             info = await self._write(machine)
         except Exception as error:  # waiters must receive any failure, or they would start another snapshot
-            failed = self._report_failure(error)
+            failure = self._report_failure(error)
             # Wait for more log before the next attempt; `disk_recovery` retries on a full disk.
             self._last_snapshot_index = self._journal.last_index
         else:
@@ -220,10 +225,15 @@ class Compaction:
                 self._done(info)
         finally:
             self._task = None
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for ended in waiting:
-                if not ended.done():
-                    ended.set_result(None) if failed is None else ended.set_exception(failed)
+                if ended.done():
+                    continue
+                if failure is None:
+                    ended.set_result(None)
+                else:
+                    ended.set_exception(failure)
 
     def _report_failure(self, error: Exception) -> Exception:
         """Count and log a failed snapshot, and return the error for the requests that wait for it."""
@@ -233,6 +243,7 @@ class Compaction:
             if isinstance(error, OSError):  # a full disk has its own reports
                 self._alarms.set(Alarm(SNAPSHOT_FAILED, self._node, f"the snapshot cannot be stored: {error}"))
             return error
+
         log.exception("snapshot_failed")
         step = "read back" if isinstance(error, (CorruptData, CorruptSnapshot)) else "written"
         # The error itself may quote stored data, and every user can see alarms.
@@ -286,13 +297,15 @@ class Compaction:
         """
         if machine.size_bytes > FINAL_SNAPSHOT_STATE_BYTES_MAX:
             return
+
         self.pacing.full_speed = True
-        until = self._loop.time() + FINAL_SNAPSHOT_S_MAX
+        deadline = self._loop.time() + FINAL_SNAPSHOT_S_MAX
         while self._log_bytes_to_cover(machine) > self.interval.bytes * FINAL_SNAPSHOT_INTERVAL_SHARE_MIN:
             task = self._task or self._start_snapshot_task(machine)
-            await asyncio.wait([task], timeout=until - self._loop.time())
+            await asyncio.wait([task], timeout=deadline - self._loop.time())
             if not task.done():
                 return
+
         # A start verifies all segments, including those that the snapshot covers.
         while (newest := self._snapshots.latest()) is not None and not self._journal.failed:
             self._journal.compact(min(newest.index, machine.applied_index), self._log_keep_bytes)

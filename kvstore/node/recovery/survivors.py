@@ -210,7 +210,11 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
     if base.snapshot is None and chosen.last.index < chosen.initial.index:
         raise Unrecoverable(_lost_snapshot_message(chosen))
 
-    losses = [f"any entries at the end of the log of {each.path}" for each in survivors if _may_be_ahead(each, chosen)]
+    losses = [
+        f"any entries at the end of the log of {survivor.path}"
+        for survivor in survivors
+        if _may_be_ahead(survivor, chosen)
+    ]
     if len(missing) == 1:
         losses.append(f"log entry {missing[0]}")
     elif missing:
@@ -223,11 +227,11 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
 
 def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
     """The survivor with the most complete log (rule 1), and the reason for that choice."""
-    committed = max(each.last_committed for each in survivors)
-    ranked = sorted(survivors, key=lambda each: (each.last.term, each.last.index), reverse=True)
-    chosen = next(each for each in ranked if each.includes(committed))
+    committed = max(survivor.last_committed for survivor in survivors)
+    ranked = sorted(survivors, key=lambda survivor: (survivor.last.term, survivor.last.index), reverse=True)
+    chosen = next(survivor for survivor in ranked if survivor.includes(committed))
 
-    others = [each.last for each in ranked if each is not chosen and not each.is_empty]
+    others = [survivor.last for survivor in ranked if survivor is not chosen and not survivor.is_empty]
     if not others:
         return chosen, "it is the only one"
     if chosen is not ranked[0]:
@@ -241,17 +245,17 @@ def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
 
 def _choose_snapshot(survivors: Sequence[Survivor], chosen: Survivor) -> Survivor:
     """The survivor from whose snapshot the log of `chosen` continues (rule 2)."""
-    newest = max(survivors, key=lambda each: each.snapshot_end)
-    if not any(each.has_diverged for each in survivors):
+    newest = max(survivors, key=lambda survivor: survivor.snapshot_end)
+    if not any(survivor.has_diverged for survivor in survivors):
         return newest
 
     def loses_entries(base: Survivor) -> bool:
         entries = _entries_newest_first(survivors, chosen.last, after=base.snapshot_end.index)
         return any(entry is None and index <= newest.snapshot_end.index for index, entry in entries)
 
-    candidates = [each for each in survivors if not each.has_diverged]
-    candidates.sort(key=lambda each: (not each.is_backup, each.snapshot_end), reverse=True)
-    return next((each for each in candidates if not loses_entries(each)), newest)
+    candidates = [survivor for survivor in survivors if not survivor.has_diverged]
+    candidates.sort(key=lambda survivor: (not survivor.is_backup, survivor.snapshot_end), reverse=True)
+    return next((survivor for survivor in candidates if not loses_entries(survivor)), newest)
 
 
 def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries: dict[int, LogEntry]) -> Iterator[str]:
@@ -259,14 +263,14 @@ def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries
 
     Where it is compacted, there is nothing to compare. That part is committed, so no other entry was acknowledged.
     """
-    kept = chosen.log.entries | entries if _reaches(chosen.log, chosen.snapshot_end) else entries
+    merged = chosen.log.entries | entries if _reaches(chosen.log, chosen.snapshot_end) else entries
     last_index = chosen.last.index
 
     for survivor in survivors:
         dropped = [
             entry
             for index, entry in sorted((survivor.log.doubtful | survivor.log.entries).items())
-            if index > last_index or (index in kept and kept[index].term != entry.term)
+            if index > last_index or (index in merged and merged[index].term != entry.term)
         ]
         for term, run in groupby(dropped, key=lambda entry: entry.term):
             first, *others = (entry.index for entry in run)
@@ -324,7 +328,7 @@ def _may_be_ahead(survivor: Survivor, chosen: Survivor) -> bool:
 
 
 def _lost_snapshot_message(survivor: Survivor) -> str:
-    details = "".join(f"; {each}" for each in survivor.damage)
+    details = "".join(f"; {problem}" for problem in survivor.damage)
     return (
         f"the log of {survivor.path} continues from a snapshot that is damaged or missing{details}. Add the directory "
         "of another member, or a backup"
