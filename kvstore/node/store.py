@@ -53,11 +53,6 @@ SubmitResult = OpResult | KvError | ReceiptText
 ONE, its receipt.
 """
 
-# The names up to 0.14.0.
-Entry = Acks
-NO_ENTRY = NO_ACKS
-Result = SubmitResult
-
 
 class Written(NamedTuple):
     """A write that has reached its consistency level.

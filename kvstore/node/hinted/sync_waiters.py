@@ -30,7 +30,8 @@ class SyncWaiters:
 
     def on_synced(self, position: int) -> None:
         """The log is durable up to `position`."""
-        waiting, done = self._waiting, []
+        waiting = self._waiting
+        done = []
         while waiting and waiting[0][0] <= position:
             done.append(waiting.popleft()[1])
         if done:

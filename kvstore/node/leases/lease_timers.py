@@ -57,8 +57,8 @@ class LeaseTimers:
 
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_at = 0.0  # the loop time at which the timer was set
-        self._timer_at = 0.0  # and at which it is due
+        self._armed_at = 0.0  # when the timer was set, in loop time
+        self._timer_at = 0.0  # when it is due
         self._paused = False
 
         self.without_checkpoint: list[int] = []

@@ -102,7 +102,7 @@ class LeaseKeeper:
 
         The request is idempotent, so it is retried until `deadline`.
         """
-        async for leader in self._context.leaders.attempts(deadline, read=not renew):
+        async for leader in self._context.leaders.to_try(deadline, read=not renew):
             with suppress(NoLeader, NotSent, PeerGone):
                 if self._engine.leads:
                     return await self._query_locally(leases, deadline, renew=renew)

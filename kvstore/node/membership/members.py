@@ -89,7 +89,7 @@ class Membership:
 
     async def _run_on_leader(self, request: ChangeRequest, timeout_s: float) -> int | None:
         deadline = self._context.deadline_in(timeout_s)
-        async for leader in self._context.leaders.attempts(deadline, read=False):
+        async for leader in self._context.leaders.to_try(deadline, read=False):
             try:
                 if self._engine.leads:
                     done, lost = await self._execute(request, deadline)

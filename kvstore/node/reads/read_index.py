@@ -85,7 +85,7 @@ class QuorumReads:
 
     async def index(self, deadline: float) -> int:
         """The read index, with retries until `deadline`. Raises KvError."""
-        async for _ in self._context.leaders.attempts(deadline, read=True):
+        async for _ in self._context.leaders.to_try(deadline, read=True):
             try:
                 index: int = await self._context.deadlines.wait(self.try_once(), deadline)
             except Expired:

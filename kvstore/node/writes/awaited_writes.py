@@ -81,6 +81,7 @@ async def write_through_log(writer: Writer, op: Op, level: Level, timeout_s: flo
         raise BadRequest(
             f"a {OPERATIONS[type(op)].name} must be ordered by the log, so it cannot use level one; use quorum"
         )
+
     (result,), acks = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
     assert not isinstance(result, ReceiptText)
     if isinstance(result, KvError):
@@ -88,9 +89,6 @@ async def write_through_log(writer: Writer, op: Op, level: Level, timeout_s: flo
     if (refused := refusal(result, level, acks.leader, of=op)) is not None:
         raise without_traceback(refused)
     return new_tuple(Written, (result, acks.required, acks.acked))
-
-
-write_one = write_through_log  # its name up to 0.14.0
 
 
 def write_answer(op: AnyPut | Delete, level: Level, result: SubmitResult, acks: Acks) -> WriteAnswer | KvError:

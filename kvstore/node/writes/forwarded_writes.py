@@ -13,9 +13,9 @@ from kvstore.node import peer_api
 from kvstore.node.admission.proposals import AwaitedProposal, Proposals
 from kvstore.node.base.context import NodeContext
 from kvstore.node.peer_api import (
-    Attempt,
     SingleWriteRequest,
     SingleWriteResponse,
+    WriteOutcome,
     WriteResult,
     WritesRequest,
     WritesResponse,
@@ -58,31 +58,31 @@ class ForwardedWrites:
         context.calls.serve(peer_api.WRITES, self._serve_writes_call, served_max=served_max)
 
     async def _serve_single_write_call(self, _peer: str, request: SingleWriteRequest) -> SingleWriteResponse:
-        (attempt,) = await self._propose(request)
-        if attempt is None:
+        (outcome,) = await self._propose(request)
+        if outcome is None:
             raise write_failures.error(
                 write_failures.NO_LEADER, "this node stopped leading before the write was appended"
             )
-        if isinstance(attempt, KvError):
-            raise attempt
+        if isinstance(outcome, KvError):
+            raise outcome
 
         highest = self._clock.highest()
-        return SingleWriteResponse(WriteResult.of(attempt), highest.ms, highest.counter)
+        return SingleWriteResponse(WriteResult.of(outcome), highest.ms, highest.counter)
 
     async def _serve_writes_call(self, peer: str, request: WritesRequest) -> WritesResponse:
         ticket = request.ticket
         if ticket is not None:
             self._accepted_tickets.accept(ticket)
         try:
-            attempts = await self._propose(request)
+            outcomes = await self._propose(request)
         finally:
             if ticket is not None:
                 self._accepted_tickets.finish(ticket)
 
         self._engine.send_commit(peer)  # so that it can apply them before it responds to its clients
-        return WritesResponse.of(attempts, self._clock.highest())
+        return WritesResponse.of(outcomes, self._clock.highest())
 
-    async def _propose(self, request: WritesRequest) -> list[Attempt]:
+    async def _propose(self, request: WritesRequest) -> list[WriteOutcome]:
         if not self._engine.leads:
             # They are not forwarded again: two nodes that each take the other for the leader would do so forever.
             raise write_failures.error(write_failures.NO_LEADER, "this node does not lead")
@@ -96,32 +96,32 @@ class ForwardedWrites:
             raise waiting_limit.overloaded_error(self._proposals, waiting)
         try:
             deadline = self._context.deadline_in(request.timeout_ms / 1000)
-            attempts = await self._leader_writes.propose(request.ops, request.level, deadline, request.ticket)
+            outcomes = await self._leader_writes.propose(request.ops, request.level, deadline, request.ticket)
         except KvError as error:
-            attempts = [without_traceback(error)] * len(request.ops)
+            outcomes = [without_traceback(error)] * len(request.ops)
         finally:
             waiting_limit.release(self._proposals, waiting)
 
-        if {*map(type, attempts)} == {Written} and sum(map(len, map(_DETAIL, attempts))) <= _RESPONSE_BYTES_MAX:
-            return attempts  # the usual case, found without a call for each write
+        if {*map(type, outcomes)} == {Written} and sum(map(len, map(_DETAIL, outcomes))) <= _RESPONSE_BYTES_MAX:
+            return outcomes  # the usual case, found without a call for each write
 
         # A refused write may be a repetition. The follower checks that too, but may not have applied the first attempt.
-        outcomes = with_first_outcomes(self._context, self._large_results, request.ops, request.level, attempts)
+        outcomes = with_first_outcomes(self._context, self._large_results, request.ops, request.level, outcomes)
         return _within_one_response(outcomes)
 
 
-def _within_one_response(attempts: list[Attempt]) -> list[Attempt]:
-    """`attempts`, in which the results that do not fit into one response are reported as unknown.
+def _within_one_response(outcomes: list[WriteOutcome]) -> list[WriteOutcome]:
+    """`outcomes`, in which the results that do not fit into one response are reported as unknown.
 
     The follower recovers those as it does after a lost response: by their ticket, or by their names.
     """
     omitted = write_failures.error(write_failures.LEADER_SILENT, "the result did not fit into the leader's response")
     room = _RESPONSE_BYTES_MAX
-    response: list[Attempt] = []
-    for attempt in attempts:
-        size = len(attempt.result.detail) if isinstance(attempt, Written) else 0
+    response: list[WriteOutcome] = []
+    for outcome in outcomes:
+        size = len(outcome.result.detail) if isinstance(outcome, Written) else 0
         if size <= room:
-            response.append(attempt)
+            response.append(outcome)
             room -= size
         else:
             response.append(omitted)

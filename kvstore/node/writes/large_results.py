@@ -98,5 +98,7 @@ def _is_obsolete(name: _Name, token: IdempotencyToken) -> bool:
         return True
     if isinstance(name, bytes) or isinstance(token, bytes):
         return False
+
     session, _, floor = token
-    return name[0] == session and name[1] < floor
+    cached_session, cached_sequence = name
+    return cached_session == session and cached_sequence < floor

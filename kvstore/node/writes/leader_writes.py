@@ -22,8 +22,8 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.peer_api import (
-    Attempt,
     TicketId,
+    WriteOutcome,
 )
 from kvstore.node.store import Pending, Written
 from kvstore.node.writes.awaited_writes import without_traceback
@@ -42,48 +42,50 @@ class LeaderWrites:
 
     async def propose(
         self, ops: Sequence[Op], level: Level, deadline: float, ticket: TicketId | None = None
-    ) -> list[Attempt]:
+    ) -> list[WriteOutcome]:
         """The outcome of each of `ops` by `deadline`. Raises KvError only before any of them is proposed."""
         if level is Level.ALL:
             # A voter's pending write at level ONE could otherwise hide this write from reads on that voter.
             await self._drains.drain_all_voters(deadline, read=False)
-        attempts: list[Attempt] = [None] * len(ops)
+
+        outcomes: list[WriteOutcome] = [None] * len(ops)
         if not self._feature_level.allows(ops):
             # An older member would stop at an entry that it cannot apply. But the level may be about to rise.
             await self._feature_level.wait_until_current(deadline)
             if self._engine.leads:  # otherwise the next leader decides
-                attempts = [self._feature_level.refusal(op) for op in ops]
+                outcomes = [self._feature_level.refusal(op) for op in ops]
 
         # In the queue of a leader that was deposed during a wait, the writes would only wait for their deadline.
-        while None in attempts and self._engine.leads:
+        while None in outcomes and self._engine.leads:
             if ticket is not None and ticket.term != self._engine.term:
                 break  # the follower may have sent them again already (TK2)
 
-            places = [place for place, attempt in enumerate(attempts) if attempt is None]
+            places = [place for place, outcome in enumerate(outcomes) if outcome is None]
             proposal = AwaitedProposal(
-                self._context.loop, [ops[place] for place in places], deadline, _logged_ticket(ticket, attempts)
+                self._context.loop, [ops[place] for place in places], deadline, _logged_ticket(ticket, outcomes)
             )
             try:
-                outcomes = await self._commit(proposal, level)
+                proposed_outcomes = await self._commit(proposal, level)
             except NotProposed:
                 break  # they are in no log, so the caller may send them to the next leader
-            for place, outcome in zip(places, outcomes, strict=True):
-                attempts[place] = outcome
-        return attempts
+            for place, outcome in zip(places, proposed_outcomes, strict=True):
+                outcomes[place] = outcome
+        return outcomes
 
-    async def _commit(self, waiting: AwaitedProposal, level: Level) -> Sequence[Attempt]:
-        """Propose the operations of `waiting` in one log entry, and return their outcomes. Raises NotProposed."""
-        ops = waiting.ops
-        deadline = waiting.deadline
-        self._proposals.enqueue(waiting)
+    async def _commit(self, proposal: AwaitedProposal, level: Level) -> Sequence[WriteOutcome]:
+        """Put the operations of `proposal` into one log entry, and return their outcomes. Raises NotProposed."""
+        ops = proposal.ops
+        deadline = proposal.deadline
+        self._proposals.enqueue(proposal)
         try:
-            results, acks = await self._context.deadlines.wait(waiting.future, deadline)
+            results, acks = await self._context.deadlines.wait(proposal.future, deadline)
         except PartlyRefused as partly:
             return partly.errors  # those without an error are proposed again
         except Expired:
-            return [self.expire(waiting)] * len(ops)
+            return [self.expire(proposal)] * len(ops)
         except KvError as error:
             return [without_traceback(error)] * len(ops)
+
         written = [new_tuple(Written, (result, acks.required, acks.acked)) for result in results]
         if level is Level.ALL:
             return await self._wait_for_all_voters(ops, written, acks.at_index, deadline)
@@ -100,30 +102,32 @@ class LeaderWrites:
         return write_failures.error(write_failures.NOT_IN_TIME, required=required)
 
     async def _wait_for_all_voters(
-        self, ops: Sequence[Op], attempts: Sequence[Written], index: int, deadline: float
-    ) -> list[Attempt]:
+        self, ops: Sequence[Op], committed: Sequence[Written], index: int, deadline: float
+    ) -> list[WriteOutcome]:
         """Wait until every voter has applied the log entry `index`, as level ALL requires, and return the outcomes.
 
         There is no wait if none of the writes changed anything. The writes stay committed even if the wait fails.
         """
-        effective = [took_effect(op, attempt.result) for op, attempt in zip(ops, attempts, strict=True)]
+        effective = [took_effect(op, written.result) for op, written in zip(ops, committed, strict=True)]
         if not any(effective):
-            return list(attempts)
-        voters = len(self._engine.configuration.voters)
+            return list(committed)
+
+        voter_count = len(self._engine.configuration.voters)
         missed: KvError | None = None
         try:
             await self._wait_until_all_applied(index, deadline)
         except KvError as error:
             missed = without_traceback(error)
-        outcomes: list[Attempt] = []
-        for attempt, is_effective in zip(attempts, effective, strict=True):
+
+        outcomes: list[WriteOutcome] = []
+        for written, is_effective in zip(committed, effective, strict=True):
             if not is_effective:
                 # `missed` says "committed", which the client would take to mean that its condition had held.
-                outcomes.append(attempt)
+                outcomes.append(written)
             elif missed is not None:
                 outcomes.append(missed)
             else:
-                outcomes.append(new_tuple(Written, (attempt.result, voters, voters)))
+                outcomes.append(new_tuple(Written, (written.result, voter_count, voter_count)))
         return outcomes
 
     async def _wait_until_all_applied(self, index: int, deadline: float) -> None:
@@ -151,7 +155,7 @@ class LeaderWrites:
             )
 
 
-def _logged_ticket(ticket: TicketId | None, refusals: Sequence[Attempt]) -> commands.Ticket | None:
+def _logged_ticket(ticket: TicketId | None, refusals: Sequence[WriteOutcome]) -> commands.Ticket | None:
     """`ticket` as the log holds it (TK1). `Proposals` fills in `first`."""
     if ticket is None:
         return None

@@ -22,36 +22,37 @@ T = TypeVar("T")
 
 
 def with_first_outcomes(
-    context: NodeContext, results: LargeResults, ops: Sequence[Op], level: Level, attempts: Sequence[T]
+    context: NodeContext, results: LargeResults, ops: Sequence[Op], level: Level, outcomes: Sequence[T]
 ) -> list[T | Written | KvError]:
-    """`attempts`, in which the failure of each repetition is replaced by the outcome of its first attempt."""
-    return [first_outcome(context, results, op, level, attempt) for op, attempt in zip(ops, attempts, strict=True)]
+    """`outcomes`, in which the failure of each repetition is replaced by the outcome of its first attempt."""
+    return [first_outcome(context, results, op, level, outcome) for op, outcome in zip(ops, outcomes, strict=True)]
 
 
 def first_outcome(
-    context: NodeContext, results: LargeResults, op: Op, level: Level, attempt: T
+    context: NodeContext, results: LargeResults, op: Op, level: Level, outcome: T
 ) -> T | Written | KvError:
-    """The outcome of an earlier attempt of `op`, if `attempt` has failed and this node knows one; else `attempt`."""
-    if not _lacks_result(attempt):
-        return attempt
+    """The outcome of an earlier attempt of `op`, if `outcome` is a failure and this node knows one; else `outcome`."""
+    if not _lacks_result(outcome):
+        return outcome
     if context.fence.reason is not None:
-        return attempt  # this node's state may be wrong
+        return outcome  # this node's state may be wrong
+
     try:
         result = results.first_result(op)
     except ENCODE_ERRORS:
-        return attempt  # it was refused before the gate, and is too malformed to have a digest
+        return outcome  # it was refused before the gate, and is too malformed to have a digest
     if result is None:
-        return attempt
+        return outcome
 
-    missing = attempt.missing if isinstance(attempt, KvError) else ()
+    missing = outcome.missing if isinstance(outcome, KvError) else ()
     return committed_outcome(context, op, level, result, missing)
 
 
-def _lacks_result(attempt: object) -> bool:
-    if isinstance(attempt, Written):
-        return attempt.result == EXPIRED_RESULT  # the leader has not cached it, but this node may have
-    if isinstance(attempt, KvError):
-        return attempt.outcome in ("not_applied", "unknown") and not isinstance(attempt, BadRequest)
+def _lacks_result(outcome: object) -> bool:
+    if isinstance(outcome, Written):
+        return outcome.result == EXPIRED_RESULT  # the leader has not cached it, but this node may have
+    if isinstance(outcome, KvError):
+        return outcome.outcome in ("not_applied", "unknown") and not isinstance(outcome, BadRequest)
     return False
 
 

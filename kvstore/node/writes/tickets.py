@@ -110,11 +110,11 @@ class IssuedTickets:
         After True, a ticket without `results` will never be applied.
         """
         context = self._context
-        attempts = context.leaders.attempts(deadline, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX)
+        leaders = context.leaders.to_try(deadline, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX)
         while not (self._is_resolved(ticket) or ticket.is_void) and context.loop.time() < deadline:
             try:
                 await context.leaders.wait_for_running_election(deadline)
-                leader = await anext(attempts)
+                leader = await anext(leaders)
             except (KvError, StopAsyncIteration):
                 break  # without a leader, the log does not advance
             with suppress(*CALL_ERRORS):
@@ -174,7 +174,11 @@ class AcceptedTickets:
 
     async def _serve_close_call(self, _peer: str, ticket: TicketId) -> LogIndex:
         self._require_leadership(ticket.term)
-        closed = {key: number for key, number in self._closed_up_to.items() if key[0] == ticket.term}
+
+        # The tickets of earlier terms are no longer valid (TK2), so they need not be remembered.
+        closed = {
+            (term, issuer): number for (term, issuer), number in self._closed_up_to.items() if term == ticket.term
+        }
         key = ticket.term, ticket.issuer
         closed[key] = max(closed.get(key, 0), ticket.number)
         self._closed_up_to = closed

@@ -17,7 +17,7 @@ from kvstore import limits, write_failures
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model.membership import majority
 from kvstore.node.base.context import NodeContext
-from kvstore.node.peer_api import Attempt
+from kvstore.node.peer_api import WriteOutcome
 from kvstore.node.store import Pending, Written
 from kvstore.node.writes.awaited_writes import abandoned_places
 from kvstore.util.request_context import RequestContext
@@ -29,7 +29,7 @@ DEADLINE_TOLERANCE_S: Final = 0.05
 class WriteGroup:
     """The operations of `requests`, which have the same level and nearly the same deadline.
 
-    With `is_named`, all have idempotency tokens. For `is_expensive`, see `backlog`. `trace` is the context of the
+    With `is_named`, all of them have names. For `is_expensive`, see `backlog`. `trace` is the context of the
     request, if there is only one.
     """
 
@@ -55,7 +55,7 @@ class WriteGroup:
         """The operations that have no outcome yet."""
         self._places: Sequence[int] = range(len(self.ops))
         """The place of each of them in `ops`."""
-        self._outcomes: list[Attempt] = [None] * len(self.ops)
+        self._outcomes: list[WriteOutcome] = [None] * len(self.ops)
 
         self._created_at = context.loop.time()
         self._is_retry = False
@@ -69,12 +69,12 @@ class WriteGroup:
         """The outcome of each of `ops`, once none is undecided."""
         return cast("list[Written | KvError]", self._outcomes)
 
-    def record(self, attempts: Sequence[Attempt]) -> None:
+    def record(self, outcomes: Sequence[WriteOutcome]) -> None:
         """Take the outcome of an attempt for each undecided operation. With None, it stays undecided."""
-        for place, attempt in zip(self._places, attempts, strict=True):
-            if self.doubt is not None and isinstance(attempt, KvError) and attempt.outcome == "not_applied":
-                attempt = self.doubt  # "not applied" is true of the last attempt only
-            self._outcomes[place] = attempt
+        for place, outcome in zip(self._places, outcomes, strict=True):
+            if self.doubt is not None and isinstance(outcome, KvError) and outcome.outcome == "not_applied":
+                outcome = self.doubt  # "not applied" is true of the last attempt only
+            self._outcomes[place] = outcome
 
         self._places = [place for place in self._places if self._outcomes[place] is None]
         self.undecided = [self.ops[place] for place in self._places]

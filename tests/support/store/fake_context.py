@@ -28,7 +28,7 @@ def fake_context(*, leads: bool) -> NodeContext:
         configuration=Configuration(1, members),
     )
 
-    async def attempts(_deadline, **_options):
+    async def to_try(_deadline, **_options):
         for _ in range(3):
             yield engine.leader
 
@@ -37,9 +37,7 @@ def fake_context(*, leads: bool) -> NodeContext:
         deadlines=SimpleNamespace(wait=lambda future, _deadline: future),
         engine=engine,
         calls=SimpleNamespace(call=AsyncMock(), serve=Mock()),
-        leaders=SimpleNamespace(
-            attempts=Mock(wraps=attempts), election_wait_s=1.0, wait_for_running_election=AsyncMock()
-        ),
+        leaders=SimpleNamespace(to_try=Mock(wraps=to_try), election_wait_s=1.0, wait_for_running_election=AsyncMock()),
         fence=SimpleNamespace(reason=None, check=Mock()),
         state=SimpleNamespace(machine=new_machine()),
     )

@@ -135,7 +135,7 @@ async def test_leader_that_cannot_close_the_ticket_is_tried_only_briefly(followe
     follower.context.calls.call.side_effect = NoLeader("deposed")
 
     assert not await follower.resolve_at_once()
-    follower.context.leaders.attempts.assert_called_once_with(
+    follower.context.leaders.to_try.assert_called_once_with(
         DEADLINE_S, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX
     )
 
