@@ -382,7 +382,7 @@ class SimCluster:
 
         if host in self.monitors:
             self.monitors[host].on_restart()
-        process.monitor = self.monitors[host] = NodeMonitor(
+        process.monitor = NodeMonitor(
             host,
             name,
             opened.identity.identity,
@@ -393,6 +393,7 @@ class SimCluster:
             lambda: [*self.monitors.values(), *self.lost_disks],
             lambda term: self.note(f"{host} leads term {term}"),
         )
+        self.monitors[host] = process.monitor
         process.loop.after = process.monitor.check
 
         process.transport = member.start(hello, SimPeerTls() if config.tls else None, DirectConnector)

@@ -50,13 +50,16 @@ class CacheWorkload(SimWorkload):
             await self._replace_expiring_value(self._rng.choice(_KEYS), self._rng.choice(list(_TTLS_MS)))
 
     async def _replace_expiring_value(self, key: bytes, cause: str) -> None:
-        rng, ttl_ms = self._rng, _TTLS_MS[cause]
+        """Store a value, and replace it at level ONE just when `cause` (a key of `_TTLS_MS`) hits it."""
+        rng = self._rng
+        ttl_ms = _TTLS_MS[cause]
         if cause == "lease":
             stored = await self._operate(PUT, key, self._any_node(), "quorum", ttl_ms / 1000)
         else:
             stored = await self._put_with_deadline(key, b"old.%d." % next(self._values), ttl_ms)
         if not stored:
             return
+
         name = self._any_node()
         if cause == "eviction":
             await asyncio.sleep(0.1)  # every node learns of the old value
@@ -71,6 +74,7 @@ class CacheWorkload(SimWorkload):
         else:
             await asyncio.sleep(ttl_ms / 1000 - rng.uniform(0.0, rng.choice((_HANDOFF_S, 20 * _HANDOFF_S))))
             await self._operate(PUT, key, name, "one")
+
         await self._operate(GET, key, name, "one")
 
     async def _operate(self, kind: str, key: bytes, name: str, level: str, ttl_s: float | None = None) -> bool:
@@ -79,7 +83,9 @@ class CacheWorkload(SimWorkload):
 
     async def _put_with_deadline(self, key: bytes, value: bytes, ttl_ms: int) -> bool:
         put = commands.atomic_batch((), [steps.Put((key,), value, ttl_ms)])
-        history, name, time = self._clients.history, self._any_node(), self._cluster.time
+        history = self._clients.history
+        name = self._any_node()
+        time = self._cluster.time
         recorded = history.invoke("batch", key, value, name, "quorum", time.now)
         response = await try_request(self._cluster, name, lambda node: node.write(put, timeout_s=TIMEOUT_S))
         if response is not None:

@@ -96,6 +96,7 @@ def map_in_processes(function: Callable[[T], R], items: Iterable[T], jobs: int) 
     if jobs == 1:
         yield from map(function, items)
         return
+
     rest = iter(items)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=_init_worker) as pool:
@@ -154,30 +155,33 @@ def write_report(
     The report has the seed's plan, a smaller plan that fails in the same way, and the trace of the smaller plan.
     """
 
-    def verdict(schedule: Schedule, trace: Callable[[str], None] | None = None) -> str | None:
-        return _result_of(lambda _seed: run(schedule, mutant, trace), seed).problem
+    def verdict(plan: Schedule, trace: Callable[[str], None] | None = None) -> str | None:
+        return _result_of(lambda _seed: run(plan, mutant, trace), seed).problem
 
-    schedule = make_schedule(seed, members=members)
-    shorter = shrink(schedule, verdict, runs_max)
-    lines: list[str] = []
-    problem = verdict(shorter, lines.append)
+    plan = make_schedule(seed, members=members)
+    shorter = shrink(plan, verdict, runs_max)
+    trace_lines: list[str] = []
+    problem = verdict(shorter, trace_lines.append)
+
     path = directory / f"seed-{seed}.txt"
     while path.exists() and not is_own_output(path, "replay: kv "):
         path = path.with_stem(f"{path.stem}-trace")
+
     faults = len(shorter.faults) + len(shorter.aimed)
     operations = sum(map(len, shorter.clients))
     text = [
         f"replay: {replay_command(seed, members=members, mutant=mutant)}",
-        *schedule.lines(),
+        *plan.lines(),
         "",
         f"shortened to {plural(faults, 'fault')} and {plural(operations, 'operation')}:",
         *shorter.lines(),
-        *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
+        *(f"client {number}: {operation}" for number, client in enumerate(shorter.clients) for operation in client),
         "",
         f"breaks: {problem}",
         "",
-        *lines,
+        *trace_lines,
     ]
+
     directory.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join(text) + "\n", encoding="utf-8")
     return path

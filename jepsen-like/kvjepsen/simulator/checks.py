@@ -118,7 +118,10 @@ class InjectedFaults(NamedTuple):
 
     def excuse_rollback(self, write: RecordedOperation) -> bool:
         """Whether the node of `write` has got back a copy of its data directory from before the write."""
-        undone = any(each.node == write.node and each.since_s <= write.at_s <= each.until_s for each in self.rollbacks)
+        undone = any(
+            rollback.node == write.node and rollback.since_s <= write.at_s <= rollback.until_s
+            for rollback in self.rollbacks
+        )
         return Excuse.ROLLBACK.covers(undone, write)
 
 
@@ -138,11 +141,12 @@ class History:
         self.cached_keys: Collection[bytes] = ()
         self.astray: Collection[str] = ()
         self.has_lost_log = False
+
         self._all_began_s = float("-inf")
-        self._floors: list[tuple[float, int]] = [(float("-inf"), 0)]
-        self._last_read_revision: dict[tuple[str, int], int] = {}
+        self._floors: list[tuple[float, int]] = [(float("-inf"), 0)]  # the time and the new value of each rise
+        self._last_read_revision: dict[tuple[str, int], int] = {}  # by node and incarnation
         self._level_one_writes: defaultdict[tuple[str, bytes], list[RecordedOperation]] = defaultdict(list)
-        self._archived: list[RecordedOperation] = []
+        self._archived: list[RecordedOperation] = []  # the operations from before a loss of entries
 
     def invoke(self, kind: str, key: bytes, value: bytes, node: str, level: str, now_s: float) -> RecordedOperation:
         """Record the invocation of an operation."""
@@ -166,17 +170,22 @@ class History:
         self._archived += self.operations
         for operation in self.operations:
             operation.before_log_loss = True
+
         self.operations = []
-        self.floor, self.floor_all, self._all_began_s = revision, 0, float("-inf")
-        self._floors, self._last_read_revision = [(float("-inf"), 0)], {}
+        self.floor = revision
+        self.floor_all = 0
+        self._all_began_s = float("-inf")
+        self._floors = [(float("-inf"), 0)]
+        self._last_read_revision = {}
 
     def record_write(self, operation: RecordedOperation, revision: int, now_s: float) -> None:
-        """Record that a write was acknowledged with `revision`. Raises Violation if that
-        contradicts real-time order.
-        """
-        operation.outcome, operation.revision, operation.at_s = "ok", revision, now_s
+        """Record that a write was acknowledged with `revision`. Raises Violation if that is out of real-time order."""
+        operation.outcome = "ok"
+        operation.revision = revision
+        operation.at_s = now_s
         if Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
             return
+
         if revision <= operation.floor:
             raise Violation(f"a write took a revision that was known before it began: {operation}")
         self._observe_revision(revision, now_s)
@@ -186,7 +195,9 @@ class History:
 
     def record_level_one_write(self, operation: RecordedOperation, receipt: str, now_s: float) -> None:
         """Record that a write at level ONE was acknowledged with `receipt`."""
-        operation.outcome, operation.receipt, operation.at_s = "ok", receipt, now_s
+        operation.outcome = "ok"
+        operation.receipt = receipt
+        operation.at_s = now_s
 
     def _observe_revision(self, revision: int, now_s: float) -> None:
         """Record that a client has observed `revision`."""
@@ -208,40 +219,47 @@ class History:
         staleness_s: float | None = None,
     ) -> None:
         """Record and check a read; `incarnation` is that of the node that served it. Raises Violation."""
-        operation.outcome, operation.revision, operation.at_s, operation.shown = "ok", revision, now_s, shown
+        operation.outcome = "ok"
+        operation.revision = revision
+        operation.at_s = now_s
+        operation.shown = shown
         operation.astray = Excuse.DIVERGED_READ.covers(operation.level == "one" and operation.node in self.astray)
         if operation.astray or Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
             return
-        if staleness_s is not None and revision < self.observed_revision_at(
-            operation.began_s - staleness_s * (1 + CLOCK_RATE_ERROR)
-        ):
-            raise Violation(f"a read that is staler than {staleness_s} s: {operation}")
+
+        if staleness_s is not None:
+            oldest_allowed_s = operation.began_s - staleness_s * (1 + CLOCK_RATE_ERROR)
+            if revision < self.observed_revision_at(oldest_allowed_s):
+                raise Violation(f"a read that is staler than {staleness_s} s: {operation}")
+
         if operation.level != "one":
             if revision < operation.floor:
                 raise Violation(f"a stale read: {operation}")
             self._observe_revision(revision, now_s)
         elif revision < operation.floor_all:
             raise Violation(f"a read at level one that misses a write acknowledged at level all: {operation}")
-        before = self._last_read_revision.get((operation.node, incarnation), 0)
-        if operation.level == "one" and revision < before:
-            raise Violation(f"this node had shown revision {before} before: {operation}")
-        self._last_read_revision[operation.node, incarnation] = max(before, revision)
+
+        last_shown = self._last_read_revision.get((operation.node, incarnation), 0)
+        if operation.level == "one" and revision < last_shown:
+            raise Violation(f"this node had shown revision {last_shown} before: {operation}")
+        self._last_read_revision[operation.node, incarnation] = max(last_shown, revision)
 
     def record_failure(self, operation: RecordedOperation, outcome: str, now_s: float) -> None:
         """Record a failed operation; `outcome` is not_applied or unknown."""
-        operation.outcome, operation.at_s = outcome, now_s
+        operation.outcome = outcome
+        operation.at_s = now_s
 
     def completed(self) -> list[RecordedOperation]:
         """The operations that have succeeded."""
-        return [each for each in self.operations if each.outcome == "ok" and not each.astray]
+        return [op for op in self.operations if op.outcome == "ok" and not op.astray]
 
     def acknowledged_at_level_one(self) -> list[RecordedOperation]:
         """The writes that got a receipt, in that order."""
-        return sorted((each for each in self.operations if each.receipt), key=lambda each: each.at_s)
+        return sorted((op for op in self.operations if op.receipt), key=lambda op: op.at_s)
 
     def all_writes(self) -> list[RecordedOperation]:
         """The writes with any outcome, also from before a loss of entries."""
-        return [each for each in (*self._archived, *self.operations) if each.is_write]
+        return [op for op in (*self._archived, *self.operations) if op.is_write]
 
     def sent_at_level_one(self, node: str, key: bytes) -> list[RecordedOperation]:
         """Those of `all_writes` that were sent to `node` for `key` at level ONE."""

@@ -23,9 +23,9 @@ def with_clients(plan: Schedule, operations: int) -> Schedule:
     """Add clients that send `operations` requests each. Times to live, and a stream, each occur in a third of plans."""
     rng = plan.random("clients")
     pace_s = FAULT_PHASE_S / operations
-    big = rng.random() < 0.3
+    has_large_values = rng.random() < 0.3
     clients = tuple(
-        tuple(_draw_operation(rng, plan.nodes, pace_s, big) for _ in range(operations))
+        tuple(_draw_operation(rng, plan.nodes, pace_s, has_large_values) for _ in range(operations))
         for _ in range(rng.randint(2, CLIENT_COUNT))
     )
     sessions = rng.randint(0, len(clients))
@@ -46,12 +46,16 @@ def with_churn(plan: Schedule) -> Schedule:
     return plan._replace(clients=tuple(tuple(map(churned, client)) for client in plan.clients))
 
 
-def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, big: bool) -> Operation:
+def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, has_large_values: bool) -> Operation:
     def pick(*choices: tuple[int, Any]) -> Any:
-        return rng.choices([what for _, what in choices], [weight for weight, _ in choices])[0]
+        """Draw from (weight, value) pairs."""
+        return rng.choices([value for _, value in choices], [weight for weight, _ in choices])[0]
 
     kind = pick((50, PUT), (6, DELETE), (40, GET), (4, RANGE))
-    level, condition, again, staleness_s = "quorum", None, None, None
+    level = "quorum"
+    condition = None
+    repeat_at = None
+    staleness_s = None
     if kind == GET:
         level = pick((6, "quorum"), (3, "one"), (1, "all"))
         if level == "one":
@@ -62,18 +66,19 @@ def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, b
         level = pick((6, "quorum"), (2, "all"), (3, "one"))
         if level != "one":
             condition = pick((6, None), (2, "as read"), (1, "absent"), (1, "exists"))
-        again = pick((5, None), (1, rng.choice(nodes)))
+        repeat_at = pick((5, None), (1, rng.choice(nodes)))
+
     return Operation(
-        round(rng.expovariate(1 / pace_s), 4),
-        kind,
-        f"k{rng.randrange(KEY_COUNT)}",
-        rng.choice(nodes),
-        level,
-        condition,
-        rng.choice((0, 20, 200, 3_000)) if big else rng.choice((0, 20, 200)),
-        rng.choice((0.3, 1.0, 2.0)),
-        again,
-        staleness_s,
+        pause_s=round(rng.expovariate(1 / pace_s), 4),
+        kind=kind,
+        key=f"k{rng.randrange(KEY_COUNT)}",
+        node=rng.choice(nodes),
+        level=level,
+        condition=condition,
+        size=rng.choice((0, 20, 200, 3_000) if has_large_values else (0, 20, 200)),
+        timeout_s=rng.choice((0.3, 1.0, 2.0)),
+        repeat_at=repeat_at,
+        staleness_s=staleness_s,
     )
 
 
@@ -87,19 +92,20 @@ def _draw_stream_clients(
     def draw_operation(kinds: tuple[str, ...]) -> Operation:
         kind = rng.choice(kinds)
         return Operation(
-            round(rng.expovariate(1 / pace_s), 4),
-            kind,
-            "events",
-            rng.choice(nodes),
-            rng.choice(("quorum", "quorum", "all")) if kind == APPEND else "quorum",
-            "forgets" if kind == CONSUME and rng.random() < 0.3 else None,
-            rng.choice((20, 200)),
-            rng.choice((0.3, 1.0, 2.0)),
-            rng.choice((None, None, rng.choice(nodes))) if kind == APPEND else None,
+            pause_s=round(rng.expovariate(1 / pace_s), 4),
+            kind=kind,
+            key="events",
+            node=rng.choice(nodes),
+            level=rng.choice(("quorum", "quorum", "all")) if kind == APPEND else "quorum",
+            condition="forgets" if kind == CONSUME and rng.random() < 0.3 else None,
+            size=rng.choice((20, 200)),
+            timeout_s=rng.choice((0.3, 1.0, 2.0)),
+            repeat_at=rng.choice((None, None, rng.choice(nodes))) if kind == APPEND else None,
         )
 
-    plans = [(APPEND, APPEND, FOLLOW)] * rng.randint(1, 2) + [(CONSUME,)] * rng.randint(1, 2)
-    return tuple(tuple(draw_operation(kinds) for _ in range(operations // 2)) for kinds in plans)
+    producers = [(APPEND, APPEND, FOLLOW)] * rng.randint(1, 2)
+    consumers = [(CONSUME,)] * rng.randint(1, 2)
+    return tuple(tuple(draw_operation(kinds) for _ in range(operations // 2)) for kinds in (*producers, *consumers))
 
 
 def _with_ttls(rng: random.Random, clients: tuple[tuple[Operation, ...], ...]) -> tuple[tuple[Operation, ...], ...]:

@@ -65,7 +65,7 @@ class Clients(SimWorkload):
     ) -> None:
         self._cluster = cluster
         self.history = history
-        self._schedule = schedule
+        self._plan = schedule
         self._voters = voters
         self._on_complete = on_complete
         self._on_write_at_all = on_write_at_all
@@ -74,7 +74,9 @@ class Clients(SimWorkload):
 
     async def run(self) -> None:
         """Run all clients' planned operations."""
-        await asyncio.gather(*(self._run_client(number, plan) for number, plan in enumerate(self._schedule.clients)))
+        await asyncio.gather(
+            *(self._run_client(number, operations) for number, operations in enumerate(self._plan.clients))
+        )
 
     async def finish(self, voters: tuple[str, ...]) -> None:
         await self.query_receipts(voters)
@@ -84,17 +86,18 @@ class Clients(SimWorkload):
     def counts(self) -> Mapping[str, int]:
         return {**self.history.counts(), "events": self.events.acknowledged}
 
-    async def _run_client(self, number: int, plan: tuple[Operation, ...]) -> None:
+    async def _run_client(self, number: int, operations: tuple[Operation, ...]) -> None:
         session: _Session | None = None
-        for position, operation in enumerate(plan):
+        for position, operation in enumerate(operations):
             # Idle time without a fault costs heartbeats, and tests nothing.
-            is_calm = self._cluster.time.now > self._schedule.calm_from_s and self._cluster.leader() is not None
+            is_calm = self._cluster.time.now > self._plan.calm_from_s and self._cluster.leader() is not None
             await asyncio.sleep(operation.pause_s / 20 if is_calm else operation.pause_s)
+
             if operation.kind in STREAM_OPERATIONS:
                 value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
                 self._on_complete(await self.events.operate(operation, value, b"%d" % number))
                 continue
-            if session is None and number < self._schedule.sessions:
+            if session is None and number < self._plan.sessions:
                 session = await self._open_session(operation.node)
             value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
             await self.operate(operation, value, session)
@@ -108,54 +111,60 @@ class Clients(SimWorkload):
 
     async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> RecordedOperation:
         """Run one operation, and return its record in the history."""
-        cluster, key = self._cluster, operation.key.encode()
+        cluster = self._cluster
+        key = operation.key.encode()
         recorded = self.history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
-            recorded.floor_all, recorded.all_began_s = 0, float("-inf")  # level ALL covers only the voters
-        idempotency_token: IdempotencyToken | None = None
+            recorded.floor_all = 0
+            recorded.all_began_s = float("-inf")  # level ALL covers only the voters
+
+        write_name: IdempotencyToken | None = None
+        # A write is named by an idempotency key (bytes), or by its number in a session (a tuple).
         if operation.kind in (PUT, DELETE):
             if operation.repeat_at is not None:
-                idempotency_token = value[:16].rstrip(b"x")
+                write_name = value[:16].rstrip(b"x")
             elif session is not None and operation.level != "one":
-                idempotency_token = session.next()
-        recorded.condition, recorded.ttl_s = self._condition(operation, key), operation.ttl_s
-        await self._send_with_retries(operation, recorded, idempotency_token)
+                write_name = session.next()
+
+        recorded.condition = self._condition(operation, key)
+        recorded.ttl_s = operation.ttl_s
+        await self._send_with_retries(operation, recorded, write_name)
         self._on_complete(recorded)
         return recorded
 
     async def _send_with_retries(
-        self, operation: Operation, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
+        self, operation: Operation, recorded: RecordedOperation, write_name: IdempotencyToken | None
     ) -> None:
         """Send the operation. In a session, retry it while its outcome is unknown.
 
         An operation with an idempotency key is always sent a second time, to test deduplication.
         """
-        unknown = False
-        names = self._schedule.nodes
-        name = operation.node
+        may_be_applied = False
+        hosts = self._plan.nodes
+        host = operation.node
         for attempt in range(ATTEMPTS_MAX):
-            outcome, response, incarnation = await self._attempt(operation, name, recorded, idempotency_token)
+            outcome, response, incarnation = await self._attempt(operation, host, recorded, write_name)
             if outcome == "ok":
                 self._record_response(operation, recorded, response, incarnation)
                 break
-            unknown = unknown or outcome == "unknown"
-            if not isinstance(idempotency_token, tuple) or outcome != "unknown":
+
+            may_be_applied = may_be_applied or outcome == "unknown"
+            if not isinstance(write_name, tuple) or outcome != "unknown":
                 break
-            name = names[(names.index(name) + attempt + 1) % len(names)] if name in names else names[0]
+            host = hosts[(hosts.index(host) + attempt + 1) % len(hosts)] if host in hosts else hosts[0]
         else:
             outcome = "unknown"
+
         if outcome != "ok":
             # An earlier attempt may have been applied even though the last one was rejected.
-            self.history.record_failure(recorded, "unknown" if unknown else outcome, self._cluster.time.now)
-        if isinstance(idempotency_token, bytes) and operation.repeat_at is not None:
-            await self._repeat(operation, recorded, idempotency_token)
+            self.history.record_failure(recorded, "unknown" if may_be_applied else outcome, self._cluster.time.now)
+        if isinstance(write_name, bytes) and operation.repeat_at is not None:
+            await self._repeat(operation, recorded, write_name)
 
-    async def _repeat(self, operation: Operation, recorded: RecordedOperation, idempotency_token: bytes) -> None:
+    async def _repeat(self, operation: Operation, recorded: RecordedOperation, write_name: bytes) -> None:
         """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
         assert operation.repeat_at is not None
-        outcome, response, incarnation = await self._attempt(
-            operation, operation.repeat_at, recorded, idempotency_token
-        )
+        outcome, response, incarnation = await self._attempt(operation, operation.repeat_at, recorded, write_name)
         if outcome == "ok":
             if recorded.outcome == "ok":
                 # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
@@ -172,29 +181,33 @@ class Clients(SimWorkload):
             self.history.record_failure(recorded, outcome, self._cluster.time.now)
 
     async def _attempt(
-        self, operation: Operation, name: str, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
+        self, operation: Operation, host: str, recorded: RecordedOperation, write_name: IdempotencyToken | None
     ) -> tuple[str, Any, int]:
+        """Send the operation once. Return the outcome, the response if any, and the incarnation of `host`."""
         cluster = self._cluster
-        incarnation = cluster.starts[name]
-        self.history.record_attempt(recorded, name, incarnation)
-        send = self._request(operation, recorded, idempotency_token)
+        incarnation = cluster.starts[host]
+        self.history.record_attempt(recorded, host, incarnation)
+        send = self._request(operation, recorded, write_name)
 
         def request(node: SimNode) -> Any:
             # The revisions of a node that holds lost entries say nothing about the present log.
-            applied = 0 if name in self.history.astray else node.machine.revision
+            applied = 0 if host in self.history.astray else node.machine.revision
             recorded.node_revision = min(recorded.node_revision, applied)
             return send(node)
 
-        outcome, response = "ok", None
+        outcome = "ok"
+        response = None
         recorded.unanswered += 1
         try:
-            response = await asyncio.wait_for(cluster.request(name, request), operation.timeout_s + CALL_GRACE_S)
+            response = await asyncio.wait_for(cluster.request(host, request), operation.timeout_s + CALL_GRACE_S)
         except KvError as error:
-            outcome, recorded.error = error.outcome or "none", error.code
+            outcome = error.outcome or "none"
+            recorded.error = error.code
         except CannotConnect:
             outcome = "not_applied"
         except (ConnectionLost, TimeoutError):
             outcome = "unknown"
+
         if outcome != "unknown":
             recorded.unanswered -= 1
         recorded.last_attempt_ended_s = cluster.time.now
@@ -208,23 +221,28 @@ class Clients(SimWorkload):
         return None
 
     def _request(
-        self, operation: Operation, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
+        self, operation: Operation, recorded: RecordedOperation, write_name: IdempotencyToken | None
     ) -> Callable[[SimNode], Any]:
-        level, timeout_s, key, condition = Level(operation.level), operation.timeout_s, recorded.key, recorded.condition
+        level = Level(operation.level)
+        timeout_s = operation.timeout_s
+        key = recorded.key
+        condition = recorded.condition
+
         if operation.kind == PUT:
-            value, ttl_ms = recorded.value, round((operation.ttl_s or 0) * 1000)
+            value = recorded.value
+            ttl_ms = round((operation.ttl_s or 0) * 1000)
             return lambda node: node.put(
                 key,
                 value,
                 level=level,
                 condition=condition,
-                idempotency_token=idempotency_token,
+                idempotency_token=write_name,
                 ttl_ms=ttl_ms,
                 timeout_s=timeout_s,
             )
         if operation.kind == DELETE:
             return lambda node: node.delete(
-                key, level=level, condition=condition, idempotency_token=idempotency_token, timeout_s=timeout_s
+                key, level=level, condition=condition, idempotency_token=write_name, timeout_s=timeout_s
             )
         if operation.kind == GET:
             staleness_s = operation.staleness_s
@@ -236,7 +254,8 @@ class Clients(SimWorkload):
     def _record_response(
         self, operation: Operation, recorded: RecordedOperation, response: Any, incarnation: int
     ) -> None:
-        now_s, key = self._cluster.time.now, recorded.key
+        now_s = self._cluster.time.now
+        key = recorded.key
         if operation.kind in (PUT, DELETE):
             if response.receipt is not None:
                 self.history.record_level_one_write(recorded, response.receipt, now_s)
@@ -246,13 +265,14 @@ class Clients(SimWorkload):
             if operation.level == "all":
                 self._on_write_at_all(recorded)
             return
+
         if operation.kind == GET:
-            shown = {key: response.record}
+            records = {key: response.record}
             self._known_revisions[key] = response.record.mod_revision if response.record else MUST_BE_ABSENT
         else:
-            shown = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
-            shown.update(response.records)
-        self.history.record_read(recorded, shown, response.revision, incarnation, now_s, operation.staleness_s)
+            records = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
+            records.update(response.records)
+        self.history.record_read(recorded, records, response.revision, incarnation, now_s, operation.staleness_s)
 
     async def query_receipts(self, voters: tuple[str, ...]) -> None:
         """Query the outcome of every write at level ONE, from each voter in turn."""
@@ -264,6 +284,7 @@ class Clients(SimWorkload):
                     break
                 except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
                     await asyncio.sleep(0.05)
+
             has_expired = receipt.reason == "expired" and self._is_result_displaced(write, voters)
             if not Excuse.EXPIRED_RECEIPT.covers(has_expired):
                 self.history.receipts[write] = receipt
@@ -271,14 +292,15 @@ class Clients(SimWorkload):
     def _is_result_displaced(self, write: RecordedOperation, voters: tuple[str, ...]) -> bool:
         """Whether the state lacks the result of `write`, and later writes or starts of its node can explain that."""
         machines = (node.machine for node in map(self._cluster.node, voters) if node is not None)
-        machine = max(machines, key=lambda each: each.applied_index)
+        machine = max(machines, key=lambda replica: replica.applied_index)
+
         holder, epoch_hex, number = (write.receipt or "").split(".")
         epoch = int(epoch_hex, 16)
         sequence = int(number)
         if machine.hint_result(holder, epoch, sequence) is not None:
             return False
 
-        knobs = self._schedule.knobs
+        knobs = self._plan.knobs
         last_epoch, last_sequence = machine.hint_progress(holder)
         if epoch != last_epoch:
             return RECEIPT_RUNS_MAX in knobs or "_HINT_EPOCHS_KEPT" in knobs

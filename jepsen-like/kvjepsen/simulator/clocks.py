@@ -36,7 +36,8 @@ class ClockJumps:
 
         Each write is retried on one node after another until it is acknowledged.
         """
-        names, turn = self._cluster.endpoints, 0
+        names = self._cluster.endpoints
+        turn = 0
         for op in _SETUP_COMMANDS:
             while not await self._write(names[turn % len(names)], op):
                 turn += 1

@@ -96,11 +96,13 @@ class DeployingHosts(Hosts):
 
     def machine_at(self, address: str) -> Machine | None:
         """The machine with this IP address."""
-        return next((self.machines[host] for host, its in self._addresses.items() if its == address), None)
+        return next(
+            (self.machines[host] for host, host_address in self._addresses.items() if host_address == address), None
+        )
 
     def processes(self) -> list[tuple[str, Process]]:
         """The processes of all hosts, with their task ids."""
-        return [each for machine in self.machines.values() for each in machine.processes.items()]
+        return [id_and_process for machine in self.machines.values() for id_and_process in machine.processes.items()]
 
     def start_agent(self, host: str) -> Agent:
         """Starts the agent of a host, with the host's existing files and processes."""
@@ -155,37 +157,42 @@ class _Run:
     def __init__(self, seed: int, directory: Path) -> None:
         self._rng = random.Random(seed)
         self.hosts = DeployingHosts(NODES, directory, seed)
-        self._ready_min = 0
-        self._counts_serving = True
-        self._steady_s = 0
+        self._ready_min = 0  # the instances of `shop` that invariant 1 requires now
+        self._counts_serving = True  # whether that minimum may rise again
+        self._steady_s = 0  # for how long all three have been serving
         self._removing: set[str] = set()
         self.counts = {"faults": 0, "deployments": 0, "removals": 0}
 
     def execute(self) -> None:
         """Runs the scenario. Raises Violation."""
-        hosts, rng = self.hosts, self._rng
+        hosts = self.hosts
+        rng = self._rng
         for host in HOSTS:
             hosts.start_agent(host)
         self._deploy(SHOP, "good")
         self._deploy(SINGLETON, "good")
         hosts.cluster.run_for(60)
+
         self._ready_min = 3
         self._check_invariants()
         for name in (SHOP, SINGLETON):
             self._restart_without_store(name)
+
         releases = (self._deploy_random_release,) * 4
         events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove_service, self._break_host)
         ends_s = hosts.now_s + _FAULT_PHASE_S
-        more = True
-        while hosts.now_s < ends_s or more:
-            more = hosts.run_second()
+        has_open_faults = True
+        while hosts.now_s < ends_s or has_open_faults:
+            has_open_faults = hosts.run_second()
             if hosts.now_s < ends_s and rng.random() < 0.1:
                 rng.choice(events)()
             self._check_invariants()
+
         for _ in range(_FAULT_FREE_PHASE_S):
             hosts.cluster.run_for(1.0)
             self._check_invariants()
         self._check_final_state()
+
         self._deploy_bad_releases()
         self._ready_min = 0
         for name in (SHOP, SINGLETON):
@@ -235,7 +242,8 @@ class _Run:
         self._await_status(DeploymentStatus.SUCCESS, "good")
         for kind, reason in _FAILURE_REASONS.items():
             if kind == "unsteady":  # it replaces good instances before it crashes
-                self._ready_min, self._counts_serving = 0, False
+                self._ready_min = 0
+                self._counts_serving = False
             self._deploy(SHOP, kind)
             if reason not in (reported := self._await_status(DeploymentStatus.FAILED, kind)):
                 raise Violation(f"a release that is {kind!r} failed for another reason: {reported}")
@@ -313,6 +321,7 @@ class _Run:
         machines = self.hosts.machines
         if (ready := self._ready_count()) < self._ready_min:
             raise Violation(f"{ready} instances of {SHOP} are ready, of {self._ready_min}")
+
         # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
         staying = sum(machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
         self._steady_s = self._steady_s + 1 if staying >= 3 and self._counts_serving else 0
@@ -325,31 +334,31 @@ class _Run:
             self._ready_min = 3
 
         processes = self.hosts.processes()
-        singletons = [f"{task_id} on {each.host}" for task_id, each in processes if each.service == SINGLETON]
+        singletons = [f"{task_id} on {process.host}" for task_id, process in processes if process.service == SINGLETON]
         if len(singletons) > 1:
             raise Violation(f"{' and '.join(singletons)} run at once")
-        present = [task_id for task_id, _ in processes]
-        if twice := {task_id for task_id in present if present.count(task_id) > 1}:
-            raise Violation(f"{min(twice)} runs twice")
+        task_ids = [task_id for task_id, _ in processes]
+        if duplicates := {task_id for task_id in task_ids if task_ids.count(task_id) > 1}:
+            raise Violation(f"{min(duplicates)} runs twice")
 
     def _check_final_state(self) -> None:
         services = self._request(lambda deployments: deployments.services())
         running = [process for _, process in self.hosts.processes()]
         for name in sorted({SHOP, SINGLETON} - services.keys()):
-            if left := [f"release {each.release}" for each in running if each.service == name] or self._request(
-                partial(_keys_mentioning, name)
-            ):
-                raise Violation(f"in the end {left[0]} is left of {name}, which was removed")
+            remains = [f"release {process.release}" for process in running if process.service == name]
+            remains = remains or self._request(partial(_keys_mentioning, name))
+            if remains:
+                raise Violation(f"in the end {remains[0]} is left of {name}, which was removed")
+
         for name, (service, state) in services.items():
             latest = state.latest
-            if latest.release != service.release or latest.status not in (
-                DeploymentStatus.SUCCESS,
-                DeploymentStatus.FAILED,
-            ):
+            has_ended = latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
+            if latest.release != service.release or not has_ended:
                 raise Violation(f"in the end release {service.release} of {name} is {latest.status}")
+
             number, count = serving_target(service, state)
             command = self._request(partial(_release_command, name, number)) if number else ""
-            present = [(each.release, each.command) for each in running if each.service == name]
+            present = [(process.release, process.command) for process in running if process.service == name]
             if present != [(number, command)] * (count if number else 0):
                 raise Violation(f"in the end {present} run, and not {count} of release {number}, {command!r}")
 
@@ -364,14 +373,14 @@ async def _is_ending(name: str, deployments: Deployments) -> bool:
 
 
 async def _release_command(name: str, number: int, deployments: Deployments) -> str:
-    services = await find_release(deployments._client, release_key(name, number))
-    return "" if services is None else str(services.spec.command)
+    release = await find_release(deployments._client, release_key(name, number))
+    return "" if release is None else str(release.spec.command)
 
 
 async def _keys_mentioning(name: str, deployments: Deployments) -> list[str]:
     """The keys whose name or value mentions the service."""
-    every = [each async for each in deployments._client.scan(prefix="fleet/")]
-    return [key.decode() for key, record in every if name.encode() in key or name.encode() in record.value]
+    rows = [row async for row in deployments._client.scan(prefix="fleet/")]
+    return [key.decode() for key, record in rows if name.encode() in key or name.encode() in record.value]
 
 
 @contextmanager
@@ -420,7 +429,7 @@ def _silent_hosts_replaced_at_once() -> Any:
     hosts = Controller._hosts
 
     def hosts_without_grace(self: Controller) -> Any:
-        return {name: dataclasses.replace(each, lost=not each.alive) for name, each in hosts(self).items()}
+        return {name: dataclasses.replace(host, lost=not host.alive) for name, host in hosts(self).items()}
 
     return mock.patch.object(Controller, "_hosts", hosts_without_grace)
 

@@ -47,12 +47,19 @@ _GRACE_S: Final = 0.5
 
 
 class StreamCall:
-    """One stream operation, as the trace shows it."""
+    """One stream operation, as the trace shows it.
+
+    When it began, `floor` was the highest id that any client had seen, and the log had lost entries `losses` times.
+    """
 
     __slots__ = ("event", "floor", "kind", "losses", "node", "outcome", "revision", "value")
 
     def __init__(self, kind: str, value: bytes, node: str, floor: EventId, losses: int) -> None:
-        self.kind, self.value, self.node, self.floor, self.losses = kind, value, node, floor, losses
+        self.kind = kind
+        self.value = value
+        self.node = node
+        self.floor = floor
+        self.losses = losses
         self.outcome = "unknown"
         self.event: EventId = FIRST_ID
         self.revision = 0
@@ -101,7 +108,8 @@ class StreamWorkload:
             STREAM, stream_actions.Add(b"", pack_fields([b"v", call.value]), None, 0), idempotency_token=call.value[:16]
         )
         level = Level(operation.level)
-        unknown = False
+
+        may_be_applied = False
         for name in (operation.node, operation.repeat_at):
             if name is None:
                 continue
@@ -115,26 +123,29 @@ class StreamWorkload:
                 differs = call.outcome == "ok" and call.event != result.detail
                 if differs and not Excuse.ROLLBACK.covers(call.losses != self._losses):
                     raise Violation(f"the id {show_id(result.detail)} for a repetition of {call}")
-                call.outcome, call.event = "ok", result.detail
+                call.outcome = "ok"
+                call.event = result.detail
                 self._observe_id(call, result.detail)
-            unknown = unknown or outcome != "not_applied"
+            may_be_applied = may_be_applied or outcome != "not_applied"
+
         if call.outcome != "ok":
-            call.outcome = "unknown" if unknown else "not_applied"
+            call.outcome = "unknown" if may_be_applied else "not_applied"
         elif call.losses == self._losses:
             self.acknowledged += 1
             if call.event <= call.floor:
                 raise Violation(f"an id that is not above what was known: {call}")
 
     async def _consume(self, operation: Operation, call: StreamCall, consumer: bytes) -> None:
-        def next_(node: SimNode) -> Any:
+        def poll(node: SimNode) -> Any:
             return deliver_next_events(
                 node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s
             )
 
-        call.outcome, delivered = await self._send(operation.node, next_, operation.timeout_s + 0.2)
+        call.outcome, delivered = await self._send(operation.node, poll, operation.timeout_s + 0.2)
         if call.outcome != "ok" or not delivered:
             return
-        events: list[Event] = [each for each in delivered[STREAM].events if isinstance(each, Event)]
+
+        events: list[Event] = [event for event in delivered[STREAM].events if isinstance(event, Event)]
         call.event = events[-1].id
         for value in self._values(events):
             self._seen.add(value)
@@ -142,11 +153,12 @@ class StreamWorkload:
                 self._first_deliveries[value] += 1
                 if self._first_deliveries[value] > 1:
                     raise Violation(f"an event was delivered as new twice: {value!r}, {call}")
+
         if operation.condition is None:  # otherwise this consumer never acknowledges them
             await self._acknowledge(operation.node, events, operation.timeout_s)
 
     async def _acknowledge(self, name: str, events: Iterable[Any], timeout_s: float) -> None:
-        ids = tuple(each.id if isinstance(each, Event) else each for each in events)
+        ids = tuple(event.id if isinstance(event, Event) else event for event in events)
         op = stream(STREAM, stream_actions.Ack(GROUP, ids))
         await self._send(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=timeout_s), timeout_s)
 
@@ -199,23 +211,27 @@ class StreamWorkload:
         """Consume all remaining events at each voter in turn, and check the stream. Raises Violation."""
         if not self._appended and not self._seen and not self._reads:
             return
+
         turn = 0
         while True:
             name = voters[turn % len(voters)]
             turn += 1
-            idle = consume(STREAM, stream_actions.ClaimIdle(GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000))
-            outcome, result = await self._send(name, partial(_write_at_quorum, op=idle), 5.0)
-            left = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
+
+            claim_pending = consume(STREAM, stream_actions.ClaimIdle(GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000))
+            outcome, result = await self._send(name, partial(_write_at_quorum, op=claim_pending), 5.0)
+            remaining = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
+
             outcome, delivered = await self._send(
                 name,
                 lambda node: deliver_next_events(node, [STREAM], GROUP, b"last", count=100, wait_s=None, timeout_s=5.0),
                 5.0,
             )
             if outcome == "ok" and delivered:
-                left += delivered[STREAM].events
-            self._seen.update(self._values(each for each in left if isinstance(each, Event)))
-            if left:
-                await self._acknowledge(name, left, 5.0)
+                remaining += delivered[STREAM].events
+
+            self._seen.update(self._values(event for event in remaining if isinstance(event, Event)))
+            if remaining:
+                await self._acknowledge(name, remaining, 5.0)
             elif outcome == "ok":
                 outcome, final = await self._send(name, _read_finally, 5.0)
                 if outcome == "ok":
@@ -229,6 +245,7 @@ class StreamWorkload:
         ids_by_value = {value: event.id for value, event in zip(self._values(events), events, strict=True)}
         if len(ids_by_value) != len(events):
             raise Violation("an event is in the stream twice")
+
         for call in self._appended:
             if call.losses != self._losses:
                 continue
@@ -236,10 +253,12 @@ class StreamWorkload:
                 raise Violation(f"an acknowledged event was lost: {call}")
             if call.outcome == "not_applied" and call.value in ids_by_value:
                 raise Violation(f"an event that was refused was appended: {call}")
+
         values = list(ids_by_value)
-        for call, shown in self._reads:
-            if shown != values[: len(shown)]:
+        for call, read_values in self._reads:
+            if read_values != values[: len(read_values)]:
                 raise Violation(f"a read of a state that the stream never had: {call}")
+
         if missing := ids_by_value.keys() - self._seen:
             raise Violation(f"events that were never delivered: {sorted(missing)[:5]}")
         if has_pending:

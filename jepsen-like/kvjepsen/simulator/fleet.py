@@ -77,7 +77,7 @@ class Hosts:
     @property
     def last_index(self) -> int:
         """The last index of the longest log."""
-        return max(watch.journal.last_index for watch in self.cluster.monitors.values())
+        return max(monitor.journal.last_index for monitor in self.cluster.monitors.values())
 
     @property
     def connected(self) -> set[str]:
@@ -95,9 +95,9 @@ class Hosts:
     def run_second(self) -> bool:
         """Advances one second and runs the work that is due. Returns whether any work is still scheduled."""
         self.cluster.run_for(1.0)
-        due = [each for each in self._scheduled if each[0] <= self.now_s]
-        self._scheduled = [each for each in self._scheduled if each[0] > self.now_s]
-        for _, work in due:
+        due = [work for due_s, work in self._scheduled if due_s <= self.now_s]
+        self._scheduled = [(due_s, work) for due_s, work in self._scheduled if due_s > self.now_s]
+        for work in due:
             work()
         return bool(self._scheduled)
 
@@ -105,9 +105,11 @@ class Hosts:
         """Starts a node of the store, and its HTTP server."""
         self.cluster.start(name)
         self.cluster.run_for(0.001)
-        node, loop = self.cluster.node(name), self.cluster.processes[name].loop
+        node = self.cluster.node(name)
+        loop = self.cluster.processes[name].loop
         assert node is not None
         self.cluster.network.up(_http_host(name), loop)
+
         address = _http_host(name), 80
         server = HttpServer(node, Metrics(), listen=address)
         self._servers.append((loop, server))
@@ -117,18 +119,21 @@ class Hosts:
 
     def kill_node(self, name: str) -> None:
         """Kills a node and its HTTP server, as by SIGKILL."""
-        self._servers = [each for each in self._servers if each[0] is not self.cluster.processes[name].loop]
+        processes = self.cluster.processes
+        self._servers = [(loop, server) for loop, server in self._servers if loop is not processes[name].loop]
         self.cluster.kill(name)
         self.cluster.network.process_ended(_http_host(name))
 
     def start_agent(self, host: str) -> Agent:
         """Starts the agent of a host, with the host's existing files."""
-        loop = self._loops[host] = SimLoop(self.cluster.time, name=host)  # type: ignore[abstract]
+        loop = SimLoop(self.cluster.time, name=host)  # type: ignore[abstract]
+        self._loops[host] = loop
         self.cluster.network.up(host, loop)
 
         async def begin() -> Agent:
             endpoints = [f"http://{_http_host(node)}" for node in self.cluster.first_names]
-            client = self.clients[host] = AsyncClient(endpoints, discover=False, pacing=Pacing(now=loop.time))
+            client = AsyncClient(endpoints, discover=False, pacing=Pacing(now=loop.time))
+            self.clients[host] = client
             agent = Agent(client, self._directory / host, name=host, address=self.address(host))
             await agent.start()
             return agent
@@ -245,11 +250,13 @@ class _Run:
 
     def execute(self) -> float:
         """Runs the scenario and returns its duration in virtual time. Raises Violation."""
-        hosts, rng = self._hosts, self._rng
+        hosts = self._hosts
+        rng = self._rng
         for host in HOSTS:
             hosts.start_agent(host)
             for service in SERVICES:
                 self._register(host, service)
+
         events: tuple[Callable[[], None], ...] = (
             self._register_one,
             self._deregister,
@@ -259,12 +266,13 @@ class _Run:
             self._kill_nodes,
         )
         ends_s = hosts.now_s + _FAULT_PHASE_S
-        more = True
-        while hosts.now_s < ends_s or more:
-            more = hosts.run_second()
+        has_open_faults = True
+        while hosts.now_s < ends_s or has_open_faults:
+            has_open_faults = hosts.run_second()
             if hosts.now_s < ends_s and rng.random() < 0.25:
                 rng.choice(events)()
             self._check_agents()
+
         hosts.cluster.run_for(_FAULT_FREE_PHASE_S)
         self._check_agents()
         self._check_final_state()
@@ -289,12 +297,12 @@ class _Run:
         The agent of its host must be running if `running` is true, and must be down otherwise.
         """
         alive = self._hosts.agents
-        known = [
+        candidates = [
             name
-            for name, each in self._truth.instances.items()
-            if not each.deregistered and (each.host in alive) is running
+            for name, instance in self._truth.instances.items()
+            if not instance.deregistered and (instance.host in alive) is running
         ]
-        return self._rng.choice(known) if known else None
+        return self._rng.choice(candidates) if candidates else None
 
     def _deregister(self) -> None:
         if (name := self._random_instance(running=True)) is not None:
@@ -307,6 +315,7 @@ class _Run:
         helpers = sorted(self._hosts.agents)
         if name is None or not helpers:
             return
+
         host = self._truth.instances[name].host
         client = self._hosts.clients[helpers[0]]
         try:
@@ -319,6 +328,7 @@ class _Run:
     def _kill_agent(self) -> None:
         if len(self._hosts.agents) < 2:
             return
+
         host = self._rng.choice(sorted(self._hosts.agents))
         self._hosts.kill_agent(host)
         fault = self._record_outage(host)
@@ -362,13 +372,18 @@ class _Run:
     # -- checks
 
     def _check_agents(self) -> None:
-        truth, now_s = self._truth, self._hosts.now_s
+        truth = self._truth
+        now_s = self._hosts.now_s
         for observer, agent in self._hosts.agents.items():
             refreshed_s = now_s - self._hosts.age_s(observer)
-            registered = {each.instance.id for name in SERVICES for each in agent.registry.service(name).instances}
-            healthy = {each.instance.id for name in SERVICES for each in agent.registry.service(name).healthy}
-            if back := (truth.forgotten[observer] & registered):
-                raise Violation(f"{observer} lists the deregistered {min(back)} again")
+            registered = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).instances}
+            healthy = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).healthy}
+
+            # Rule 2.
+            if reappeared := (truth.forgotten[observer] & registered):
+                raise Violation(f"{observer} lists the deregistered {min(reappeared)} again")
+
+            # Rule 1.
             for name in truth.reported[observer] - registered:
                 if not truth.instances[name].deregistered:
                     raise Violation(f"{observer} has forgotten {name}, which was not deregistered")
@@ -376,11 +391,14 @@ class _Run:
                 instance = truth.instances[name]
                 if not instance.deregistered and not truth.may_have_lost_lease(instance.host, refreshed_s, now_s):
                     raise Violation(f"{observer} no longer lists {name}, although {instance.host} has had no fault")
+
+            # Rule 3.
             for service in SERVICES:
                 seen = (truth.reported[observer] | healthy) & registered
                 known = {name for name in seen if truth.instances[name].service == service}
                 if 2 * len(known & healthy) < len(known):
                     raise Violation(f"{observer} lists {len(known & healthy)} of {len(known)} instances of {service}")
+
             truth.reported[observer] |= healthy
             truth.forgotten[observer] |= {
                 name
@@ -389,9 +407,9 @@ class _Run:
             }
 
     def _check_final_state(self) -> None:
-        registered = {name for name, each in self._truth.instances.items() if not each.deregistered}
+        registered = {name for name, instance in self._truth.instances.items() if not instance.deregistered}
         for observer, agent in self._hosts.agents.items():
-            listed = {each.instance.id for name in SERVICES for each in agent.registry.service(name).healthy}
+            listed = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).healthy}
             if wrong := (listed ^ registered) - self._unknown_deregistrations:
                 raise Violation(f"in the end {observer} is wrong about {min(wrong)}; {agent.problems}")
 
@@ -421,7 +439,7 @@ def _silent_hosts_always_omitted() -> Any:
     return mock.patch.object(
         Registry,
         "_routable_instances",
-        lambda _self, found: tuple(each for each in found if each.instance.healthy and each.connected),
+        lambda _self, entries: tuple(entry for entry in entries if entry.instance.healthy and entry.connected),
     )
 
 

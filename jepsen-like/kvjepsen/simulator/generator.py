@@ -103,6 +103,7 @@ def _with_faults(plan: Schedule, without: Sequence[str] = ()) -> Schedule:
 
 
 def _with_tolerable_holds(plan: Schedule) -> Schedule:
+    """Raise each hold of the feature level to the lowest level at which the plan's other faults can be checked."""
     lowest = 0
     if plan.has_gray_faults:
         # A gray fault can keep the level from rising, and every kind of write has to be served.
@@ -178,12 +179,12 @@ def _with_storage(plan: Schedule) -> Schedule:
     if _tolerates_refusals(plan):
         chances[DATA_BOUND] = 0.35
     features = tuple(name for name, chance in chances.items() if rng.random() < chance)
-    if ENCRYPTION in features and not plan.has_fault(
-        *DISK_COPIES
-    ):  # a copy would need the keys that a rotation removes
+
+    # A copy of a disk would need the keys that a rotation removes.
+    if ENCRYPTION in features and not plan.has_fault(*DISK_COPIES):
         features += (ROTATION,)
     if DAMAGE in features:  # a node falls behind by so many bytes that it needs a snapshot
         absence = PlannedFault(1.0, round(rng.uniform(3.0, 5.0), 4), Kill.name, (rng.choice(plan.nodes),))
-        clients = tuple(tuple(each._replace(size=1_000) for each in client) for client in plan.clients)
+        clients = tuple(tuple(operation._replace(size=1_000) for operation in client) for client in plan.clients)
         plan = plan.with_faults([absence])._replace(clients=clients)
     return plan._replace(storage=features)

@@ -93,12 +93,13 @@ def draw_knobs(seed: int, *, refusals: bool, random_requests: bool = False) -> d
     share = rng.choice((0.0, 0.0, 0.2, 0.6))
     rows = [*SIZES.items(), *(BOUNDS.items() if refusals else ())]
     rows += RANDOM_REQUEST_SIZES.items() if random_requests else ()
+
     knobs = {}
     for values, names in rows:
         for name in names.split():
-            own = random.Random(f"{seed} {name}")  # so that a new knob leaves the others as they are
-            if own.random() < share:
-                knobs[name] = own.choice(values)
+            knob_rng = random.Random(f"{seed} {name}")  # so that a new knob leaves the others as they are
+            if knob_rng.random() < share:
+                knobs[name] = knob_rng.choice(values)
     return knobs
 
 

@@ -65,7 +65,7 @@ class Evidence:
 
     def writes_between(self, key: bytes, after: float, until: float) -> list[Write]:
         """The writes of `key` that may follow the revision `after`, and precede the one after `until`."""
-        return [each for each in self.writes[key] if each.revision is None or after < each.revision < until + 1]
+        return [write for write in self.writes[key] if write.revision is None or after < write.revision < until + 1]
 
     def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
         """Whether `key` may have been deleted at the revision `since` or later, and that was forgotten by `until`."""
@@ -73,8 +73,8 @@ class Evidence:
 
     def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
         """Whether a write of `key` between these revisions may have taken effect through a later one of its copies."""
-        requests = (each.request for each in self.writes_between(key, after, before - 1))
-        return any(each is not None and each.level == "one" and len(each.sent) > 1 for each in requests)
+        requests = (write.request for write in self.writes_between(key, after, before - 1))
+        return any(request is not None and request.level == "one" and len(request.sent) > 1 for request in requests)
 
     def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
         """Whether a late copy between these revisions may have erased an earlier stamp, at a low feature level."""
@@ -105,17 +105,20 @@ def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
     for write, receipt in history.receipts.items():
         if receipt.state == "pending":
             raise Violation(f"a write at level one is still pending after a write at level all: {write}")
-        if receipt.state != "unknown":
+        if receipt.state == "unknown":
+            evidence.outcomes[write] = None
+        else:
+            # A request at level ALL waits for earlier writes at level ONE. A restored disk voids that promise.
             decided_by = receipt.revision or (math.inf if faults.rollbacks else next_revision_at_all(history, write))
             evidence.outcomes[write] = Outcome(receipt.revision, decided_by, write.shown_revision, len(write.sent) > 1)
-        else:
-            evidence.outcomes[write] = None
+
     for write in history.all_writes():
         if (outcome := evidence.outcomes.get(write)) is not None:
             if outcome.revision is not None:
                 evidence.writes[write.key].append(Write(outcome.revision, write))
         elif write.outcome != "not_applied" or _may_have_deleted_nothing(write):
-            evidence.writes[write.key].append(Write(None if write.before_log_loss else write.revision or None, write))
+            is_placed = write.revision and not write.before_log_loss
+            evidence.writes[write.key].append(Write(write.revision if is_placed else None, write))
     return evidence
 
 
@@ -126,8 +129,8 @@ def _may_have_deleted_nothing(write: RecordedOperation) -> bool:
 
 def next_revision_at_all(history: History, write: RecordedOperation) -> float:
     """The lowest revision among the requests at level ALL that began after `write` was acknowledged."""
-    later = (each for each in history.completed() if each.level == "all" and each.began_s > write.at_s)
-    return min((each.revision for each in later), default=math.inf)
+    later = (request for request in history.completed() if request.level == "all" and request.began_s > write.at_s)
+    return min((request.revision for request in later), default=math.inf)
 
 
 def check_level_one(evidence: Evidence) -> None:
@@ -140,6 +143,7 @@ def check_level_one(evidence: Evidence) -> None:
             _check_superseded(evidence, write, outcome)
         else:
             _check_applied(evidence, write, outcome.revision)
+
     for read in evidence.history.completed():
         for key, record in read.shown.items():
             if read.level == "all":
@@ -151,6 +155,7 @@ def check_level_one(evidence: Evidence) -> None:
 
 
 def _must_precede(first: RecordedOperation | None, second: RecordedOperation | None) -> bool:
+    """Whether `first` was acknowledged so long before `second` began that no allowed drift can reverse them."""
     if first is None or second is None or first.outcome != "ok":
         return False
     return _gap_s(first, second) > CLOCK_DRIFT_S_MAX
@@ -165,6 +170,7 @@ def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: Recor
     """Whether an excuse lets `first` count as later than `second` at `revision`."""
     if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s, first):
         return True
+
     # An abandoned copy may come first only if a fault holds up the node with the acknowledged copy.
     was_held_up = evidence.faults.impaired_until_s.get(first.node, -math.inf) > first.at_s
     was_abandoned = first.level == "one" and first.unanswered
@@ -190,15 +196,17 @@ def _excuse_by_undone_write(evidence: Evidence, write: RecordedOperation, outcom
 def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> None:
     """Rule 2."""
     window = write.key, outcome.node_revision, outcome.decided_by
-    rivals = [each.request for each in evidence.writes_between(*window)]
+    rivals = [other.request for other in evidence.writes_between(*window)]
     if not all(_must_precede(rival, write) for rival in rivals):
-        return
+        return  # one of them may be the later write
+
     if any(_excuse_reversal(evidence, rival, write, outcome.decided_by) for rival in rivals if rival is not None):
         return
     if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         return
     if _excuse_by_undone_write(evidence, write, outcome):
         return
+
     if rivals:
         raise Violation(f"superseded by a write that was acknowledged before it began: {write} / {rivals[-1]}")
     raise Violation(f"superseded by no write since revision {outcome.node_revision}, which its node had: {write}")
@@ -227,15 +235,19 @@ def _check_read_at_all(evidence: Evidence, read: RecordedOperation) -> None:
 
 def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: bytes) -> None:
     """Rule 5, for a read that shows no pending value of `key`."""
-    local = evidence.history.sent_at_level_one(read.node, key)
-    earlier = [each for each in local if each.receipt and each.node == read.node and each.at_s < read.began_s]
-    write = max(earlier, key=lambda each: each.at_s, default=None)
+    local_writes = evidence.history.sent_at_level_one(read.node, key)
+    earlier = [
+        other for other in local_writes if other.receipt and other.node == read.node and other.at_s < read.began_s
+    ]
+    write = max(earlier, key=lambda other: other.at_s, default=None)
     if write is None or (outcome := evidence.outcomes.get(write)) is None:
         return
+
     if outcome.revision is not None and outcome.revision <= read.revision:
+        return  # the state that was read includes it
+    if read.shown[key] is None and any(_may_hide(evidence, other, write, read) for other in local_writes):
         return
-    if read.shown[key] is None and any(_may_hide(evidence, each, write, read) for each in local):
-        return
+
     window = key, outcome.node_revision, read.revision
     if evidence.writes_between(*window) or Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         if outcome.revision is None or outcome.by_copy:
@@ -249,6 +261,7 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
         dropped = evidence.may_have_dropped_tombstone(key, outcome.node_revision, outcome.revision)
         if Excuse.NO_TOMBSTONE.covers(dropped, write):
             return
+
     # A lost disk is no excuse: the write was handed off, and a successor catches up before it serves this level.
     if not evidence.faults.excuse_rollback(write):
         raise Violation(f"a read at level one without a write of its own node: {read} / {write}")
@@ -264,14 +277,16 @@ def _may_hide(evidence: Evidence, delete: RecordedOperation, write: RecordedOper
 
 def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes, value: bytes) -> None:
     """Rule 6."""
-    write = next((each for each in evidence.history.sent_at_level_one(read.node, key) if each.value == value), None)
+    write = next((sent for sent in evidence.history.sent_at_level_one(read.node, key) if sent.value == value), None)
     if write is None or write.outcome == "not_applied" or read.level != "one":
         raise Violation(f"a read showed {value!r} as pending, which its node had not accepted: {read}")
+
     outcome = evidence.outcomes.get(write)
     if outcome is None or write.node != read.node:
         return
     if write.at_s < read.all_began_s or (outcome.revision or math.inf) <= read.revision:
         raise Violation(f"a read showed a write as pending after its handoff: {read} / {write}")
+
     window = key, read.revision, outcome.decided_by
     if outcome.revision is not None or outcome.by_copy or evidence.writes_between(*window):
         return  # it has won, or may have lost only after the read

@@ -83,7 +83,7 @@ class LivenessChecks(SimWorkload):
 
     def __init__(self, cluster: SimCluster, schedule: Schedule, faults: SimNemesis, clients: Clients) -> None:
         self._cluster = cluster
-        self._schedule = schedule
+        self._plan = schedule
         self._faults = faults
         self._clients = clients
         self._values = count()
@@ -93,19 +93,23 @@ class LivenessChecks(SimWorkload):
 
     async def run(self) -> None:
         """Wait until only gray faults are active, and check the rules until they end. Raises Violation."""
-        time, gray = self._cluster.time, [fault for fault in self._schedule.faults if fault.is_gray]
-        start_s = max(fault.at_s if fault.is_gray else fault.until_s for fault in self._schedule.faults)
-        start_s = max([start_s, *(fault.until_s for fault in self._schedule.aimed)])
+        time = self._cluster.time
+        gray = [fault for fault in self._plan.faults if fault.is_gray]
+        start_s = max(fault.at_s if fault.is_gray else fault.until_s for fault in self._plan.faults)
+        start_s = max([start_s, *(fault.until_s for fault in self._plan.aimed)])
         until_s = min(fault.until_s for fault in gray)
+
         await asyncio.sleep(start_s - time.now + 0.001)
         while any(process.ended for process in self._cluster.processes.values()) and time.now < until_s:
             await asyncio.sleep(_RETRY_S)  # a graceful shutdown can outlast its fault
-        nodes = {name: _Observations(time.now, time.now) for name in self._schedule.nodes}
+
+        nodes = {name: _Observations(time.now, time.now) for name in self._plan.nodes}
         with Tasks("liveness probes") as tasks:
             for name, seen in nodes.items():
                 tasks.start(self._write_every_kind(name, seen))
             if any(fault.kind == DiskStaysFull.name for fault in gray):
                 tasks.start(self._use_up_reserves())
+
             while time.now < until_s - _READ_INTERVAL_S:
                 for name, seen in nodes.items():
                     tasks.start(self._probe(name, seen))
@@ -146,6 +150,7 @@ class LivenessChecks(SimWorkload):
                 raise Violation(f"{name} does not say whether it is ready, although no fault blocks it") from None
             seen.unready = self._cluster.time.now, self._applied_index(name)
             return
+
         now_s = self._cluster.time.now
         # The node may have been able to serve until just before the next read was sent.
         since_s = now_s - ADMIT_S - _READ_INTERVAL_S
@@ -161,7 +166,7 @@ class LivenessChecks(SimWorkload):
 
     def _may_be_blocked(self, name: str) -> bool:
         since_s = self._cluster.time.now - ADMIT_S  # a sync or a turn can outlast its fault
-        begun = (fault for fault in self._schedule.faults if fault.at_s <= self._cluster.time.now)
+        begun = (fault for fault in self._plan.faults if fault.at_s <= self._cluster.time.now)
         recent = (fault for fault in begun if name in fault.nodes and fault.until_s > since_s)
         return self._cluster.disk_hangs(name) or any(fault.kind in (SlowSync.name, LongTurn.name) for fault in recent)
 
@@ -193,18 +198,20 @@ class LivenessChecks(SimWorkload):
 
     def _why_not_serving(self, nodes: dict[str, _Observations], limit_s: float) -> str | None:
         now_s = self._cluster.time.now
-        stuck = {
-            name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
-            for name, seen in nodes.items()
-            if seen.writing is not None and now_s - seen.writing[1] > limit_s
-        }
+        stuck = {}
+        for name, seen in nodes.items():
+            if seen.writing is not None:
+                kind, since_s = seen.writing
+                if now_s - since_s > limit_s:
+                    stuck[name] = f"{name} has not acknowledged {kind} since {since_s:.3f} s"
+
         if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
             return "; ".join(stuck.values())
         return None
 
     async def _use_up_reserves(self) -> None:
         """Write more than a journal has allocated, because a full disk has no effect until then."""
-        name = next(name for name in self._schedule.nodes if name not in self._faults.gray_nodes)
+        name = next(name for name in self._plan.nodes if name not in self._faults.gray_nodes)
         for _ in range(_FILLER_COUNT):
             while not await try_write(self._cluster, name, commands.put(b"gray/filler", bytes(_FILLER_BYTES))):
                 await asyncio.sleep(_RETRY_S)

@@ -137,8 +137,8 @@ class LoadedHosts(DeployingHosts):
     def _charge_cpu(self, served: Iterable[Served]) -> None:
         """Divide one second's CPU demand among the processes, by their requests. Each can use one CPU at most."""
         requests = Counter[Process]()
-        for each in served:
-            requests[each.process] += each.requests
+        for share in served:
+            requests[share.process] += share.requests
         demand_s = self.cpus * self._process_rng.uniform(1 - _CPU_NOISE, 1 + _CPU_NOISE)
         request_s = demand_s / max(1, requests.total())
 
@@ -152,7 +152,7 @@ class LoadedHosts(DeployingHosts):
     def _usage(self, host: str, pid: int, _with_memory: bool) -> Usage:
         if host in self.unmeasured_hosts:
             raise OSError("/proc cannot be read")
-        process = next(each for each in self.machines[host].processes.values() if each.pid == pid)
+        process = next(candidate for candidate in self.machines[host].processes.values() if candidate.pid == pid)
         return Usage(process.cpu_s, 0.0)
 
     def _listener(self, address: str, port: int) -> Process | None:
@@ -163,7 +163,7 @@ class LoadedHosts(DeployingHosts):
 
     async def nft(self, *arguments: str, text: str = "") -> str:
         """Simulate the `nft` command. The host is inferred from the name of the firewall table."""
-        host = next(each for each in WORKERS if each.replace("-", "_") in (text or arguments[-1]))
+        host = next(worker for worker in WORKERS if worker.replace("-", "_") in (text or arguments[-1]))
         await asyncio.sleep(_FIREWALL_LOAD_DURATION_S)
         if text:
             self.tables[host] = text

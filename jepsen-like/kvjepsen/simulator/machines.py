@@ -151,7 +151,7 @@ class Machine:
 
     def listener(self, port: int) -> Process | None:
         """The process that accepts connections at `port`. If several were given that port, the oldest holds it."""
-        holder = next((each for each in self.processes.values() if each.port == port), None)
+        holder = next((process for process in self.processes.values() if process.port == port), None)
         return holder if holder is not None and holder.ready_s <= self.now() else None
 
     def passes_agent_check(self, port: int) -> bool:
@@ -166,8 +166,8 @@ class Machine:
 
     def serving(self, service: str, *, staying: bool = False) -> int:
         """Count the good processes of `service` that respond. With `staying`, omit those that are being stopped."""
-        good = [each for each in self.processes.values() if each.service == service and each.kind == "good"]
-        return sum(self.listener(each.port) is each for each in good if not (staying and each.ending))
+        good = [process for process in self.processes.values() if process.service == service and process.kind == "good"]
+        return sum(self.listener(process.port) is process for process in good if not (staying and process.ending))
 
     # -- the interface of Supervisor
 

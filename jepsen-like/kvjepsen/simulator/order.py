@@ -92,12 +92,13 @@ class OrderClient(SimWorkload):
     def __init__(self, cluster: SimCluster, schedule: Schedule, injected: list[PlannedFault], *, moving: bool) -> None:
         self._injected = injected
         self._cluster = cluster
-        self._schedule = schedule
+        self._plan = schedule
         self._moving = moving
         self._name = "client-moving" if moving else "client-staying"  # below the range that other clients list
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
         self._highest = ZERO_STAMP
+
         self.sequences: dict[str, RequestSequence] = {}  # by key
         self.receipts: dict[int, str] = {}  # by the number of the write
         # Problems that only the final log can excuse, each with the write that has lost its effect.
@@ -113,6 +114,7 @@ class OrderClient(SimWorkload):
             if self._rng.random() < _SHARE_OF_MARKERS:
                 await self._check_order_across_keys(key)
                 continue
+
             kinds = self._rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY)
             # At one node, the order of one key needs no stamps.
             sequence = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
@@ -137,7 +139,7 @@ class OrderClient(SimWorkload):
 
     def _report(self, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
         found_nothing = write is not None and write.error == ABSENT  # that leaves no mark at a low feature level
-        if TOMBSTONES_MAX not in self._schedule.knobs and not found_nothing:
+        if TOMBSTONES_MAX not in self._plan.knobs and not found_nothing:
             raise Violation(f"out of order: {problem}")
         self.undecided.append((problem, sequence, write))
 
@@ -149,7 +151,9 @@ class OrderClient(SimWorkload):
         operations = sequence.answered
         if len(operations) < len(requests):
             return
-        start, end = marker.encode(), successor(parts[-1].encode())
+
+        start = marker.encode()
+        end = successor(parts[-1].encode())
         page = await try_request(
             self._cluster,
             str(operations[-1].node),
@@ -157,6 +161,7 @@ class OrderClient(SimWorkload):
         )
         if page is None:
             return
+
         revisions = {key.decode(): record.mod_revision for key, record in page.records}
         self.checked += 1
         problem = f"{marker} has overtaken its client's writes of other keys: {revisions}"
@@ -166,26 +171,37 @@ class OrderClient(SimWorkload):
                 self._report(problem, sequence, None if write.key in revisions else write)
 
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> RequestSequence:
-        """Send each (key, function, level), until one fails."""
-        cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
+        """Send each (key, function, level), until one fails.
+
+        With `names_pending`, a request at QUORUM carries the stamp of the last write at ONE that each node accepted.
+        """
+        cluster = self._cluster
+        rng = self._rng
+        nodes = self._plan.nodes
         sequence = RequestSequence(cluster.time.now, min(self._terms(), default=0))
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
+
         for key, f, level in requests:
-            name, number, began_s = rng.choice(nodes) if self._moving else home, next(self._numbers), cluster.time.now
+            name = rng.choice(nodes) if self._moving else home
+            number = next(self._numbers)
+            began_s = cluster.time.now
             value = {"write": number, "cas": [None, number]}.get(f)
             op = Operation(number, None, self._name, f, key, value, node=name, level=level)
+
             try:
                 request = cluster.request(name, partial(self._serve, op, list(pending.values())))
                 stamp = await asyncio.wait_for(request, 2 * _TIMEOUT_S)
             except (KvError, CannotConnect, ConnectionLost, TimeoutError):
                 sequence.failed = op
                 break
+
             cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
             self._highest = max(self._highest, stamp)
-            for write in sequence.writes_at_one if level != "one" else ():
-                if excuse := self._excuse_for(op, write, sequence, began_s):
-                    sequence.excuses.setdefault(write.i, (number, excuse))
+            if level != "one":
+                for write in sequence.writes_at_one:
+                    if excuse := self._excuse_for(op, write, sequence, began_s):
+                        sequence.excuses.setdefault(write.i, (number, excuse))
             if stamp.hint_number and names_pending:
                 pending[name] = stamp
             sequence.answered.append(op)
@@ -199,7 +215,8 @@ class OrderClient(SimWorkload):
         try:
             receipt = await self._execute(op, node)
         except (NotFound, PreconditionFailed) as error:
-            op.error, receipt = error.code, None
+            op.error = error.code
+            receipt = None
         if receipt is None:
             return node.stamp()
 
@@ -208,12 +225,15 @@ class OrderClient(SimWorkload):
 
     async def _execute(self, op: Operation, node: SimNode) -> str | None:
         """Returns the receipt of a write at ONE."""
-        key, level = str(op.key).encode(), Level(str(op.level))
+        key = str(op.key).encode()
+        level = Level(str(op.level))
         if op.f == "delete":
             return (await node.delete(key, level=level, timeout_s=_TIMEOUT_S)).receipt
         if op.f != "read":
             condition = MUST_BE_ABSENT if op.f == "cas" else None
             return (await node.put(key, b"%d" % op.i, level=level, condition=condition, timeout_s=_TIMEOUT_S)).receipt
+
+        # Every other read at QUORUM is a range of one key.
         if level is Level.QUORUM and op.i % 2:
             page = await node.range(key, successor(key), level=level, limit=1, timeout_s=_TIMEOUT_S)
             record = dict(page.records).get(key)
@@ -233,7 +253,7 @@ class OrderClient(SimWorkload):
             return Excuse.UNREACHABLE_HOLDER
 
         full = {name for fault in self._recent_faults(began_s, FULL_DISKS) for name in fault.nodes}
-        voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
+        voters = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
         return Excuse.FULL_DISKS if full and 2 * len(full) >= voters else None
 
     def has_lost_disk(self, sequence: RequestSequence, write: Operation) -> bool:
@@ -266,9 +286,12 @@ class OrderClient(SimWorkload):
     def _was_cut_off(self, holder: str, op: Operation, sequence: RequestSequence, since_s: float) -> bool:
         """Whether a partition or packet loss has cut `holder` off from the node of `op`, a leader, or its followers."""
         partitions = self._recent_faults(since_s, PARTITIONS_OF_ALL)
-        links = (link for each in partitions for link in PARTITIONS_OF_ALL[each.kind].links(each, self._cluster.names))
+        links = (
+            link for fault in partitions for link in PARTITIONS_OF_ALL[fault.kind].links(fault, self._cluster.names)
+        )
         lossy = {name for fault in self._recent_faults(since_s, [PacketLoss.name]) for name in fault.nodes}
         lost = lost_peers(holder, links) | lossy
+
         terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
         leaders = set(map(self._cluster.invariants.leader_of, terms))
         return bool(lost if holder in leaders else lost & {op.node, *leaders})

@@ -175,7 +175,7 @@ class Schedule(NamedTuple):
 
     @property
     def founders(self) -> tuple[str, ...]:
-        """The first members."""
+        """The members that found the cluster."""
         return self.nodes[: len(self.nodes) - self.shape.joiners]
 
     @property
@@ -211,23 +211,31 @@ class Schedule(NamedTuple):
 
     def lines(self) -> list[str]:
         """The plan as human-readable lines."""
-        faults = [
-            f"{fault.at_s:8.3f} s to {fault.until_s:8.3f} s  {fault.kind} {','.join(fault.nodes)}"
-            + (f" ({fault.amount})" if fault.amount else "")
-            for fault in self.faults
-        ]
+        faults = []
+        for fault in self.faults:
+            amount = f" ({fault.amount})" if fault.amount else ""
+            faults.append(
+                f"{fault.at_s:8.3f} s to {fault.until_s:8.3f} s  {fault.kind} {','.join(fault.nodes)}{amount}"
+            )
+
+        features = {
+            "whole logs": self.shape.keeps_log,
+            "short logs": self.shape.short_log,
+            "tight bounds": self.tight,
+            "times to live": self.expiry,
+            f"Redis clients ({', '.join(self.redis)})": bool(self.redis),
+            "a cache": self.cache,
+            "clients that mix levels": self.order,
+        }
         operations = sum(len(client) for client in self.clients)
+        summary = [
+            f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations",
+            f"{self.shape.origin} by {','.join(self.founders)}",
+            *(feature for feature, is_used in features.items() if is_used),
+            *self.storage,
+        ]
         return [
-            f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
-            + f", {self.shape.origin} by {','.join(self.founders)}"
-            + (", whole logs" if self.shape.keeps_log else "")
-            + (", short logs" if self.shape.short_log else "")
-            + (", tight bounds" if self.tight else "")
-            + (", times to live" if self.expiry else "")
-            + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
-            + (", a cache" if self.cache else "")
-            + (", clients that mix levels" if self.order else "")
-            + "".join(f", {feature}" for feature in self.storage),
+            ", ".join(summary),
             *(self.hardware.lines() if self.hardware else ()),
             *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,

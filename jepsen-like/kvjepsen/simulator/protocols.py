@@ -21,10 +21,12 @@ class ProtocolHosts(RedisHosts):
 
     def start(self, process: SimProcess, node: SimNode | Replica) -> str:
         redis_address = super().start(process, node)
-        host, address = self.running[process.loop], (process.name, 80)
+        host = self.running[process.loop]
+        address = (process.name, 80)
         members = Members(node.consensus if isinstance(node, Replica) else node.engine, "cluster", int)
         host.apis["v1"] = HttpServer(node, Metrics(), listen=address, gate=host.gate)
         host.apis["v3"] = EtcdServer(node, Metrics(), members=members, listen=address, gate=host.gate)
+
         for server in host.apis.values():
             server.listener.listens_elsewhere(address)
             process.tasks.start(server.start())
@@ -40,22 +42,39 @@ class ProtocolHosts(RedisHosts):
         timeout_s: float | None = None,
     ) -> Reply | None:
         """The response of the HTTP API, or of etcd's gateway, or None. A stream is cut off after `timeout_s`."""
-        host, api = self._accepting_host(node), target.split("/")[1]
+        host = self._accepting_host(node)
+        api = target.split("/")[1]
         if host is None or not host.apis[api].listener.started:
             return None
+
         fields = {"Host": node, "Content-Length": len(body), **(headers or {})}
         lines = "".join(f"{field}: {value}\r\n" for field, value in fields.items())
-        response, reply = asyncio.StreamReader(), None
+        response = asyncio.StreamReader()
         socket = self._open_socket(host, host.apis[api].listener, ("client", 1))
         socket.attach(asyncio.StreamReaderProtocol(response))
         socket.write(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode() + body)
+
+        reply = None
         with closing(socket), suppress(OSError, EOFError):  # a TimeoutError is an OSError
             async with asyncio.timeout(timeout_s):
-                status, *head = (await response.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
-                empty = Reply(int(status.split()[1]), CIMultiDict(line.partition(": ")[::2] for line in head), b"")
-                if "Transfer-Encoding" not in empty.headers:
-                    return empty._replace(body=await response.readexactly(int(empty.headers.get("Content-Length", 0))))
-                reply = empty
-                while size := int(await response.readuntil(b"\r\n"), 16):
-                    reply = reply._replace(body=reply.body + (await response.readexactly(size + 2))[:-2])
+                head = await _read_head(response)
+                if "Transfer-Encoding" not in head.headers:
+                    return head._replace(body=await response.readexactly(int(head.headers.get("Content-Length", 0))))
+
+                reply = head
+                while chunk_bytes := int(await response.readuntil(b"\r\n"), 16):
+                    chunk = await response.readexactly(chunk_bytes + len(b"\r\n"))
+                    reply = reply._replace(body=reply.body + chunk[:chunk_bytes])
         return reply
+
+
+async def _read_head(response: asyncio.StreamReader) -> Reply:
+    """Read the status and the headers, and return them as a reply without a body."""
+    head = await response.readuntil(b"\r\n\r\n")
+    status_line, *header_lines = head.decode().removesuffix("\r\n\r\n").split("\r\n")
+
+    headers: CIMultiDict[str] = CIMultiDict()
+    for line in header_lines:
+        name, _, value = line.partition(": ")
+        headers.add(name, value)
+    return Reply(int(status_line.split()[1]), headers, b"")

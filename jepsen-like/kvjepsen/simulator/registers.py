@@ -17,6 +17,7 @@ def check_registers(history: History) -> None:
     """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation."""
     if Excuse.COPY_LOAD.covers(history.has_lost_log, "registers"):
         return  # no client knows which values the keys were left with
+
     sources = {
         operation: recorded
         for recorded in history.operations
@@ -24,9 +25,11 @@ def check_registers(history: History) -> None:
         if str(operation.key).encode() not in history.cached_keys
     }
     operations = sorted(sources, key=lambda operation: operation.i)
+
     for finding in revisions.check(records.History(operations)).findings:
-        witnesses = dict.fromkeys(str(sources[each]) for each in operations if each.i in finding.ops)
+        witnesses = dict.fromkeys(str(sources[op]) for op in operations if op.i in finding.ops)
         raise Violation(f"{finding.kind}: {finding.problem}: {' / '.join(witnesses)}")
+
     index = RevisionIndex(operations)
     for read in operations:
         # At level ONE, a key can be absent because of a pending delete.
@@ -47,21 +50,31 @@ def _operations(recorded: RecordedOperation, receipt: Receipt | None) -> Iterato
     for key, record in recorded.shown.items():
         read = replace(invoked, key=key.decode(), outcome="ok", ended=ended)
         if record is not None:
-            read.shown, read.revision, read.version = record.value, record.mod_revision or None, record.version
+            read.shown = record.value
+            read.revision = record.mod_revision or None
+            read.version = record.version
         yield read
     if not recorded.is_write:
         return
+
     write = (
         replace(invoked, f="write", value=recorded.value) if recorded.kind == "put" else replace(invoked, f="delete")
     )
     write.asked_revision = None if recorded.condition == MUST_EXIST else recorded.condition
     if receipt is not None and receipt.state != "unknown":
-        write.outcome, write.revision, write.ended = "ok" if receipt.revision else "fail", receipt.revision, NEVER - 1
+        # A write at level ONE: it may have taken effect at any time before the final query of its receipt.
+        write.outcome = "ok" if receipt.revision else "fail"
+        write.revision = receipt.revision
+        write.ended = NEVER - 1
     elif recorded.revision:
-        write.outcome, write.revision, write.ended = "ok", recorded.revision, ended
+        write.outcome = "ok"
+        write.revision = recorded.revision
+        write.ended = ended
     elif recorded.outcome == "not_applied" and not recorded.unanswered:
-        write.outcome, write.ended = "fail", _position(recorded.last_attempt_ended_s) + 1
+        write.outcome = "fail"
+        write.ended = _position(recorded.last_attempt_ended_s) + 1
         write.error = ABSENT if (recorded.error, recorded.condition) == (UNMET, MUST_EXIST) else recorded.error
     yield write
+
     if recorded.ttl_s and write.outcome != "fail":  # its expiry is a delete with an unknown outcome
         yield replace(invoked, f="delete", i=_position(recorded.began_s + recorded.ttl_s * (1 - CLOCK_RATE_ERROR)))

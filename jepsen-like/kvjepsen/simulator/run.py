@@ -1,4 +1,8 @@
-"""Executes and checks one simulated run."""
+"""Executes and checks one simulated run: seed -> plan -> faults and operations -> everything heals -> checks.
+
+The same plan gives the same trace, to the byte. `Result.trace_hash` covers every piece of data that was delivered,
+every fault and every response.
+"""
 
 import asyncio
 import hashlib
@@ -9,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 from typing import ClassVar, Final, NoReturn
 from unittest import mock
@@ -51,19 +56,14 @@ from kvstore.testing.cluster import SimNode, silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
 
-# One run on a simulated cluster: seed -> plan -> faults and operations -> everything heals -> checks.
-#
-# The same plan gives the same trace, to the byte; `Result.trace_hash` covers every piece of data that was delivered,
-# every fault and every answer.
-
 _SHORT_LOG_BYTES: Final = 4_096
 
 
-def _knobs_of(schedule: Schedule) -> dict[str, int]:
-    knobs = dict(TIGHT_LIMITS) if schedule.tight else {}
-    for fault in schedule.faults:
+def _knobs_of(plan: Schedule) -> dict[str, int]:
+    knobs = dict(TIGHT_LIMITS) if plan.tight else {}
+    for fault in plan.faults:
         knobs.update(KINDS[fault.kind].knobs)
-    return {**knobs, **schedule.knobs}
+    return {**knobs, **plan.knobs}
 
 
 class NotRecovered(AssertionError):
@@ -105,6 +105,7 @@ class Run:
         self.schedule = schedule
         self._hash = hashlib.blake2b(digest_size=16)
         self._trace = trace
+
         spares = (*schedule.nodes[len(schedule.founders) :], *schedule.spares)
         self.cluster = self.CLUSTER(schedule.founders, seed=schedule.seed, spares=spares, trace=self._trace_line)
         self.cluster.endpoints = schedule.nodes
@@ -118,6 +119,7 @@ class Run:
             )
             self.cluster.segment_bytes = _SHORT_LOG_BYTES
         self.cluster.periodic_checks = schedule.shape.monitored
+
         observe_processes(self.cluster)
         self.cluster.network.trace = self._on_delivery
         self.history = History()
@@ -149,7 +151,10 @@ class Run:
         node = cluster.node(leader)
         if node is None or not node.engine.leads or node.engine.term >= cluster.invariants.last_elected_term:
             return False
-        behind = {host: each for host, each in cluster.monitors.items() if each.journal.term <= node.engine.term}
+
+        behind = {
+            host: monitor for host, monitor in cluster.monitors.items() if monitor.journal.term <= node.engine.term
+        }
         members = {monitor.member_name for monitor in behind.values()}
         connected = follower in behind and node.engine.peer(behind[follower].member_name) is not None
         return connected and rules.is_majority(members, node.engine.configuration.voters)
@@ -209,6 +214,7 @@ class Run:
         counts["crashes"] = self.cluster.crashes_total
         counts["delivered"] = self.cluster.network.delivered_total
         counts["lost"] = self.cluster.network.lost_total
+
         if problem is not None:
             self._trace_line(f"problem: {problem}")
         self.cluster.close()
@@ -234,11 +240,13 @@ class Run:
             workload.start()
         cluster.start_all()
 
-        cluster.run(asyncio.gather(*(cluster.tasks.start(each.run()) for each in self.workloads)), timeout_s=600.0)
+        cluster.run(
+            asyncio.gather(*(cluster.tasks.start(workload.run()) for workload in self.workloads)), timeout_s=600.0
+        )
         ends_s = [fault.until_s for fault in self.schedule.faults] + [fault.until_s for fault in self.schedule.aimed]
-        last = max(ends_s, default=0.0)
-        if last >= cluster.time.now:
-            cluster.run_for(last - cluster.time.now + 0.001)
+        last_end_s = max(ends_s, default=0.0)
+        if last_end_s >= cluster.time.now:
+            cluster.run_for(last_end_s - cluster.time.now + 0.001)
 
         self.faults.heal()
         for workload in self.workloads:
@@ -281,17 +289,18 @@ class Run:
 
     def _injected_faults(self) -> InjectedFaults:
         faults = self.schedule.faults
+        impaired_until_s = {}
+        for fault in sorted(self.faults.injected, key=lambda fault: fault.until_s):
+            for name in fault.nodes or self.cluster.names:  # a fault without targets hits all
+                impaired_until_s[name] = fault.until_s
+
         return InjectedFaults(
-            self.cluster.wiped_at_s,
-            self.faults.shared.rollbacks,
-            sum(abs(fault.amount) for fault in faults if fault.kind in WRONG_CLOCKS) / 1_000,
-            min((fault.amount for fault in faults if fault.kind == Hold.name), default=LEVEL),
-            self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
-            {
-                name: fault.until_s
-                for fault in sorted(self.faults.injected, key=lambda fault: fault.until_s)
-                for name in fault.nodes or self.cluster.names
-            },
+            lost_disks=self.cluster.wiped_at_s,
+            rollbacks=self.faults.shared.rollbacks,
+            clock_jumps_s=sum(abs(fault.amount) for fault in faults if fault.kind in WRONG_CLOCKS) / 1_000,
+            lowest_feature_level=min((fault.amount for fault in faults if fault.kind == Hold.name), default=LEVEL),
+            tombstones_max=self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
+            impaired_until_s=impaired_until_s,
         )
 
     def _voters(self) -> tuple[str, ...]:
@@ -312,9 +321,9 @@ class Run:
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
         self.clients.events.on_log_loss()
         Excuse.ROLLBACK.use()
-        kept = self.cluster.invariants.committed
-        self._check_responses([*kept, *lost.entries])
-        self.history.on_log_loss(self._log(kept).final_state().revision)
+        surviving = self.cluster.invariants.committed
+        self._check_responses([*surviving, *lost.entries])
+        self.history.on_log_loss(self._log(surviving).final_state().revision)
 
     def _unexpired(self) -> list[int | bytes]:
         """Return the leases and the keys with a time to live that have not yet expired on the leader."""
@@ -322,7 +331,9 @@ class Run:
         node = None if leader is None else self.cluster.node(leader)
         if node is None or self.schedule.has_random_requests:
             return []
-        leases, now_ms = node.machine.leases, node.clock_ms()
+
+        leases = node.machine.leases
+        now_ms = node.clock_ms()
         return [
             *(lease for lease in leases if not outlives_run(leases.ttl_ms(lease) or 0)),
             *(name for due_ms, name, _ in node.machine.deadlines.ascending() if not outlives_run(due_ms - now_ms)),
@@ -365,6 +376,7 @@ class Run:
                 continue
             if not Excuse.DIVERGED_MEMBER.covers(self.faults.shared.rollbacks):
                 raise Violation(f"{name} reports a divergence, but no data directory was copied")
+
             voters = node.engine.configuration.voters
             cluster.wipe(name)
             self.faults.shared.started.discard(name)
@@ -380,7 +392,7 @@ class Run:
         leader = self.cluster.node(self.cluster.leader() or "")
         if leader is None or name not in self.cluster.invariants.astray:
             return False
-        foundings = {began_ms(each.machine.settings) for each in (node, leader)}
+        foundings = {began_ms(member.machine.settings) for member in (node, leader)}
         return len(foundings - {0}) == 2
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
@@ -394,31 +406,35 @@ class Run:
                 raise NotRecovered(f"the feature level of {name} does not rise, although no member holds it")
             await asyncio.sleep(0.05)
 
+    async def _write_at_level_all(self, name: str, value_prefix: str, until_s: float) -> None:
+        """Send writes at level ALL to the node `name`, until one is acknowledged."""
+        put = Operation(0.05, PUT, "k0", name, "all", None, 0, 2.0)
+        for attempt in count(1):
+            await asyncio.sleep(put.pause_s)
+            recorded = await self.clients.operate(put, f"{value_prefix}.{attempt}.".encode())
+            if recorded.outcome == "ok":
+                return
+            if self.cluster.time.now > until_s:
+                raise NotRecovered(f"no write at level all through {name} in {HEAL_S_MAX:.0f} s")
+
     async def _converge(self) -> None:
         """Write at level ALL through every voter, then wait until all TTLs have expired and the replicas converge."""
         cluster = self.cluster
         healed_at_s = cluster.time.now
         voters = await self._wait_stable_membership(healed_at_s)
-        until = self._recovery_deadline_s(healed_at_s)
+        until_s = self._recovery_deadline_s(healed_at_s)
         for workload in self.workloads:
             await workload.on_members_settled()
 
         self.faults.shared.started &= set(voters)
         for name in [name for name in cluster.processes if name not in voters]:
             cluster.kill(name)
+
         for number, name in enumerate(voters):
-            attempt = 0
-            while True:
-                attempt += 1
-                last = Operation(0.05, PUT, "k0", name, "all", None, 0, 2.0)
-                await asyncio.sleep(last.pause_s)
-                if (await self.clients.operate(last, f"last.{number}.{attempt}.".encode())).outcome == "ok":
-                    break
-                if cluster.time.now > until:
-                    raise NotRecovered(f"no write at level all through {name} in {HEAL_S_MAX:.0f} s")
-        await self._wait_highest_feature_level(voters[0], until)
+            await self._write_at_level_all(name, f"last.{number}", until_s)
+        await self._wait_highest_feature_level(voters[0], until_s)
         while not cluster.converged(voters) or self._unexpired():
-            if cluster.time.now > until:
+            if cluster.time.now > until_s:
                 raise NotRecovered(
                     f"the nodes do not agree: {cluster.digests()}, or these do not end: {self._unexpired()}"
                 )

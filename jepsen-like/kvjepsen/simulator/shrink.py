@@ -32,19 +32,20 @@ def shrink(
     No run begins after `seconds_max` of real time.
     """
     deadline_s = time.monotonic() + seconds_max
-    wanted = problem_kind(run_plan(schedule))
-    if wanted is None:
+    original_kind = problem_kind(run_plan(schedule))
+    if original_kind is None:
         return schedule
-    left = runs_max
+
+    runs_left = runs_max
 
     def fails(candidate: Schedule) -> bool:
-        nonlocal left
-        left -= 1
-        return left >= 0 and time.monotonic() < deadline_s and problem_kind(run_plan(candidate)) == wanted
+        nonlocal runs_left
+        runs_left -= 1
+        return runs_left >= 0 and time.monotonic() < deadline_s and problem_kind(run_plan(candidate)) == original_kind
 
-    before = None
-    while before != schedule and left > 0:
-        before = schedule
+    previous = None
+    while previous != schedule and runs_left > 0:
+        previous = schedule
         schedule = _shrink_redis_workloads(_shrink_faults(schedule, fails), fails)
         schedule = _shrink_aimed_faults(schedule, fails)
         for position in range(len(schedule.clients)):
@@ -52,47 +53,48 @@ def shrink(
     return schedule
 
 
-def _shrink_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_faults(kept: Sequence[PlannedFault]) -> Schedule:
-        return schedule._replace(faults=tuple(kept))
+def _shrink_faults(plan: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_faults(subset: Sequence[PlannedFault]) -> Schedule:
+        return plan._replace(faults=tuple(subset))
 
-    return with_faults(_delta_debug(schedule.faults, lambda kept: fails(with_faults(kept))))
-
-
-def _shrink_aimed_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_aimed(kept: Sequence[AimedFault]) -> Schedule:
-        return schedule._replace(aimed=tuple(kept))
-
-    return with_aimed(_delta_debug(schedule.aimed, lambda kept: fails(with_aimed(kept))))
+    return with_faults(_delta_debug(plan.faults, lambda subset: fails(with_faults(subset))))
 
 
-def _shrink_redis_workloads(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_workloads(kept: Sequence[str]) -> Schedule:
-        return schedule._replace(redis=tuple(kept))
+def _shrink_aimed_faults(plan: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_aimed(subset: Sequence[AimedFault]) -> Schedule:
+        return plan._replace(aimed=tuple(subset))
 
-    return with_workloads(_delta_debug(schedule.redis, lambda kept: fails(with_workloads(kept))))
+    return with_aimed(_delta_debug(plan.aimed, lambda subset: fails(with_aimed(subset))))
 
 
-def _shrink_operations(schedule: Schedule, position: int, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_operations(kept: Sequence[Operation]) -> Schedule:
-        clients = list(schedule.clients)
-        clients[position] = tuple(kept)
-        return schedule._replace(clients=tuple(clients))
+def _shrink_redis_workloads(plan: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_workloads(subset: Sequence[str]) -> Schedule:
+        return plan._replace(redis=tuple(subset))
 
-    return with_operations(_delta_debug(schedule.clients[position], lambda kept: fails(with_operations(kept))))
+    return with_workloads(_delta_debug(plan.redis, lambda subset: fails(with_workloads(subset))))
+
+
+def _shrink_operations(plan: Schedule, position: int, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_operations(subset: Sequence[Operation]) -> Schedule:
+        clients = list(plan.clients)
+        clients[position] = tuple(subset)
+        return plan._replace(clients=tuple(clients))
+
+    return with_operations(_delta_debug(plan.clients[position], lambda subset: fails(with_operations(subset))))
 
 
 def _delta_debug(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
     """Return a small subsequence of `items` for which `fails` is still true, by removing ever smaller pieces."""
     if not items or fails(()):
         return ()
+
     size = (len(items) + 1) // 2
     while size:
         position = 0
         while position < len(items):
-            kept = (*items[:position], *items[position + size :])
-            if len(kept) < len(items) and fails(kept):
-                items = kept
+            subset = (*items[:position], *items[position + size :])
+            if len(subset) < len(items) and fails(subset):
+                items = subset
             else:
                 position += size
         size = 0 if size == 1 else (size + 1) // 2

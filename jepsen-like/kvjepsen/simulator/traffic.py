@@ -91,12 +91,12 @@ class _Run:
         self.hosts = hosts
         self.counts = {"faults": 0, "deployments": 0}
         self._rng = random.Random(seed)
-        self._serving = False
-        self._steps_seen = 0
-        self._failed = 0
-        self._stale_until_s: dict[str, float] = {}
-        self._restricted = False
-        self._flushed_s: dict[str, float] = {}
+        self._serving = False  # whether the first deployment has completed
+        self._steps_seen = 0  # the scaling steps that were checked
+        self._failed = 0  # requests
+        self._stale_until_s: dict[str, float] = {}  # by host
+        self._restricted = False  # whether the service admits only one caller
+        self._flushed_s: dict[str, float] = {}  # when each host's firewall was last flushed
         self._tokens: list[str] = []
 
     def start(self, spec: ServiceSpec) -> None:
@@ -109,35 +109,44 @@ class _Run:
 
     def check_scaling(self, quiet_s: int) -> None:
         """Checks that the instance count follows the load, and that a quiet fleet writes nothing. Raises Violation."""
-        hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_SCALING_POLICY)
+        hosts = self.hosts
+        spec = _spec("good", replicas=2, scaling=_SCALING_POLICY)
         hosts.cpus = 0.4
         self.start(spec)
         self._run_seconds(60)
         self._expect_scaling("with little load", 2, 2)
+
         hosts.cpus = 7.0
         self._run_seconds(20)
         hosts.cpus = 0.4
         self._run_seconds(30)
         self._expect_scaling("after a spike of 20 s", 2, 2)
+
         hosts.cpus = 7.0
         hosts.next_start_hangs = True
         self._run_seconds(120, faults=True)
         self._run_seconds(330)
         self._expect_scaling("when the load rises", 2, 10)
+
         self._await_deployment(self._deploy(spec), DeploymentStatus.SUCCESS)
         self._expect_scaling("during a deployment", 10, 10)
+
         hosts.unmeasured_hosts = {*WORKERS[1:]}
         self._run_seconds(360)
         self._expect_scaling("while most instances cannot be measured", 10, 10)
-        hosts.cpus, hosts.unmeasured_hosts = 0.4, set()
+
+        hosts.cpus = 0.4
+        hosts.unmeasured_hosts = set()
         self._run_seconds(60, faults=True)
         self._run_seconds(520)
         self._expect_scaling("when the load falls", 10, 2)
+
         self._run_seconds(60)
-        before = hosts.last_index
+        index_before = hosts.last_index
         self._run_seconds(quiet_s)
-        if entries := hosts.last_index - before:
+        if entries := hosts.last_index - index_before:
             raise Violation(f"a quiet fleet has added {entries} entries to the log in {quiet_s} s")
+
         for haproxy in hosts.haproxies.values():
             haproxy.response_ms = 3000
         self._run_seconds(150)
@@ -146,9 +155,10 @@ class _Run:
     def _expect_scaling(self, when: str, first: int, last: int) -> None:
         """Checks that the instance count went monotonically from `first` to `last` since the last call."""
         events = self._request(lambda client: client.events(DEPLOYMENTS_STREAM, limit=1000))
-        steps = [int(each.text("to")) for each in events if each.text("type") == "deployment.scaled"]
-        numbers, self._steps_seen = [first, *steps[self._steps_seen :]], len(steps)
-        running = sum(not each.ending for _, each in self.hosts.processes())
+        steps = [int(event.text("to")) for event in events if event.text("type") == "deployment.scaled"]
+        numbers = [first, *steps[self._steps_seen :]]
+        self._steps_seen = len(steps)
+        running = sum(not process.ending for _, process in self.hosts.processes())
         if numbers != sorted({*numbers}, reverse=last < first) or numbers[-1] != last or running != last:
             raise Violation(f"{when} the number went {numbers} and {running} run, instead of from {first} to {last}")
 
@@ -160,16 +170,19 @@ class _Run:
         for strategy, share in ((StrategyType.CANARY, 0.1), (StrategyType.BLUE_GREEN, 1.0)):
             superseded = self._deploy(_spec("good", strategy))
             self._check_observation_period(superseded, share)
+
             self.hosts.delay_stops(10)  # so only traffic shares exclude `superseded`
             number = self._deploy(_spec("good", strategy))
             self._run_seconds(_SETTLING_TIME_S)
             self._check_observation_period(number, share, without=superseded)
             self._await_deployment(number, DeploymentStatus.SUCCESS)
+
             self._failed = 0
             self._await_deployment(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
             self._run_seconds(10)
             if self._failed > 20 + share * len(PROXIES) * REQUESTS_PER_S / 5 * 2:  # two seconds of its share
                 raise Violation(f"a faulty {strategy} release has failed {self._failed} requests")
+
         for _ in range(3):
             kind = self._rng.choice(("good", "faulty", "faulty"))
             number = self._deploy(_spec(kind, self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))))
@@ -182,20 +195,26 @@ class _Run:
         The previous release must keep all its instances, and the superseded release `without` must get no requests.
         """
         good = self._rollout().good
-        while (shares := self._rollout().traffic) is None or (shares.candidate, bool(shares.since_ms)) != (
-            number,
-            True,
-        ):
+        while not self._is_observed(number):
             if self._run_seconds(1)[without]:
                 raise Violation(f"release {without} gets requests after it was superseded")
             if self._rollout().latest.status in deployments.DONE and self._rollout().latest.release == number:
                 raise Violation(f"release {number} was never watched")
+
         self._run_seconds(_SETTLING_TIME_S)
         requests = self._run_seconds(_RELEASE_WATCH_S // 2)
         if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
-        if sum(each.release == good and not each.ending for _, each in self.hosts.processes()) != _REPLICA_COUNT:
+        if (
+            sum(process.release == good and not process.ending for _, process in self.hosts.processes())
+            != _REPLICA_COUNT
+        ):
             raise Violation(f"release {good} is not whole while release {number} is watched")
+
+    def _is_observed(self, number: int) -> bool:
+        """Whether the observation period of release `number` has begun."""
+        shares = self._rollout().traffic
+        return shares is not None and shares.candidate == number and bool(shares.since_ms)
 
     # -- callers
 
@@ -209,8 +228,10 @@ class _Run:
             self._await_deployment(
                 self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name
             )
+
         self._flush_firewall(self._rng.choice(WORKERS))
         self._run_seconds(2 * _FIREWALL_RESTORE_S_MAX)
+
         self.hosts.delay_stops(30)  # so that old instances outlast their deployment
         for faults in (False, True, True):
             self._new_token(_ALLOWED_CALLER)
@@ -219,19 +240,21 @@ class _Run:
             self._run_seconds(60 if faults else 30, faults=faults)
             for name, number in numbers.items():
                 self._await_deployment(number, DeploymentStatus.SUCCESS, name)
+
             self._run_seconds(_RECOVERY_TIME_S)
             for host, haproxy in self.hosts.haproxies.items():
-                if ended := [each for each in self._tokens[:-1] if haproxy.admits(each)]:
-                    raise Violation(f"HAProxy on {host} admits {ended[0]!r}, which no instance of the caller has")
+                if outdated := [token for token in self._tokens[:-1] if haproxy.admits(token)]:
+                    raise Violation(f"HAProxy on {host} admits {outdated[0]!r}, which no instance of the caller has")
 
     def _new_token(self, name: str) -> int:
         """Deploys a new bearer token for a service, and returns the release number.
 
         The token is stored unencrypted, because simulated hosts have no keys.
         """
-        self._tokens.append(token := f"token {len(self._tokens)} of {name}")
-        given = {TOKEN_SETTING: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
-        return int(self._request(lambda client: Deployments(client).configure(name, given))[1])
+        token = f"token {len(self._tokens)} of {name}"
+        self._tokens.append(token)
+        settings = {TOKEN_SETTING: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
+        return int(self._request(lambda client: Deployments(client).configure(name, settings))[1])
 
     def _flush_firewall(self, host: str) -> None:
         self.hosts.tables.pop(host, None)
@@ -241,13 +264,17 @@ class _Run:
         hosts = self.hosts
         for host in {*WORKERS} - hosts.agents.keys() - hosts.tables.keys():
             self._flushed_s[host] = hosts.now_s + 1  # only its next agent can restore it
+
         for task_id, instance in hosts.processes():
             host = instance.host
             flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _FIREWALL_RESTORE_S_MAX
-            is_open, instance.started_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open, False
+            is_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open
+            instance.started_open = False
             if instance.service == SHOP and is_open and not flushed:
                 raise Violation(f"the port of {task_id} on {host} is open to any address")
-            for source in map(hosts.address, PROXIES) if instance.service == SHOP else (UNKNOWN_ADDRESS,):
+
+            allowed_sources = map(hosts.address, PROXIES) if instance.service == SHOP else (UNKNOWN_ADDRESS,)
+            for source in allowed_sources:
                 if not hosts.is_open(instance, source):
                     raise Violation(f"the port of {task_id} on {host} is closed to {source}")
 
@@ -299,28 +326,34 @@ class _Run:
     def _run_seconds(self, seconds: int, *, faults: bool = False) -> Counter[int]:
         """Runs for `seconds` and returns the requests per release. With `faults`, runs until all have healed."""
         requests = Counter[int]()
-        for second in range(seconds + (_FAULT_S_MAX + _RECOVERY_TIME_S) * faults):
+        healing_s = _FAULT_S_MAX + _RECOVERY_TIME_S if faults else 0
+        for second in range(seconds + healing_s):
             if faults and second < seconds and self._rng.random() < 0.08:
                 self._inject_random_fault()
+
             for host, served in self.hosts.serve_second().items():
                 if self._serving and not served and self._is_current(host):
                     raise Violation(f"HAProxy on {host} has no instance")
                 for instance, count, failed in served:
                     requests[instance.release] += count
                     self._failed += failed
+
             if self._restricted:
                 self._check_firewalls()
                 self._check_tokens()
         return requests
 
     def _inject_random_fault(self) -> None:
-        hosts, rng = self.hosts, self._rng
-        host, node, seconds = (
-            rng.choice(sorted(hosts.agents)),
-            rng.choice(hosts.cluster.names),
-            rng.choice(_FAULT_DURATIONS_S),
-        )
-        kind = rng.choice(("agent", "network", "node", "haproxy", *["flush"] * self._restricted))
+        hosts = self.hosts
+        rng = self._rng
+        host = rng.choice(sorted(hosts.agents))
+        node = rng.choice(hosts.cluster.names)
+        seconds = rng.choice(_FAULT_DURATIONS_S)
+        kinds = ["agent", "network", "node", "haproxy"]
+        if self._restricted:
+            kinds.append("flush")
+        kind = rng.choice(kinds)
+
         if kind == "agent" and len(hosts.agents) > len(WORKERS):
             hosts.kill_agent(host)
             hosts.schedule(seconds, partial(hosts.start_agent, host))
@@ -330,7 +363,7 @@ class _Run:
         elif kind == "node" and node in hosts.cluster.processes:
             hosts.kill_node(node)
             hosts.schedule(seconds, partial(hosts.start_node, node))
-        elif kind == "haproxy" and all(each.runs for each in hosts.haproxies.values()):
+        elif kind == "haproxy" and all(proxy.runs for proxy in hosts.haproxies.values()):
             haproxy = hosts.haproxies[rng.choice(PROXIES)]
             haproxy.runs = False
             hosts.schedule(3, haproxy.load)
@@ -338,14 +371,15 @@ class _Run:
             self._flush_firewall(rng.choice(WORKERS))
         else:
             return
+
         if kind in ("agent", "network"):
             self._stale_until_s[host] = hosts.now_s + _FAULT_S_MAX + _RECOVERY_TIME_S
         self.counts["faults"] += 1
 
 
-def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **more: Any) -> ServiceSpec:
+def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **overrides: Any) -> ServiceSpec:
     chosen = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_RELEASE_WATCH_S)
-    return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICA_COUNT, strategy=chosen), **more)
+    return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICA_COUNT, strategy=chosen), **overrides)
 
 
 def _no_clamp() -> Any:
@@ -374,7 +408,9 @@ def _deployment_resets_replicas() -> Iterator[None]:
     """A deployment resets a scaled service to the `replicas` of its file."""
     begin = rollout._start_deployment
     with (
-        mock.patch.object(rollout, "_start_deployment", lambda state, *more: begin(replace(state, scaled=None), *more)),
+        mock.patch.object(
+            rollout, "_start_deployment", lambda state, *arguments: begin(replace(state, scaled=None), *arguments)
+        ),
         mock.patch.object(
             release_store, "service_row_for", lambda number, spec, _running: service_row_for(number, spec, 0)
         ),
@@ -445,17 +481,19 @@ SCENARIO_MUTANTS: Final[tuple[dict[str, Callable[[], Any]], ...]] = (
     },
 )
 """The mutants that the seeds 0, 1 and 2 find."""
-MUTANTS: Final = {name: mutant for each in SCENARIO_MUTANTS for name, mutant in each.items()}
+MUTANTS: Final = {name: mutant for mutants in SCENARIO_MUTANTS for name, mutant in mutants.items()}
 
 
 def simulate_traffic(seed: int, mutant: str | None = None) -> Result:
     """Runs the traffic scenario for one seed."""
     nodes = NODES if seed // 3 % 2 == 0 else NODES[:1]
     with MUTANTS[mutant]() if mutant else ExitStack(), loaded_hosts(nodes, seed) as hosts:
-        run, problem = _Run(seed, hosts), None
+        run = _Run(seed, hosts)
+        problem = None
         quiet_s = 3600 if seed and seed % _QUIET_HOUR_EVERY == 0 else 120
+        scenarios = (partial(run.check_scaling, quiet_s), run.check_trial_releases, run.check_caller_restrictions)
         try:
-            (partial(run.check_scaling, quiet_s), run.check_trial_releases, run.check_caller_restrictions)[seed % 3]()
+            scenarios[seed % 3]()
         except Violation as violation:
             problem = str(violation)
         return Result(seed, problem, "", hosts.now_s, run.counts)

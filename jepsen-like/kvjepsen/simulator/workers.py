@@ -82,12 +82,15 @@ class WorkersRun(Run):
 
     def _execute_plan(self) -> None:
         cluster = self.cluster
-        self._rng = rng = random.Random(f"{self.schedule.seed} worker faults")
+        rng = random.Random(f"{self.schedule.seed} worker faults")
+        self._rng = rng
         self._watched: list[_Change] = []
         self._faults_end_s = _FAULT_PHASE_S
+
         for _ in range(rng.randint(4, 14)):
             duration_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
             cluster.loop.call_later(rng.uniform(0.5, _FAULT_PHASE_S), self._inject, rng.choice(_FAULTS), duration_s)
+
         cluster.tasks.start(self._watch())
         super()._execute_plan()
         cluster.run(self._check_watch(), timeout_s=HEAL_S_MAX)
@@ -132,9 +135,10 @@ class WorkersRun(Run):
         changes = [(change[0], change[1]) for change in machine.changes(machine.compacted, limits.REVISION_MAX)]
         while len(self._watched) < len(changes) and self._watched == changes[: len(self._watched)]:
             await asyncio.sleep(0.1)
-        if self._watched[: len(changes)] != changes:
-            mismatch = next(pair for pair in zip(self._watched, changes, strict=False) if pair[0] != pair[1])
-            raise Violation(f"a watch delivered {mismatch[0]} in place of {mismatch[1]}")
+
+        for delivered, expected in zip(self._watched, changes, strict=False):
+            if delivered != expected:
+                raise Violation(f"a watch delivered {delivered} in place of {expected}")
 
     def _leader(self) -> SimNode:
         node = self.cluster.node(self.cluster.leader() or "")
@@ -150,6 +154,7 @@ class WorkersRun(Run):
         # A fault may delay the call that retires a member until after the operator has given up.
         if Excuse.FAILED_REMOVAL.covers(name in self.faults.shared.members.failed_removals):
             await asyncio.sleep(_RETIREMENT_S)
+
         for change in (
             (auth.USER_ADD, _USER, b""),
             (auth.ROLE_ADD, "all"),
@@ -157,13 +162,17 @@ class WorkersRun(Run):
             (auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record"),
         ):
             await cluster.call(name, partial(_change_auth, change))
+
         while (worker := cluster.workers.get(name)) is None or not worker.feed.responsive:
             await asyncio.sleep(0.1)
         store = Service("http", worker.replica, None).store(Caller(_USER, "certificate"))
+
         for what, request in _REQUESTS.items():
             await cluster.call(name, partial(_change_auth, (auth.USER_GRANT, _USER, "all")))
             await asyncio.sleep(0.05)
             await cluster.call_worker(worker, partial(_as_user, store, request))
+
+            # Revoke the role while the worker cannot learn of it.
             heal = _stall_feed(cluster, worker)
             await cluster.call(name, partial(_change_auth, (auth.USER_REVOKE, _USER, "all")))
             cluster.loop.call_later(self._rng.uniform(0.0, 0.1), heal)

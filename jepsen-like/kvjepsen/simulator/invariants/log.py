@@ -8,7 +8,7 @@
 
 A write at level ONE that is retried at other nodes reaches the log as several hints with one name. These are its
 *copies*. The first in the log decides the write; a copy with an earlier stamp can still *backdate* it. The *old rules*
-are those below the feature level ONLY_WRITES_SUPERSEDE, where a renewal or an expiry could supersede a hint.
+are those below the feature level ONLY_WRITES_SUPERSEDE, where even a renewal could supersede a hint.
 """
 
 import math

@@ -41,7 +41,7 @@ class EarlierCluster(SimWorkload):
 
     def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
         self._cluster = cluster
-        self._schedule = schedule
+        self._plan = schedule
         self._rng = random.Random(f"{cluster.seed} earlier cluster")
         self._earlier = SimCluster((_SURVIVOR, _FORMER_MEMBER), seed=f"{cluster.seed} earlier")
         self._values: dict[bytes, bytes] = {}
@@ -63,7 +63,7 @@ class EarlierCluster(SimWorkload):
             earlier.run_for(1.0)
             for _ in range(rng.randint(1, 12)):
                 self._put(b"earlier/%d" % rng.randrange(6), Level.ALL)
-            if self._schedule.shape.origin == RECOVERED:
+            if self._plan.shape.origin == RECOVERED:
                 self._recover()
             else:
                 self._restore()
@@ -115,7 +115,7 @@ class EarlierCluster(SimWorkload):
             command(disk, *arguments)
 
     async def finish(self, voters: tuple[str, ...]) -> None:
-        if not self._schedule.has_random_requests:
+        if not self._plan.has_random_requests:
             await self._check_data(voters[0])
         earlier = self._earlier
         await self._wait_for_former_member(serves=False)
