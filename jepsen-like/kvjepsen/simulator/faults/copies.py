@@ -98,10 +98,12 @@ class OldCopy(_CopyFault):
         (docs/internals/consistency.md).
         """
         (name,) = fault.nodes
-        cluster, vote = self.cluster, self._durable_vote(name)
+        cluster = self.cluster
+        vote = self._durable_vote(name)
         copy = next((copy for copy in self._copies if copy.vote == vote), None)
         if copy is None:
             return
+
         self.shared.rollbacks.append(DiskRollback(name, copy.at_s, cluster.time.now))
         cluster.kill(name)
         cluster.restore_disk(name, copy.disk)
@@ -128,12 +130,15 @@ class Twin(_CopyFault):
         cluster = self.cluster
         if name not in cluster.twins:
             return
+
         host = cluster.twins[name]
         copy = cluster.node(host)
         keep = copy is not None and copy.fence.reason is None
-        original_vote, copy_vote = self._durable_vote(name), self._durable_vote(host)
+        original_vote = self._durable_vote(name)
+        copy_vote = self._durable_vote(host)
         if original_vote != copy_vote:
             keep = _is_later_vote(copy_vote, original_vote)
+
         self.shared.rollbacks.append(DiskRollback(name, fault.at_s, cluster.time.now))
         cluster.end_copy(name, keep=keep)
         self.shared.start_if_healed(name)

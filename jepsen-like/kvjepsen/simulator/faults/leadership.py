@@ -64,15 +64,18 @@ class Outage(FaultKind):
 
         Only a bare majority returns at first, in which that write makes the survivor's log the longest.
         """
-        cluster, former = self.cluster, self.cluster.leader()
+        cluster = self.cluster
+        former = self.cluster.leader()
         if former is None:
             return
+
         successor = next(name for name in fault.nodes if name != former)
         self.shared.tasks.start(_transfer(cluster, former, successor, fault.at_s + _TRANSFER_S_MAX))
         while cluster.leader() != successor:
             if cluster.time.now > fault.at_s + _TRANSFER_S_MAX:
                 return
             await asyncio.sleep(0.002)
+
         others = [name for name in fault.nodes if name != successor]
         for place, name in enumerate(others):
             until_s = fault.until_s - (_BARE_MAJORITY_S if place < len(others) // 2 else 0.001)

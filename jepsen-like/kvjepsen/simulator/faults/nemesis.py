@@ -56,6 +56,7 @@ class SimNemesis:
                 return
             fault = fault._replace(nodes=tuple(map(self._node_in_role, fault.nodes)))
             self.gray_nodes.update(fault.nodes)
+
         self.total += 1
         self.injected.append(fault)
         self.cluster.note(f"-- {fault.kind} {','.join(fault.nodes)} {fault.amount or ''}")
@@ -72,12 +73,12 @@ class SimNemesis:
         self._kinds[fault.kind].heal(fault)
 
     def _is_founded(self) -> bool:
-        """Whether every initial member has a log. Until then an election needs them all."""
-        first = [self.cluster.monitors.get(name) for name in self.cluster.first_names]
-        return all(monitor is not None and monitor.journal.durable_index > 1 for monitor in first)
+        """Whether every founder has a log. Until then an election needs them all."""
+        monitors = [self.cluster.monitors.get(name) for name in self.cluster.first_names]
+        return all(monitor is not None and monitor.journal.durable_index > 1 for monitor in monitors)
 
     def _can_all_founders_vote(self) -> bool:
-        """False while an initial member that missed the first election has not received its registration (M7)."""
+        """False while a founder that missed the first election has not received its registration (M7)."""
         return all(self.cluster.monitors[name].engine.is_listed for name in self.cluster.first_names)
 
     def _node_in_role(self, role: str) -> str:
@@ -99,7 +100,9 @@ class SimNemesis:
         self.events[event] += 1
         now_s = self.cluster.time.now
         due = (
-            each for each in self._aimed if each.event == event and each.from_s <= now_s < each.until_s - each.delay_s
+            waiting
+            for waiting in self._aimed
+            if waiting.event == event and waiting.from_s <= now_s < waiting.until_s - waiting.delay_s
         )
         aimed = next(due, None)
         if aimed is None or host not in self.cluster.names:  # the host of a twin gets no faults

@@ -47,11 +47,13 @@ class Hold(FaultKind):
 
     def heal(self, fault: PlannedFault) -> None:
         """Check that the hold has worked, and restart the node without it."""
-        (name,), cluster = fault.nodes, self.cluster
+        (name,) = fault.nodes
+        cluster = self.cluster
         for host in cluster.processes:
             node = cluster.node(host)
             if node is not None and node.machine.feature_level > fault.amount and self._hold_counted(fault):
                 raise Violation(f"the held level has risen: {host} is at {node.machine.feature_level}, {name} holds")
+
         del cluster.feature_levels_max[name]
         cluster.kill(name)
         self.shared.start_if_healed(name)
@@ -62,13 +64,14 @@ class Hold(FaultKind):
         The first leader has met every member. A later one waits only for members whose data directory is registered.
         """
         (name,) = fault.nodes
-        higher = [commands.set_setting(FEATURE_LEVEL, level) for level in range(fault.amount + 1, LEVEL + 1)]
+        raises_above_hold = [commands.set_setting(FEATURE_LEVEL, level) for level in range(fault.amount + 1, LEVEL + 1)]
+
         for data, index, term in self.cluster.invariants.committed:
             if index <= self.cluster.invariants.restored_index:
                 continue
             if data[:1] == CONFIGURATION and (member := decode_configuration(data).member(name)) and member.identity:
                 break
-            if data[:1] == REGULAR_ENTRY and any(op in higher for op in commands.decode(data[1:]).ops):
+            if data[:1] == REGULAR_ENTRY and any(op in raises_above_hold for op in commands.decode(data[1:]).ops):
                 return not Excuse.UNKNOWN_HOLD.covers(term != 1, name)
         return True
 

@@ -45,8 +45,8 @@ class AuthWorkload(RequestsWorkload):
     def prepare(self) -> None:
         super().prepare()
         self.redis.root_password = self.rng.choice((None, _PASSWORD))
-        self._tokens: dict[str, str] = {}
-        self._issuers: set[tuple[str, int]] = set()
+        self._tokens: dict[str, str] = {}  # by user
+        self._issuers: set[tuple[str, int]] = set()  # the processes that have issued a token, and so enforce auth
         self._is_revoked = False
 
     async def run(self) -> None:
@@ -56,6 +56,7 @@ class AuthWorkload(RequestsWorkload):
         for request in _SETUP:
             await self._insist_as_root(request)
         attempts = await self._insist_as_root(post("/v1/auth/users/{name}/grant", "tenant", role="tenant"))
+
         while self.active:
             await self._send_pipeline(self._any_node(), self._tokens.get("root"), [(b"SET", _PRIVATE, _SECRET)])
             await self.pause(0.3)
@@ -71,7 +72,8 @@ class AuthWorkload(RequestsWorkload):
         """Repeat a change until it succeeds, or has been made already. Returns the number of attempts."""
         attempts = 0
         while True:
-            node, attempts = self._any_node(), attempts + 1
+            node = self._any_node()
+            attempts = attempts + 1
             reply = await self._send(node, await self._token("root", node), request)
             if reply and reply.status in (200, 201, 404, 409):
                 return attempts
@@ -96,13 +98,17 @@ class AuthWorkload(RequestsWorkload):
     async def _take_turn(self, node: str) -> None:
         user = self.rng.choice(_USERS)
         token = await self._token(user, node)
-        is_enforced, is_revoked = self._process(node) in self._issuers, self._is_revoked
+        is_enforced = self._process(node) in self._issuers
+        is_revoked = self._is_revoked
         if not self._issuers or (token and user != "tenant") or Excuse.AUTH_UNKNOWN.covers(not is_enforced):
             await self._send_random(node, token)
             return
+
+        # What remains is the tenant, or a user without a token. Their requests are checked against the rules.
         store = self.redis.cluster.node(node)
         is_behind = store is None or "tenant" not in store.auth.users or bool(store.auth.users["tenant"].roles)
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
+
         if isinstance(request, HttpRequest):
             is_served = response is not None and _is_served(request, response)
             is_breach = is_served and (_is_forbidden(request) if token else not _is_login(request))
@@ -112,6 +118,7 @@ class AuthWorkload(RequestsWorkload):
             words = {word for command in _executed(request, response) for word in command}
             is_breach = (_PRIVATE in words and (b"SELECT", b"1") not in request) if token else bool(words)
             used_keys = bool(words & _KEYS)
+
         if is_revoked and used_keys and not Excuse.OLD_ROLE.covers(is_behind and _LOCAL.search(repr(request))):
             raise Violation(f"a revoked role was honoured at {node}: {request!r:.500} gave {response!r:.900}")
         self.counts["restricted_requests"] += 1

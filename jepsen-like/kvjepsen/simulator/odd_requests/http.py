@@ -58,12 +58,12 @@ class HttpRequest(NamedTuple):
 
     def takes(self, name: str) -> bool:
         """Whether its route has this parameter or header."""
-        return any(each["name"] == name for each in _OPERATIONS.get(self.route, {}).get("parameters", ()))
+        return any(parameter["name"] == name for parameter in _OPERATIONS.get(self.route, {}).get("parameters", ()))
 
     def with_parameter(self, name: str, value: object) -> "HttpRequest":
         """A copy with this query parameter added or replaced."""
         path, _, query = self.target.partition("?")
-        others = [each for each in query.split("&") if each and not each.startswith(f"{name}=")]
+        others = [pair for pair in query.split("&") if pair and not pair.startswith(f"{name}=")]
         return self._replace(target=path + "?" + "&".join([*others, f"{name}={value}"]))
 
     def documents(self, status: int, body: bytes) -> bool:
@@ -84,17 +84,22 @@ def post(path: str, argument: str = "", /, **body: object) -> HttpRequest:
 
 def sources() -> dict[str, Callable[[Draw], HttpRequest]]:
     """The function that draws a request, for each method and path."""
-    found = {route: partial(_api_request, route) for route in _OPERATIONS}
+    by_route = {route: partial(_api_request, route) for route in _OPERATIONS}
     for path, call in gateway.ROUTES.items():
-        found[f"POST {path}"] = partial(_etcd_request, path, call.request.DESCRIPTOR)
-    return {name: source for name, source in found.items() if not _LEFT_OUT.search(name)}
+        by_route[f"POST {path}"] = partial(_etcd_request, path, call.request.DESCRIPTOR)
+    return {name: source for name, source in by_route.items() if not _LEFT_OUT.search(name)}
 
 
 def _api_request(route: str, draw: Draw) -> HttpRequest:
-    (method, path), operation = route.split(), _OPERATIONS[route]
-    query, headers = {}, {}
+    (method, path) = route.split()
+    operation = _OPERATIONS[route]
+    query = {}
+    headers = {}
+
     for parameter in operation["parameters"]:
-        name, place, schema = parameter["name"], parameter["in"], parameter["schema"]
+        name = parameter["name"]
+        place = parameter["in"]
+        schema = parameter["schema"]
         if place == "path":
             value = _from_schema(draw, f"{path.split('/')[2]}.{name}", schema)
             path = path.replace(f"{{{name}}}", quote(to_bytes(value), safe=""))
@@ -103,6 +108,7 @@ def _api_request(route: str, draw: Draw) -> HttpRequest:
             query[name] = to_bytes(json.dumps(value) if isinstance(value, bool) else value)
         elif place == "header" and draw.chance(draw.option_share / 2):
             headers[name] = re.sub(r"[\0\n\udcff]", "", _header(draw, name, schema))  # HTTP cannot carry these
+
     content = operation.get("requestBody", {}).get("content", {})
     if "application/json" in content:
         body = json.dumps(_from_schema(draw, "body", content["application/json"]["schema"])).encode()
@@ -112,6 +118,7 @@ def _api_request(route: str, draw: Draw) -> HttpRequest:
 
 
 def _header(draw: Draw, name: str, schema: dict[str, Any]) -> str:
+    """A value for a header. If it has a pattern, this is its documented example with each number drawn anew."""
     if "pattern" not in schema or draw.usual.get(name):
         return str(_from_schema(draw, name, schema))
     example: str = schema["examples"][0]
@@ -130,10 +137,12 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
         return _from_schema(draw, field, draw.choice(alternatives))
     if "enum" in schema:
         return draw.choice(schema["enum"])
+
     types = schema.get("type", "string")
     match draw.choice(types) if isinstance(types, list) else types:
         case "object" if "properties" in schema:
-            required, properties = schema.get("required", ()), schema["properties"]
+            required = schema.get("required", ())
+            properties = schema["properties"]
             names = [name for name in properties if name in required or _includes(draw, name)]
             return {name: _from_schema(draw, f"{field}.{name}", properties[name]) for name in names}
         case "object":
@@ -157,9 +166,9 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
 def _like(draw: Draw, field: str, sample: object) -> Any:
     """A value with the structure of `sample`."""
     if isinstance(sample, dict):
-        return {name: _like(draw, f"{field}.{name}", each) for name, each in sample.items()}
+        return {name: _like(draw, f"{field}.{name}", part) for name, part in sample.items()}
     if isinstance(sample, list):
-        return [_like(draw, f"{field}.{position}", each) for position, each in enumerate(sample)]
+        return [_like(draw, f"{field}.{position}", part) for position, part in enumerate(sample)]
     return _text(draw, field) if isinstance(sample, str) else draw.value(field, "number")
 
 

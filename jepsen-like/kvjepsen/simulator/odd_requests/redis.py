@@ -80,12 +80,14 @@ def _pipeline(command: Command, draw: Draw) -> Pipeline:
     setup: Pipeline = [(b"SELECT", b"1")] if draw.chance(0.15) else []
     form = draw.choice(("alone", "alone", "one" if command.at_one else "pipeline", "transaction", "script"))
     words = _words(command, draw, form)
+
     if form == "alone":
         return [*setup, words]
     if form == "one":
         return [*setup, (b"KV.LEVEL", b"one"), words]
     if form == "script":
         return [*setup, (b"EVAL", _SCRIPT, b"0", *words)]
+
     others = [_words(draw.choice(_WRITES), draw, form) for _ in range(draw.choice((0, 1, 1, 3)))]
     if form == "pipeline":
         return [*setup, *others, words]
@@ -95,7 +97,9 @@ def _pipeline(command: Command, draw: Draw) -> Pipeline:
 
 
 def _words(command: Command, draw: Draw, form: str) -> tuple[bytes, ...]:
-    words, keyword = [command.name], ""
+    """Draw one call of `command`. A value's field is named after the last keyword before it, or else its position."""
+    words = [command.name]
+    keyword = ""
     for position, token in enumerate(_arguments(command, draw)):
         choice = draw.choice(token.split("|"))
         if choice in KINDS:
@@ -115,6 +119,8 @@ def _arguments(command: Command, draw: Draw) -> list[str]:
     if lines := _syntax_of(command):
         line = re.sub(r"\[(.*?)\]", lambda option: option[1] if draw.chance(0.4) else "", draw.choice(lines))
         return line.split()[1:]
+
+    # As in Redis, the arity counts the name too, and a negative one is a minimum.
     count = command.arity if command.arity > 0 else -command.arity + draw.choice((0, 0, 1, 2))
     keys = (1,) if command.keys_in else command.key_positions([b""] * count)
     group = command.group.replace("sorted-set", "zset")

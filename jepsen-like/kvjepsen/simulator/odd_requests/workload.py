@@ -99,6 +99,7 @@ class RequestsWorkload(Workload):
         rng = self.rng
         if rng.random() < 0.03:
             await self._send_pipeline(node, token, USUAL_DATA)
+
         self.counts["requests"] += 1
         source = rng.choice(rng.choice(self._topics))
         value = unique_value(self.counts["requests"])
@@ -109,15 +110,18 @@ class RequestsWorkload(Workload):
             usual=self._related_values(value.decode()) | keys,
         )
         request = SOURCES[source](draw)
+
         response: Any
         if isinstance(request, HttpRequest):
             attempts = await self._send_and_repeat(node, token, request, name=value.hex())
-            response, is_refused = attempts[0], all(map(_is_refusal, attempts))
+            response = attempts[0]
+            is_refused = all(map(_is_refusal, attempts))
             if request.route == "GET /v1/kv" and rng.random() < 0.3:
                 await self._read_pages(token, request.with_parameter("limit", 1))
         else:
             response = await self._send_pipeline(node, token, request)
             is_refused = _refuses_value(value, request, response)
+
         if is_refused:
             self._refused_values.append(value)
         return request, response
@@ -133,7 +137,8 @@ class RequestsWorkload(Workload):
 
     def _related_values(self, value: str) -> dict[str, Sequence[Any]]:
         """Usual values that refer to what exists. `value` is unique to the request."""
-        seen, leases = self._seen, self._seen["id"][-3:]
+        seen = self._seen
+        leases = self._seen["id"][-3:]
         return {
             **dict.fromkeys(("revision", "min_revision", "from", "If-Match.1"), seen["revision"][-20:]),
             **dict.fromkeys(("session", "KV-Session.0"), seen["session"][-2:]),
@@ -166,10 +171,12 @@ class RequestsWorkload(Workload):
         """Send a request. Some writes get a `name`, and are sent again to any node, at any level."""
         if not (request.takes("Idempotency-Key") and self.rng.random() < 0.4):
             return [await self._send(node, token, request)]
+
         request.headers["Idempotency-Key"] = name
         store = self.redis.cluster.node(node)
         level = store.machine.feature_level if store else 0
         self._names[name] = "admin" in request.permission and level < NAMED_ADMINISTRATION
+
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
             request = request.with_parameter("level", self.rng.choice(("one", "one", "quorum", "all")))
@@ -183,13 +190,16 @@ class RequestsWorkload(Workload):
         self._sent_at_one[node] += writes_at_one(request)
         headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
         reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
+
         described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
         self.redis.cluster.note(described)
         if reply is None:
             return None
+
         is_disk_error = request.route == _BACKUP and b"[Errno 5]" in reply.body
         if not request.documents(reply.status, reply.body) and not Excuse.FAILED_BACKUP.covers(is_disk_error):
             raise Violation(f"an internal or undocumented error: {described}")
+
         sent_at_one = tuple(self._sent_at_one[node])
         self._exchanges.append(
             Exchange(request.route, request.target, request.headers, request.body, *reply, sent_at_one)
@@ -197,8 +207,8 @@ class RequestsWorkload(Workload):
         if reply.status < 300 and request.route != _BACKUP:  # a backup also has names and refusals
             self._shown += reply.body
             self.counts["acknowledged"] += request.takes("Idempotency-Key")  # only writes do
-            for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
-                self._seen[field.decode()].append(json.loads(found))
+            for field, json_value in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
+                self._seen[field.decode()].append(json.loads(json_value))
         if _is_pending_write(request.route, reply.status):
             self._seen["KV-Stamp"].append(reply.headers["KV-Stamp"])
         return reply
@@ -227,13 +237,15 @@ class RequestsWorkload(Workload):
                 continue
             if not Excuse.EXPIRED_NAME.covers(repeated_after_ms.get(name.encode(), 0) >= window_ms):
                 raise Violation(f"a named write was applied twice: {name}")
+
         checker = ResponseChecker(changes)
         for exchange in self._exchanges:
             if problem := checker.contradiction(exchange):
                 raise Violation(f"{problem}: {exchange.route} {exchange.target:.300} {exchange.sent!r:.300}")
-        shown = self._shown + b" ".join(value for _, _, value in changes if value)
+
+        visible_bytes = self._shown + b" ".join(value for _, _, value in changes if value)
         for value in self._refused_values:
-            if value in shown or b64encode(value) in shown:
+            if value in visible_bytes or b64encode(value) in visible_bytes:
                 raise Violation(f"a write that was refused took effect: its value is {value!r}")
 
 

@@ -182,7 +182,9 @@ class PermissionProber(Prober):
 
         async def submit(node: SimNode) -> list[int] | None:
             results, _ = await submit_future(node, ops, Level.QUORUM, asyncio.get_running_loop().time() + TIMEOUT_S)
-            revisions = [each.revision for each in results if isinstance(each, OpResult) and each.status == APPLIED]
+            revisions = [
+                result.revision for result in results if isinstance(result, OpResult) and result.status == APPLIED
+            ]
             return revisions if len(revisions) == len(ops) else None
 
         return await self.try_call(self.leading_host(), submit)

@@ -78,8 +78,10 @@ class RemovalProber(Prober):
 
     def _can_reach_member(self, node: SimNode, members: Configuration) -> bool:
         """Whether one of `members` listens at an address that `node` knows. A cluster of one may have no peer port."""
-        known = {(each.name, each.peer) for each in node.engine.configuration.members if each.name != node.name}
-        listening = {host for host, each in self.cluster.processes.items() if each.transport and each.transport.listens}
+        known = {(member.name, member.peer) for member in node.engine.configuration.members if member.name != node.name}
+        listening = {
+            host for host, process in self.cluster.processes.items() if process.transport and process.transport.listens
+        }
 
         # The configuration has the old address of a moved member until a peer has reached the new one.
         actual = {(name, str(self.cluster.peer_address(name))) for name in members.names if name in listening}

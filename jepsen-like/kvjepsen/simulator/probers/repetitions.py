@@ -59,22 +59,20 @@ class RepetitionProber(Prober):
             self._start_repetition(process.name)
 
     async def _write(self, key: bytes) -> None:
-        token: IdempotencyToken = key
+        name: IdempotencyToken = key
         if (
             self._uses_sessions
             and self.rng.random() < 0.5
             and (opened := await self.try_write(commands.open_session()))
         ):
-            token = (opened.revision, 1, 1)
+            name = (opened.revision, 1, 1)
 
         ops = (
-            commands.put(key, b"once", idempotency_token=token),
-            commands.put(key, b"once", MUST_BE_ABSENT, token),
-            commands.delete_range(b"prober/named/", key, token),
-            commands.grant(1_000, token),
-            transactions.transaction(
-                (), [txn_steps.Put(key, b"once", 0), txn_steps.Put(key + b"+", b"", 0)], (), token
-            ),
+            commands.put(key, b"once", idempotency_token=name),
+            commands.put(key, b"once", MUST_BE_ABSENT, name),
+            commands.delete_range(b"prober/named/", key, name),
+            commands.grant(1_000, name),
+            transactions.transaction((), [txn_steps.Put(key, b"once", 0), txn_steps.Put(key + b"+", b"", 0)], (), name),
         )
         op = self.rng.choice(ops)
         result = await self.try_write(op)
@@ -83,9 +81,9 @@ class RepetitionProber(Prober):
 
         log_index = self.cluster.invariants.commit_index
         is_released = False
-        if isinstance(token, tuple) and self.rng.random() < 0.5:
+        if isinstance(name, tuple) and self.rng.random() < 0.5:
             is_released = True
-            await self._release_result(token[0])
+            await self._release_result(name[0])
         self._writes.append(_Write(op, result, log_index, is_released))
 
     async def _release_result(self, session: int) -> None:

@@ -75,16 +75,19 @@ class MemberChanges:
 
     async def replace(self, name: str, until_s: float) -> None:
         """Give `name` an empty disk, and perhaps a new address. If the cluster cannot spare it, remove it first."""
-        cluster, founders = self._cluster, self._cluster.first_names
+        cluster = self._cluster
+        founders = self._cluster.first_names
         async with self._locks[name]:
             if not self._can_spare(name):
                 await self.remove(name, until_s)
                 if self._committed().member(name):
                     return
+
             cluster.wipe(name)
             cluster.network.ports[name] = self._rng.choice((PORT, PORT, cluster.peer_address(name).port + 1))
             for flag in ("join", "peers"):
                 cluster.flags[name].pop(flag, None)
+
             # Old flags describe a new cluster if it was restored, or if all founders use them on empty disks (rule M6).
             may_reset = self._reset_founders | {name} < set(founders) and not cluster.invariants.restored_index
             Excuse.SECOND_CLUSTER.covers(name in founders and not may_reset)
@@ -93,19 +96,22 @@ class MemberChanges:
                 self._reset_founders.add(name)
                 cluster.network.ports[name] = PORT
                 cluster.flags[name].update(
-                    join="", peers={each: Address(each, PORT) for each in founders if each != name}
+                    join="", peers={founder: Address(founder, PORT) for founder in founders if founder != name}
                 )
+
             await self._join(name)
 
     async def _join(self, name: str) -> None:
         """Start `name`, and change the members until its present data directory is a voter."""
-        cluster, address = self._cluster, str(self._cluster.peer_address(name))
+        cluster = self._cluster
+        address = str(self._cluster.peer_address(name))
         with Tasks("restarts") as restarts:
             if name not in cluster.monitors and self._rng.random() < 0.6:
                 restarts.start(self._interrupt_catch_up(name))
             if self._rng.random() < 0.5:  # it starts before it is added, or even before its predecessor is removed
                 self._start(name)
                 await asyncio.sleep(self._rng.uniform(0.0, 1.0))
+
             while True:
                 member = self._committed().member(name)
                 if member is None:
@@ -120,13 +126,15 @@ class MemberChanges:
 
     async def _interrupt_catch_up(self, name: str) -> None:
         """Restart a new node after its first boot, and when it has stored more entries. It may lose its `join` flag."""
-        cluster, index = self._cluster, 0
+        cluster = self._cluster
+        index = 0
         for _ in range(self._rng.randint(1, 4)):
             while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= index:
                 leader = cluster.node(cluster.leader() or "")
                 may_get_entries = leader is not None and name in leader.engine.configuration.names
                 await asyncio.sleep(0.002 if may_get_entries else 0.02)
             index = node.engine.status().last_index
+
             if self._rng.random() < 0.5:
                 cluster.note(f"{name} loses its join flag")
                 cluster.flags[name]["join"] = ""
@@ -140,6 +148,7 @@ class MemberChanges:
         async with AsyncExitStack() as stack:
             for lock in self._locks.values():
                 await stack.enter_async_context(lock)
+
             await self._wait_until_addresses_are_stored()
             if self._committed().member(name):
                 cluster.note(f"{name} moves")
@@ -151,8 +160,10 @@ class MemberChanges:
     async def _wait_until_addresses_are_stored(self) -> None:
         cluster = self._cluster
         while len((committed := self._committed()).members) > 1:
-            moved = [each.name for each in committed.members if each.peer != str(cluster.peer_address(each.name))]
-            if not moved and all(self._has_stored(each, committed.index) for each in committed.members):
+            moved = [
+                member.name for member in committed.members if member.peer != str(cluster.peer_address(member.name))
+            ]
+            if not moved and all(self._has_stored(member, committed.index) for member in committed.members):
                 return
             await asyncio.sleep(_RETRY_S)
 
@@ -188,8 +199,11 @@ class MemberChanges:
     def _can_spare(self, name: str) -> bool:
         """Whether a majority remains without the disk of `name`, even if all pending changes take effect."""
         committed = self._committed()
-        if any(each.journal.configuration.index > committed.index for each in self._cluster.monitors.values()):
+        if any(monitor.journal.configuration.index > committed.index for monitor in self._cluster.monitors.values()):
             return False
-        intact = {each.name for each in committed.members if each.voter and self._has_stored(each, committed.index)}
-        is_registered = not any(each.is_unregistered_founder for each in committed.members)
+
+        intact = {
+            member.name for member in committed.members if member.voter and self._has_stored(member, committed.index)
+        }
+        is_registered = not any(member.is_unregistered_founder for member in committed.members)
         return is_registered and len(intact - {name, *self._leaving}) >= majority(len(committed.members))

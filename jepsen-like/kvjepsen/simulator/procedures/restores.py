@@ -48,16 +48,20 @@ class EarlierCluster(SimWorkload):
 
     def start(self) -> None:
         """Run the earlier cluster, and create the data directories of the new one."""
-        cluster, earlier, rng = self._cluster, self._earlier, self._rng
+        cluster = self._cluster
+        earlier = self._earlier
+        rng = self._rng
         downtime_ms = rng.choice((20_000, 86_400_000))
         for name in earlier.names:
             earlier.flags[name].update(_TLS, data_dir=_OLD_DIR, cluster_token=_TOKEN)
             earlier.jump_clock(name, -downtime_ms)
         if cluster.feature_levels_max:  # a hold cannot lower the level
             earlier.feature_levels_max[_SURVIVOR] = min(cluster.feature_levels_max.values())
+
         former = (_FORMER_MEMBER, Address(_FORMER_HOST, PORT))
         for name in cluster.names:
             cluster.flags[name].update(_TLS, fence_tokens=(token_digest(_TOKEN),), fence_peers=(former,))
+
         with closing(earlier), mock.patch.object(new_cluster, "lock_directory", nullcontext):
             earlier.start_all()
             earlier.run_for(1.0)
@@ -69,34 +73,46 @@ class EarlierCluster(SimWorkload):
                 self._restore()
             for name in earlier.names:
                 earlier.kill(name)
-        earlier.time, earlier.network, earlier.loop = cluster.time, cluster.network, cluster.loop
+
+        # From here on both clusters share one simulation, in which the former member returns.
+        earlier.time = cluster.time
+        earlier.network = cluster.network
+        earlier.loop = cluster.loop
         disk = earlier.disks[_FORMER_MEMBER]
         cluster.loop.call_later(rng.uniform(0.0, 3.0), earlier.start_on, _FORMER_HOST, _FORMER_MEMBER, disk)
 
     def _put(self, key: bytes, level: Level) -> None:
         """Write a value that the new cluster must have."""
-        value = self._values[key] = self._rng.randbytes(self._rng.choice((1, 200)))
+        value = self._rng.randbytes(self._rng.choice((1, 200)))
+        self._values[key] = value
         self._earlier.run(self._earlier.call(_SURVIVOR, lambda node: node.put(key, value, level=level, timeout_s=5.0)))
 
     def _restore(self) -> None:
-        cluster, earlier, medium = self._cluster, self._earlier, SimDisk()
+        cluster = self._cluster
+        earlier = self._earlier
+        medium = SimDisk()
         index, backup = earlier.run(earlier.call(_SURVIVOR, _take_backup))
         write_file_atomically(medium, ".", "backup", [backup])
         new_cluster.inspect(medium, "backup")
+
         cluster.invariants.record_restore(earlier.invariants.committed[: index - 1])
         with mock.patch.object(new_cluster, "BackupDisk", return_value=medium):
             for name in cluster.first_names:
                 self._create_directory(name, new_cluster.restore, "backup")
 
     def _recover(self) -> None:
-        cluster, earlier = self._cluster, self._earlier
+        cluster = self._cluster
+        earlier = self._earlier
         earlier.kill(_FORMER_MEMBER)
         self._put(_PENDING_KEY, Level.ONE)  # if the survivor leads, this is also an uncommitted entry
         earlier.run_for(self._rng.choice((0.0, 0.1)))
+
         entries = [*earlier.invariants.committed, *earlier.monitors[_SURVIVOR].journal.log[1:]]
         wall_ms = earlier.processes[_SURVIVOR].clock.wall_ms()
         earlier.power_off(_SURVIVOR)
-        disk = cluster.disks[_SURVIVOR] = earlier.disks[_SURVIVOR]
+
+        disk = earlier.disks[_SURVIVOR]
+        cluster.disks[_SURVIVOR] = disk
         state = recover_state(disk, [_OLD_DIR], wall_ms)
         log = {entry.index: entry for entry in entries if entry.index <= state.log.chosen.last.index}
         cluster.invariants.record_restore(log.values())
@@ -105,24 +121,31 @@ class EarlierCluster(SimWorkload):
 
     def _create_directory(self, name: str, command: Callable[..., object], source: str | RecoveredState) -> None:
         """Run `command` on the host `name`. It may lose power, and is then repeated."""
-        cluster, disk = self._cluster, self._cluster.disks[name]
+        cluster = self._cluster
+        disk = self._cluster.disks[name]
         arguments = source, DATA_DIR, bootstrap_of(cluster.config(name)), self._rng, cluster.vaults.get(name, NO_KEYS)
+
         cluster.crash_in(name, self._rng.randint(1, 80))
         with suppress(PowerLoss):
             command(disk, *arguments)
-        disk = cluster.disks[name] = disk.after_crash(self._rng.randrange)
+
+        disk = disk.after_crash(self._rng.randrange)
+        cluster.disks[name] = disk
         with suppress(new_cluster.NotEmpty):  # the first attempt was complete
             command(disk, *arguments)
 
     async def finish(self, voters: tuple[str, ...]) -> None:
         if not self._plan.has_random_requests:
             await self._check_data(voters[0])
+
         earlier = self._earlier
         await self._wait_for_former_member(serves=False)
+
         earlier.power_off(_FORMER_HOST)
         earlier.start(_FORMER_HOST)
         if await self._former_member_serves():
             raise Violation("a former member has lost its fence in a restart")
+
         lift_fence(earlier.disks[_FORMER_HOST], _OLD_DIR)
         await self._wait_for_former_member(serves=True)
         earlier.kill(_FORMER_HOST)

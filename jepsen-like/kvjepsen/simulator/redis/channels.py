@@ -61,7 +61,10 @@ class _Subscription(NamedTuple):
 
     def received(self) -> list[int]:
         """The numbers of the messages so far."""
-        messages = (each for each in self.connection.unread if not isinstance(each, Failure) and b"message" in each[0])
+        messages = (
+            reply for reply in self.connection.unread if not isinstance(reply, Failure) and b"message" in reply[0]
+        )
+        # A keyspace notification has the number in its key, and a published message in its text.
         return [int(channel.rpartition(b":")[2] if text == b"set" else text) for *_, channel, text in messages]
 
 
@@ -85,21 +88,24 @@ class ChannelsWorkload(Workload):
 
     async def _send(self, connection: Connection, sources: Sequence[bytes]) -> bool:
         """Send one message from each source. Returns whether all were acknowledged."""
-        at_s, padding = self.now, b" " * self.rng.choice((0, 0, 1_500))
+        at_s = self.now
+        padding = b" " * self.rng.choice((0, 0, 1_500))
         numbered = enumerate(sources, len(self._sent))
         replies = await connection.request(*(_message(source, b"%d" % number, padding) for number, source in numbered))
         connection.close()
         self._sent += [_Sent(source, at_s, outcome_of(reply)) for source, reply in zip(sources, replies, strict=True)]
-        return not any(isinstance(each, Failure) for each in replies)
+        return not any(isinstance(reply, Failure) for reply in replies)
 
     async def _listen(self) -> None:
         while self.active:
             await self.pause(0.4)
-            connection, topic = await self.connect(), self.rng.choice(_TOPICS)
+            connection = await self.connect()
+            topic = self.rng.choice(_TOPICS)
             _, confirmation = await connection.request(("HELLO", self.rng.choice((2, 3))), topic.command)
             if isinstance(confirmation, Failure):
                 connection.close()
                 continue
+
             self._subscriptions.append(_Subscription(connection, topic, self.now))
             slow = self.rng.random() < 0.25
             if slow:
@@ -123,13 +129,15 @@ class ChannelsWorkload(Workload):
 
     async def _await_messages_of(self, subscription: _Subscription) -> None:
         """Wait until it has the acknowledged messages that were sent after its confirmation, or is disconnected."""
-        connection, silent_s = subscription.connection, 0.0
+        connection = subscription.connection
+        silent_s = 0.0
         due = {
             number
             for number, sent in enumerate(self._sent)
             if sent.outcome == "committed" and sent.at_s > subscription.confirmed_s
             if sent.source in subscription.topic.sources
         }
+
         while connection.reaches_server and (missing := due.difference(subscription.received())):
             if silent_s > _SILENCE_S_MAX:
                 raise Violation(
@@ -145,7 +153,7 @@ class ChannelsWorkload(Workload):
         acknowledged = [(sent.source, number) for number, sent in enumerate(self._sent) if sent.outcome == "committed"]
         unknown = {number for number, sent in enumerate(self._sent) if sent.outcome == "unknown"}
         self.check_order(acknowledged, ignored=unknown)
-        self.counts["messages"] += sum(len(each.received()) for each in self._subscriptions)
+        self.counts["messages"] += sum(len(subscription.received()) for subscription in self._subscriptions)
 
     def check_order(self, published: list[tuple[bytes, int]], ignored: Container[int] = ()) -> None:
         """Check rules 1, 2 and 4, given the source and number of each message in their order."""
@@ -153,6 +161,7 @@ class ChannelsWorkload(Workload):
         for number, sent in enumerate(self._sent):
             if times[number] not in {"committed": (1,), "not_applied": (0,), "unknown": (0, 1)}[sent.outcome]:
                 raise Violation(f"a message was published {times[number]} times: number {number}, {sent.outcome}")
+
         for subscription in self._subscriptions:
             received = [number for number in subscription.received() if number not in ignored]
             matching = [number for source, number in published if source in subscription.topic.sources]
@@ -161,6 +170,7 @@ class ChannelsWorkload(Workload):
     def _check_run(self, subscription: _Subscription, received: list[int], matching: list[int]) -> None:
         if not received:
             return
+
         first = matching.index(received[0]) if received[0] in matching else 0
         skipped = any(self._sent[number].at_s > subscription.confirmed_s for number in matching[:first])
         if skipped or received != matching[first : first + len(received)]:

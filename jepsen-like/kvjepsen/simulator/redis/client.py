@@ -148,7 +148,8 @@ class Connection(asyncio.Protocol):
     # -- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.socket, self.open = cast(SimSocket, transport), True
+        self.socket = cast(SimSocket, transport)
+        self.open = True
 
     def data_received(self, data: bytes) -> None:
         self._trace("<", data)

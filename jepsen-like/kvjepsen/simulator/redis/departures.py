@@ -25,8 +25,10 @@ class _Scenario(NamedTuple):
 
 
 def _scenarios(key: bytes) -> list[_Scenario]:
-    create, add = ("XGROUP", "CREATE", key, "g", 0, "MKSTREAM"), ("XADD", key, "*", "value", "x")
-    read, streams = ("XREADGROUP", "GROUP", "g", "gone", "BLOCK", 0), ("STREAMS", key, ">")
+    create = ("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
+    add = ("XADD", key, "*", "value", "x")
+    read = ("XREADGROUP", "GROUP", "g", "gone", "BLOCK", 0)
+    streams = ("STREAMS", key, ">")
     take = ("XREADGROUP", "GROUP", "g", "next", *streams)
     return [
         _Scenario(create, (*read, *streams), add, take),
@@ -55,12 +57,14 @@ class DeparturesWorkload(Workload):
         if isinstance(await connection.call(*scenario.prepare), Failure):
             connection.close()
             return
+
         connection.send(scenario.block)
         # A command that has not begun to wait is executed although its client has left, as in Redis.
         blocked = await self.wait_until(lambda: self.redis.has_waiter(connection.node, key), _PATIENCE_S)
         self.rng.choice((connection.close, connection.reset))()
         if not blocked or not await self.wait_until(lambda: connection.socket.other.disconnected, _PATIENCE_S):
             return
+
         await asyncio.sleep(self.rng.choice((0.0, 0.05)))
         producer = await self.connect()
         if not isinstance(await producer.call(*scenario.add), Failure):

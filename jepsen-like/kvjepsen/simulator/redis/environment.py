@@ -51,6 +51,7 @@ def deterministic(cluster: SimCluster) -> Iterator[None]:
         ),
     }
     no_cpu_timer = SimpleNamespace(ITIMER_PROF=0, setitimer=lambda *_: None, getitimer=lambda _: (0.0, 0.0))
+
     with failing_on_logged_exceptions(cluster), ExitStack() as stack:
         for module, name in _imports():
             stack.enter_context(mock.patch.object(module, name, replacements[name]))

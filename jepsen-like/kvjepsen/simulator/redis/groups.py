@@ -49,8 +49,10 @@ class GroupsWorkload(Workload):
     async def _produce(self) -> None:
         while self.active:
             await self.pause(0.45)
-            connection, value = await self.connect(), b"event.%d" % len(self._replies)
-            reply = self._replies[value] = await connection.call("XADD", _STREAM, "*", "value", value)
+            connection = await self.connect()
+            value = b"event.%d" % len(self._replies)
+            reply = await connection.call("XADD", _STREAM, "*", "value", value)
+            self._replies[value] = reply
             self.counts["events"] += not isinstance(reply, Failure)
             connection.close()
 
@@ -67,6 +69,7 @@ class GroupsWorkload(Workload):
         if self.rng.random() < 0.1:
             claimed = await connection.call("XAUTOCLAIM", _STREAM, _GROUP, connection.name, 300, 0)
             self._received.update(() if isinstance(claimed, Failure) else _events(claimed[1]))
+
         options = ("COUNT", 2, "BLOCK", self.rng.choice((0, 0, 300)))
         connection.send(("XREADGROUP", "GROUP", _GROUP, connection.name, *options, "STREAMS", _STREAM, ">"))
         reply = await connection.read(self.rng.choice((0.003, 0.5, 1.5, 1.5)))
@@ -74,6 +77,7 @@ class GroupsWorkload(Workload):
             if reply.code == "NOGROUP":
                 await connection.call(*_CREATE_GROUP)
             return False
+
         events = self._record_new(reply)
         if events and self.rng.random() < 0.7:
             await connection.call("XACK", _STREAM, _GROUP, *(event_id for event_id, _ in events))
@@ -89,7 +93,8 @@ class GroupsWorkload(Workload):
 
     async def _follow(self) -> None:
         while self.active:
-            connection, after = await self.connect(), self._followed[-1][0] if self._followed else 0
+            connection = await self.connect()
+            after = self._followed[-1][0] if self._followed else 0
             connection.send(("XREAD", "BLOCK", 0, "STREAMS", _STREAM, after))
             self._followed += events_read(await connection.read(1.0))
             self.leave(connection)
@@ -106,6 +111,7 @@ class GroupsWorkload(Workload):
         events = _events(stored)
         self._record_new(new)
         self._received.update(_events(claimed[1]))
+
         self._check_replies(events)
         if lost := set(events) - self._received:
             raise Violation(f"an event was lost: no consumer received {min(lost)}")

@@ -61,6 +61,7 @@ class Host:
         services = self.services
         if services is None:
             return {}
+
         coroutines = (cast(Any, task.get_coro()).cr_code for task in asyncio.all_tasks(self.process.loop))
         held = {
             "sockets": sum(not socket.is_closing() for socket in self.sockets),
@@ -107,12 +108,13 @@ class RedisHosts:
         return hosts[0] if address or len(hosts) == 1 else self._rng.choice(hosts)
 
     def _open_socket(self, host: Host, listener: Listener, client: tuple[str, int]) -> SimSocket:
-        near = SimSocket(self.cluster.loop, self._wire, self._rng, client)
-        far = SimSocket(host.process.loop, self._wire, self._rng, listener.address)
-        near.other, far.other = far, near
-        host.sockets.append(far)
-        host.process.loop.call_soon(listener.adopt, cast(Any, far), lambda: None)
-        return near
+        client_end = SimSocket(self.cluster.loop, self._wire, self._rng, client)
+        server_end = SimSocket(host.process.loop, self._wire, self._rng, listener.address)
+        client_end.other = server_end
+        server_end.other = client_end
+        host.sockets.append(server_end)
+        host.process.loop.call_soon(listener.adopt, cast(Any, server_end), lambda: None)
+        return client_end
 
     def has_waiter(self, node: str, key: bytes) -> bool:
         """Whether a client of `node` is blocked on the queue or the stream `key`."""
@@ -139,6 +141,7 @@ class RedisHosts:
         """Close all connections, and wait until the nodes hold nothing for them. Raises Violation if they still do."""
         for connection in self.connections:
             connection.close()
+
         until_s = self.cluster.time.now + _CLEAN_UP_S_MAX
         while leftovers := {loop.name: held for loop, host in self.running.items() if (held := host.leftovers())}:
             if self.cluster.time.now > until_s:
@@ -156,6 +159,7 @@ class RedisHosts:
         gate = Authenticator(node, clock=process.clock, audit=self.audit, required=bool(self.root_password))
         if self.root_password and isinstance(node, SimNode):
             process.tasks.start(first_start.enable_auth(gate, lambda: node.engine.leads, self.root_password, ()))
+
         consensus = node.consensus if isinstance(node, Replica) else node.engine
         server = RedisServer(
             node, Metrics(), listen=address, gate=gate, consensus=consensus, per_address=CONNECTIONS_PER_ADDRESS_MAX

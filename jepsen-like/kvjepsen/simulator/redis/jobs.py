@@ -50,7 +50,8 @@ class JobsWorkload(Workload):
     async def _produce(self) -> None:
         while self.active:
             await self.pause(0.35)
-            connection, job = await self.connect(), b"%b%d" % (_JOB, len(self._outcomes))
+            connection = await self.connect()
+            job = b"%b%d" % (_JOB, len(self._outcomes))
             push = self.rng.choice(
                 [("RPUSH", _LIST, job), ("LPUSH", _LIST, job), ("ZADD", _RANKED, self.rng.randrange(9), job)]
             )
@@ -81,13 +82,15 @@ class JobsWorkload(Workload):
         ]
         pop = self.rng.choice(pops)
         connection.send(pop)
+
         # A command that follows the pop must not pass for a sign that its reply has arrived.
         impatient = self.rng.random() < 0.2
         if impatient:
             await self.pause(0.003)
             connection.send(("PING",))
+
         reply = await connection.read(self.rng.choice((0.001, 0.004, 0.4, 1.0, 1.0)))
-        if pop[0] != "BLMOVE":
+        if pop[0] != "BLMOVE":  # a moved job stays in the store
             self._received.update(jobs_in(reply))
         return not impatient and not isinstance(reply, Failure) and self.rng.random() < 0.7
 
@@ -104,6 +107,7 @@ class JobsWorkload(Workload):
     async def finish(self, voters: Sequence[str]) -> None:
         await self._check_wakeup_and_return(voters)
         await self.eventually(lambda: not self.redis.has_handouts(), "jobs stay handed out")
+
         acknowledged = {job for job, outcome in self._outcomes.items() if outcome == "committed"}
         reads = ("LRANGE", _LIST, 0, -1), ("LRANGE", _MOVED, 0, -1), ("ZRANGE", _RANKED, 0, -1)
         until_s = self.now + _RETURN_S_MAX
@@ -115,18 +119,23 @@ class JobsWorkload(Workload):
         self.check_replies(entered=acknowledged | queued | self._received, left=acknowledged - queued)
 
     async def _check_wakeup_and_return(self, voters: Sequence[str]) -> None:
-        worker, producer = await self.connect(self.rng.choice(voters)), await self.connect(self.rng.choice(voters))
+        """Rule 2."""
+        worker = await self.connect(self.rng.choice(voters))
+        producer = await self.connect(self.rng.choice(voters))
         if not worker.open:
             return
+
         worker.socket.pause_reading()
         worker.send(("BLPOP", _LAST, 0))
         await self.pause(0.02)
         if isinstance(await producer.call("RPUSH", _LAST, "x"), Failure):
             return
+
         socket = worker.socket
         await self.eventually(
             lambda: socket.has_unread_data() or socket.peer_has_closed(), "a worker was not woken", _WAKE_S_MAX
         )
+
         worker.close()
         if await producer.call("BLPOP", _LAST, 5, timeout_s=6.0) is None:
             raise Violation(f"a job was lost: its worker at {worker.node} died without reading it")

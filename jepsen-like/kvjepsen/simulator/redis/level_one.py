@@ -49,19 +49,23 @@ class LevelOneWorkload(Workload):
         # After the GET, the writer's node has applied the old value. So the order does not depend on clocks.
         if await writer.request(("SET", key, _OLD), ("GET", key), ("KV.LEVEL", "one")) != [b"OK", _OLD, b"OK"]:
             return
+
         await self.pause(0.1)  # a fault may begin
         value = self.rng.choice((_NEW, _NEW, None))
         write: Command = ("DEL", key) if value is None else ("SET", key, value)
         sent_s = self.now
-        (reply, shown), _ = await asyncio.gather(writer.request(write, ("GET", key)), self._touch(other, key, value))
+        (reply, read_back), _ = await asyncio.gather(
+            writer.request(write, ("GET", key)), self._touch(other, key, value)
+        )
         if isinstance(reply, Failure):
             values = (_OLD,) if outcome_of(reply) == "not_applied" else (_OLD, value)
             self._expected[key] = _Expected(writer.node, sent_s, values)
             return
+
         self._expected[key] = _Expected(writer.node, sent_s, (value,))
         self.counts["writes_at_one"] += 1
-        if not isinstance(shown, Failure) and shown != value:
-            raise Violation(f"a write at level one has no effect: {writer.node} returns {shown!r} after {write}")
+        if not isinstance(read_back, Failure) and read_back != value:
+            raise Violation(f"a write at level one has no effect: {writer.node} returns {read_back!r} after {write}")
 
     async def _touch(self, connection: Connection, key: str, value: bytes | None) -> None:
         """Send commands that change neither the old value of `key` nor the new `value`."""
@@ -70,6 +74,7 @@ class LevelOneWorkload(Workload):
             node.machine.feature_level < ONLY_WRITES_SUPERSEDE, "renewals"
         ):
             return
+
         commands: list[Command] = [("EXPIRE", key, TTL_S), ("GETEX", key, "EX", TTL_S), ("PERSIST", key)]
         if value is not None:  # these would create a deleted key
             commands += [("APPEND", key, ""), ("INCRBY", key, 0)]

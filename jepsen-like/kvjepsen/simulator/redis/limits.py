@@ -113,6 +113,7 @@ class LimitsWorkload(Workload):
                 return False
             if stalled and isinstance(reply, Failure) and "the pipeline is too long" in reply.text:
                 return False
+
             if (_error(reply.code) if isinstance(reply, Failure) else reply) != wanted:
                 raise Violation(f"a wrong reply to {connection.name}: {reply!r:.200} in place of {wanted!r:.200}")
             self.counts["replies_at_limits"] += 1
@@ -166,6 +167,7 @@ class LimitsWorkload(Workload):
         others = [await self.connect(connection.node) for _ in range(self.rng.randint(1, 2))]
         for other in others:
             other.write(encode(("ECHO", text))[:_KIB])
+
         await self.pause(0.1)
         connection.send(("ECHO", text))
         await self._expect(connection, [text])
@@ -173,7 +175,8 @@ class LimitsWorkload(Workload):
             self.leave(other)
 
     async def _read_large_values(self, connection: Connection) -> None:
-        value, count = b"f" * 1_500, self.rng.randint(4, 30)
+        value = b"f" * 1_500
+        count = self.rng.randint(4, 30)
         connection.send(("SET", "f:large", value))
         if await self._expect(connection, [b"OK"]):
             connection.socket.pause_reading()
@@ -193,6 +196,7 @@ class LimitsWorkload(Workload):
             (("SADD", "f:set", *_MEMBERS), ("SUNION", "f:set", "f:never"), _MEMBERS),
             (("SADD", "f:set", *_MEMBERS), ("SRANDMEMBER", "f:set", len(_MEMBERS)), _MEMBERS),
         ]
+
         write, read, expected = self.rng.choice(choices)
         replies = await connection.request(write, read)
         if not any(isinstance(reply, Failure) for reply in replies) and sorted(replies[1]) != sorted(expected):
@@ -201,8 +205,8 @@ class LimitsWorkload(Workload):
     async def _connect_too_often(self, connection: Connection) -> None:
         address = f"{connection.name}-pool"
         pool = [await self.redis.connect(connection.node, address) for _ in range(CONNECTIONS_PER_ADDRESS_MAX + 1)]
-        replies = await asyncio.gather(*(each.call("PING") for each in pool))
-        if all(reply == b"PONG" for reply in replies) and all(each.reaches_server for each in pool):
+        replies = await asyncio.gather(*(pooled.call("PING") for pooled in pool))
+        if all(reply == b"PONG" for reply in replies) and all(pooled.reaches_server for pooled in pool):
             raise Violation(f"a wrong reply to {address}: {connection.node} serves {len(pool)} of its connections")
-        for each in pool:
-            self.leave(each)
+        for pooled in pool:
+            self.leave(pooled)

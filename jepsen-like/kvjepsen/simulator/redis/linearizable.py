@@ -64,12 +64,14 @@ class _KeySet:
         self._rng = rng
         self._has_lua = has_lua
         self.database = number % 2  # both databases get the same names
+
         # Below this level, a string that replaces another type may differ from Redis.
         self.mixes_types = not Excuse.HELD_LEVEL_LOAD.covers(feature_level < PUTS_OF_ANY_TYPE, "types")
         known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
         types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self.mixes_types else 1)
         self._excluded = () if self.mixes_types or types[0] in ("string", "counter") else ("SET",)
         self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
+
         self.history: list[Exchange] = []
         self.requests = 0
         self.unsettled = 0
@@ -149,7 +151,8 @@ class _KeySet:
 
     def count_writes(self, commands: Sequence[Command]) -> int:
         """The number of writes that the checker has to place if the outcomes of `commands` are unknown."""
-        writes, queued = 0, False
+        writes = 0
+        queued = False
         for command in commands:
             queued = command[0] == "MULTI" or (queued and command[0] not in ("EXEC", "DISCARD"))
             if not queued and command[0] not in (*READ_ONLY, "SCAN", "WATCH", "UNWATCH"):
@@ -165,7 +168,7 @@ def _as_in_model(reply: client.Reply) -> Reply:
     if isinstance(reply, Failure):
         return UNKNOWN_OUTCOME if reply is LOST else Error(reply.code)
     if isinstance(reply, list):
-        return [_as_in_model(each) for each in reply]
+        return [_as_in_model(element) for element in reply]
     return reply.decode() if isinstance(reply, bytes) else reply
 
 
@@ -188,6 +191,7 @@ class LinearizableWorkload(Workload):
             await asyncio.sleep(_BURST_EVERY_S - self.now % _BURST_EVERY_S)
             if not self.active:
                 return
+
             if connection is None or not connection.open:
                 connection = await self.connect()
                 if level != "quorum":
@@ -203,6 +207,7 @@ class LinearizableWorkload(Workload):
         is_behind = self._feature_level([connection.node]) < PUTS_OF_ANY_TYPE
         if not self._key_sets or (self._key_sets[-1].mixes_types and is_behind):
             self._new_key_set()
+
         keys = self._key_sets[-1]
         while True:
             request = keys.draw_request(level)
@@ -210,6 +215,7 @@ class LinearizableWorkload(Workload):
             if keys.unsettled + writes <= _UNSETTLED_WRITES_MAX and keys.requests < _REQUESTS_PER_KEY_SET_MAX:
                 break
             keys = self._new_key_set()
+
         keys.requests += 1
         keys.unsettled += writes
         for pipeline in request:
@@ -217,10 +223,13 @@ class LinearizableWorkload(Workload):
                 replies = await self._send(connection, keys, pipeline, timeout_s)
             else:
                 replies = await self._send_elsewhere(connection.node, keys, pipeline, timeout_s)
+
+            # Follow the cursor of a SCAN to its end.
             while pipeline[0][0] == "SCAN" and isinstance(replies[0], list) and replies[0][0] != "0":
                 replies = await self._send(connection, keys, [("SCAN", replies[0][0], *pipeline[0][2:])], timeout_s)
+
             unknown = [command for command, reply in zip(pipeline, replies, strict=True) if reply == UNKNOWN_OUTCOME]
-            writes -= keys.count_writes(unknown)
+            writes -= keys.count_writes(unknown)  # these stay unsettled
         keys.unsettled -= writes
 
     def _new_key_set(self) -> _KeySet:
@@ -237,6 +246,7 @@ class LinearizableWorkload(Workload):
         """Send a pipeline, add it to the history, and return its replies."""
         if not connection.open:
             return [None] * len(pipeline)
+
         select = [] if self._selected.get(connection, 0) == keys.database else [("SELECT", keys.database)]
         self._selected[connection] = keys.database
         sent = [next(self._clock) for _ in pipeline]

@@ -33,7 +33,9 @@ class _ReplayingSandbox(child.Sandbox):
     def send(self, kind: int, body: Any) -> None:
         if not self._starved:
             self._output.append([kind, self._sent, body])
-        self._sent, self._sent_words, self._sent_bytes = [], 0, 0
+        self._sent = []
+        self._sent_words = 0
+        self._sent_bytes = 0
 
     def _receive(self) -> Any:
         if not self._input:
@@ -66,11 +68,12 @@ class SimLuaProcess:
         self._send(messages[self._sent_count :])
         self._sent_count = len(messages)
         if messages[-1][0] == child.RETURN:
-            self._received, self._sent_count = [], 0
+            self._received = []
+            self._sent_count = 0
 
     def _send(self, messages: list[list[Any]]) -> None:
         packed = map(msgspec.msgpack.encode, messages)
-        data = b"".join(len(each).to_bytes(_LENGTH_BYTES, "big") + each for each in packed)
+        data = b"".join(len(message).to_bytes(_LENGTH_BYTES, "big") + message for message in packed)
         asyncio.get_running_loop().call_later(_PIPE_DELAY_S, self._deliver, data)
 
     def _deliver(self, data: bytes) -> None:

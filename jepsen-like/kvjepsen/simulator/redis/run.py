@@ -67,7 +67,7 @@ class RedisRun(SimWorkload):
     @contextmanager
     def environment(self) -> Iterator[None]:
         """The context in which the whole run has to execute."""
-        lowered = _LIMITS | {name: value for each in self.workloads for name, value in each.LIMITS.items()}
+        lowered = _LIMITS | {name: value for workload in self.workloads for name, value in workload.LIMITS.items()}
         with deterministic(self._cluster), mock.patch.multiple(limits, **lowered):
             yield
 
@@ -97,5 +97,5 @@ class RedisRun(SimWorkload):
 
     def counts(self) -> Counter[str]:
         """The number of replies, and the sums of the workloads' counts."""
-        replies = Counter(redis_replies=sum(each.replies_total for each in self.hosts.connections))
+        replies = Counter(redis_replies=sum(connection.replies_total for connection in self.hosts.connections))
         return sum((workload.counts for workload in self.workloads), replies)

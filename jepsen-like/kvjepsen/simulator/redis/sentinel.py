@@ -57,13 +57,15 @@ class SentinelWorkload(Workload):
 
     async def _subscribe(self) -> None:
         while True:
-            self._subscriber = connection = await self.connect()
+            connection = await self.connect()
+            self._subscriber = connection
             reply, _ = await connection.request(
                 ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", _NAME), ("SUBSCRIBE", "+switch-master")
             )
             self._master = None
             if reply is None:
                 connection.close()
+
             while connection.open and self.active:
                 await self.pause(0.3)
                 self._read_switches()
@@ -91,14 +93,17 @@ class SentinelWorkload(Workload):
         leader = str(self.redis.cluster.leader())
         for node in voters:
             connection = await self.connect(node)
-            replies = address, others, quorum = await connection.request(
+            replies = await connection.request(
                 *(("SENTINEL", query, _NAME) for query in ("GET-MASTER-ADDR-BY-NAME", "SENTINELS", "CKQUORUM"))
             )
+            address, others, quorum = replies
             connection.close()
+
             if address != [leader.encode(), b"%d" % PORT] or isinstance(others, Failure) or isinstance(quorum, Failure):
                 return f"{leader} leads, but {node} replies {replies}"
-            if {_fields(each)["ip"] for each in others} != set(voters) - {node}:
+            if {_fields(sentinel)["ip"] for sentinel in others} != set(voters) - {node}:
                 return f"the voters are {voters}, but {node} lists {others}"
+
         self._read_switches()
         if self._subscriber.reaches_server and self._master not in (None, leader):
             return f"{leader} leads, but {self._subscriber.node} has last announced {self._master}"
