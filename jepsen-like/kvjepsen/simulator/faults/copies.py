@@ -50,9 +50,10 @@ class _CopyFault(FaultKind):
     def _durable_vote(self, name: str) -> _Vote | None:
         """The term and vote on the disk of `name`; None until it has a log."""
         monitor = self.cluster.monitors.get(name)
-        if monitor is None or monitor.durable()[2] < 2:
+        if monitor is None:
             return None
-        return monitor.durable()[:2]
+        term, voted_for, last_index, _ = monitor.durable()
+        return (term, voted_for) if last_index > 1 else None  # every log begins with a no-op
 
 
 class OldCopy(_CopyFault):

@@ -62,7 +62,8 @@ def with_gray_faults(plan: Schedule) -> Schedule:
 
 
 def _draw(rng: random.Random, plan: Schedule, others_end_s: float) -> list[PlannedFault]:
-    faults = list(rng.choices([each for _, each in GRAY_FAULTS], [weight for weight, _ in GRAY_FAULTS])[0].items())
+    _, targets_by_kind = rng.choices(GRAY_FAULTS, [weight for weight, _ in GRAY_FAULTS])[0]
+    faults = list(targets_by_kind.items())
     if len(plan.nodes) == 5 and rng.random() < 0.6:
         kind = rng.choice((DiskStaysFull, HungDisk, CannotDial, FallsBehind))
         faults.append((kind.name, (OTHER_FOLLOWER,)))

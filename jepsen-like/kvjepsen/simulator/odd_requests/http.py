@@ -180,8 +180,11 @@ def _from_message(draw: Draw, message: Any, depth: int) -> dict[str, Any]:
     """The JSON of a protobuf message with the descriptor `message`."""
     fields = [field for field in message.fields if not field.containing_oneof and _includes(draw, field.name)]
     fields += [draw.choice(oneof.fields) for oneof in message.oneofs]
+    if depth >= _DEPTH_MAX:
+        return {}
+
     body = {}
-    for field in fields if depth < _DEPTH_MAX else ():
+    for field in fields:
         values = [_from_field(draw, field, depth) for _ in range(draw.randint(1, 3) if field.is_repeated else 1)]
         body[field.name] = values if field.is_repeated else values[0]
     return body

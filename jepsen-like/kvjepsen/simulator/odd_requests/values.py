@@ -72,7 +72,11 @@ class Draw(random.Random):
         """A value for a field of one of KINDS. `usual` replaces its usual values, and `bounds` adds odd ones."""
         usual_of_kind, odd_of_kind = KINDS[kind]
         name = field.rpartition(".")[2]
-        usual = next(filter(None, map(self.usual.get, (field, f"{kind} {name}", name, kind))), usual)
+        for selector in (field, f"{kind} {name}", name, kind):
+            if self.usual.get(selector):
+                usual = self.usual[selector]
+                break
+
         odd = (*odd_of_kind, *bounds)
         value = self.choice(odd if self.chance(self._odd_share) else usual or usual_of_kind)
         self.fields.append((field, odd))

@@ -257,7 +257,8 @@ def _is_pending_write(route: str, status: int) -> bool:
 def _refuses_value(value: bytes, pipeline: Pipeline, replies: list[Any]) -> bool:
     """Whether every command that has `value` was refused. In a transaction, the reply to EXEC decides."""
     own = [reply for words, reply in zip(pipeline, replies, strict=True) if value in words]
-    return all(outcome_of(reply) == "not_applied" for reply in (replies[-1:] if b"QUEUED" in own else own))
+    deciding = replies[-1:] if b"QUEUED" in own else own
+    return all(outcome_of(reply) == "not_applied" for reply in deciding)
 
 
 def _is_refusal(reply: Reply | None) -> bool:

@@ -82,7 +82,8 @@ class LeaseProber(Prober):
             deposed = [
                 host for host, node in self.nodes().items() if node.engine.leads and host != self.cluster.leader()
             ]
-            for host in self.nodes() if lease.has_ended else deposed or [self.any_host()]:
+            hosts = list(self.nodes()) if lease.has_ended else (deposed or [self.any_host()])
+            for host in hosts:
                 self.tasks.start(self._keep_alive(lease, host))
             if self.rng.random() < 0.1:
                 self.tasks.start(self._query_remaining_time(lease, self.rng.choice(deposed or [self.any_host()])))

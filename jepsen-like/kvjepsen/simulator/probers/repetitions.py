@@ -60,12 +60,10 @@ class RepetitionProber(Prober):
 
     async def _write(self, key: bytes) -> None:
         name: IdempotencyToken = key
-        if (
-            self._uses_sessions
-            and self.rng.random() < 0.5
-            and (opened := await self.try_write(commands.open_session()))
-        ):
-            name = (opened.revision, 1, 1)
+        if self._uses_sessions and self.rng.random() < 0.5:
+            opened = await self.try_write(commands.open_session())
+            if opened:
+                name = (opened.revision, 1, 1)  # the first write of the new session
 
         ops = (
             commands.put(key, b"once", idempotency_token=name),

@@ -158,8 +158,9 @@ class ChannelsWorkload(Workload):
     def check_order(self, published: list[tuple[bytes, int]], ignored: Container[int] = ()) -> None:
         """Check rules 1, 2 and 4, given the source and number of each message in their order."""
         times = Counter(number for _, number in published)
+        allowed_times = {"committed": (1,), "not_applied": (0,), "unknown": (0, 1)}
         for number, sent in enumerate(self._sent):
-            if times[number] not in {"committed": (1,), "not_applied": (0,), "unknown": (0, 1)}[sent.outcome]:
+            if times[number] not in allowed_times[sent.outcome]:
                 raise Violation(f"a message was published {times[number]} times: number {number}, {sent.outcome}")
 
         for subscription in self._subscriptions:

@@ -122,7 +122,8 @@ class GroupsWorkload(Workload):
         for value, reply in self._replies.items():
             ids = [event_id for event_id, stored in events if stored == value]
             if isinstance(reply, Failure):
-                if len(ids) > (reply.outcome != "not_applied"):
+                copies_max = 0 if reply.outcome == "not_applied" else 1
+                if len(ids) > copies_max:
                     raise Violation(f"an event is stored as {ids} after the reply {reply}")
             elif ids != [reply]:
                 raise Violation(f"an acknowledged event was lost: {value!r} got the id {reply!r}, and has {ids}")

@@ -70,9 +70,9 @@ class LevelOneWorkload(Workload):
     async def _touch(self, connection: Connection, key: str, value: bytes | None) -> None:
         """Send commands that change neither the old value of `key` nor the new `value`."""
         node = self.redis.cluster.node(connection.node)
-        if node is None or Excuse.HELD_LEVEL_LOAD.covers(
-            node.machine.feature_level < ONLY_WRITES_SUPERSEDE, "renewals"
-        ):
+        if node is None:
+            return
+        if Excuse.HELD_LEVEL_LOAD.covers(node.machine.feature_level < ONLY_WRITES_SUPERSEDE, "renewals"):
             return
 
         commands: list[Command] = [("EXPIRE", key, TTL_S), ("GETEX", key, "EX", TTL_S), ("PERSIST", key)]

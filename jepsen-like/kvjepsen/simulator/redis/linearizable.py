@@ -92,7 +92,8 @@ class _KeySet:
         }
         excluded = (*self._excluded, *(_NOT_AT_LEVEL_ALL if level == "all" else ()))
         while True:
-            request = self._rng.choices(list(weights), list(weights.values()))[0]()
+            (draw,) = self._rng.choices(list(weights), list(weights.values()))
+            request = draw()
             if not any(command[0] in excluded for command in chain(*request)):
                 return request
 
@@ -152,11 +153,15 @@ class _KeySet:
     def count_writes(self, commands: Sequence[Command]) -> int:
         """The number of writes that the checker has to place if the outcomes of `commands` are unknown."""
         writes = 0
-        queued = False
-        for command in commands:
-            queued = command[0] == "MULTI" or (queued and command[0] not in ("EXEC", "DISCARD"))
-            if not queued and command[0] not in (*READ_ONLY, "SCAN", "WATCH", "UNWATCH"):
-                writes += len(self.source.keys) if command[0] == "EVAL" and command[1] in INVALIDATIONS else 1
+        in_transaction = False  # a transaction counts once, at its end
+        for name, *arguments in commands:
+            if name in ("MULTI", "EXEC", "DISCARD"):
+                in_transaction = name == "MULTI"
+            if in_transaction or name in (*READ_ONLY, "SCAN", "WATCH", "UNWATCH"):
+                continue
+
+            is_invalidation = name == "EVAL" and arguments[0] in INVALIDATIONS  # it counts as one DEL for each key
+            writes += len(self.source.keys) if is_invalidation else 1
         return writes
 
 
@@ -252,7 +257,9 @@ class LinearizableWorkload(Workload):
         sent = [next(self._clock) for _ in pipeline]
         received = await connection.request(*select, *map(with_lua, pipeline), timeout_s=timeout_s)
         self._check_refusals(connection.node, received)
-        return self._record(keys, self.redis.connections.index(connection) + 1, pipeline, sent, received[len(select) :])
+
+        connection_number = self.redis.connections.index(connection) + 1
+        return self._record(keys, connection_number, pipeline, sent, received[len(select) :])
 
     def _check_refusals(self, name: str, replies: list[client.Reply]) -> None:
         """Above level ONE, only a node that has been removed may reply READONLY."""

@@ -76,7 +76,8 @@ class SentinelWorkload(Workload):
     def _read_switches(self) -> None:
         connection = self._subscriber
         while connection.unread:
-            _, old, _, new, _ = connection.unread.popleft()[2].decode().split()
+            _kind, _channel, text = connection.unread.popleft()
+            _name, old, _old_port, new, _new_port = text.decode().split()
             if old == new or self._master not in (None, old):
                 raise Violation(f"a missed failover: {connection.node} switches {old} to {new} after {self._master}")
             self._master = new
