@@ -111,7 +111,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name otherwise
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from kvstore.client import sync
 
-        globals().update({each: getattr(sync, each) for each in _BLOCKING})
+        globals().update({class_name: getattr(sync, class_name) for class_name in _BLOCKING})
         return globals()[name]
 
 

@@ -51,6 +51,7 @@ class _AsyncioState(NamedTuple):
         former = _AsyncioState(loop, task, sys.get_asyncgen_hooks())
         if loop is not None and task is not None:
             asyncio._leave_task(loop, task)
+
         asyncio._set_running_loop(self.loop)
         sys.set_asyncgen_hooks(*self.hooks)
         if self.loop is not None and self.task is not None:
@@ -67,12 +68,14 @@ _traced_threads: set[object] = set()  # their main greenlets
 def private_asyncio_state() -> Iterator[None]:
     """An event loop that the current greenlet runs inside the block is invisible to other greenlets."""
     greenlet = import_module("greenlet")
-    current = main = greenlet.getcurrent()
+    current = greenlet.getcurrent()
+    main = current
     while main.parent is not None:
         main = main.parent
     if main not in _traced_threads:
         _traced_threads.add(main)
         greenlet.settrace(_tracer(greenlet.gettrace()))
+
     _inactive[current] = _AsyncioState().swap()
     try:
         yield
@@ -85,9 +88,9 @@ def _tracer(previous: Callable[[str, tuple[object, object]], None] | None) -> Ca
     inactive = _inactive
 
     def on_switch(event: str, origin_and_target: tuple[object, object]) -> None:
-        for each in origin_and_target:
-            if each in inactive:
-                inactive[each] = inactive[each].swap()
+        for greenlet in origin_and_target:
+            if greenlet in inactive:
+                inactive[greenlet] = inactive[greenlet].swap()
         if previous is not None:
             previous(event, origin_and_target)
 

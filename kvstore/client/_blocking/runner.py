@@ -115,14 +115,17 @@ class LoopThread:
 
     def __init__(self) -> None:
         green = greenlets.threads_are_greenlets()
-        self._loop = loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
+        loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
+        self._loop = loop
         _ignore_frozen_time(loop)
         self._binding = LoopBinding(loop)
+
         self._tasks = Tasks("blocking client", loop)
         self._open: set[_Job[Any]] = set()
         self._successors: dict[int, LoopThread] = {}  # by process id
         self._first_close = threading.Lock()  # taken once, and never waited for
         self._closed = False
+
         # A daemon, so that a program that forgets to close can exit; its calls have all returned by then.
         self._thread = threading.Thread(target=_serve, args=(loop, green), name="kvstore-client", daemon=True)
         self._thread.start()
@@ -184,6 +187,7 @@ class LoopThread:
                 return
             except RuntimeError:
                 pass  # `close` has closed the loop meanwhile
+
         job.work.close()
         self.check()
         raise RuntimeError("the client is closed")
@@ -216,6 +220,7 @@ class LoopThread:
         if self.forked or self.closed or not self._first_close.acquire(blocking=False):
             last.close()
             return
+
         self._closed = True
         try:
             for job in self._open.copy():
@@ -257,7 +262,7 @@ def _stop(binding: LoopBinding) -> None:
 
 
 async def _next(items: AsyncIterator[T]) -> tuple[T] | None:
-    """None at the end: StopAsyncIteration does not pass through a future."""
+    """The next item in a tuple, or None at the end: StopAsyncIteration does not pass through a future."""
     async for item in items:
         return (item,)
     return None
@@ -310,11 +315,12 @@ def _bind(method: Callable[..., Any], wrapper: Wrapper[Any], args: tuple[Any, ..
 def _describe(call: Callable[..., object], method: Callable[..., object]) -> None:
     """Gives `call` the signature of `method` for `help` and editors, without `await` and `async for`."""
     signature = inspect.signature(method)
-    returned = signature.return_annotation
-    if get_origin(returned) is AsyncIterator:
-        returned = GenericAlias(Iterator, get_args(returned))
+    return_type = signature.return_annotation
+    if get_origin(return_type) is AsyncIterator:
+        return_type = GenericAlias(Iterator, get_args(return_type))
+
     functools.update_wrapper(call, method)
-    call.__annotations__ = {**method.__annotations__, "return": returned}
+    call.__annotations__ = {**method.__annotations__, "return": return_type}
     attributes = vars(call)
-    attributes["__signature__"] = signature.replace(return_annotation=returned)
+    attributes["__signature__"] = signature.replace(return_annotation=return_type)
     del attributes["__wrapped__"]  # inspect.unwrap would find a coroutine function

@@ -19,7 +19,9 @@ from kvstore.client.transport import Broken, Request, Stream
 from kvstore.errors import BadRequest
 from kvstore.model.results import ClusterView
 
-# Users, roles and tokens, as methods of AsyncClient. See docs/operations/security.md.
+_BEGIN_S_MIN: Final = 30.0  # how long a node may take to begin a backup
+_SILENCE_S_MAX: Final = 30.0  # during a backup, however long the timeout is
+_BACKUP_HEADERS: Final = {"Accept": "application/octet-stream"}
 
 
 class AuthCalls(Calls):
@@ -155,16 +157,14 @@ class AuthCalls(Calls):
 
 
 def _permission(verbs: Sequence[str], **keys: Data | None) -> dict[str, Any]:
-    given = {name: key for name, key in keys.items() if key is not None}
-    if set(given) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):
+    bounds = {name: key for name, key in keys.items() if key is not None}
+    if set(bounds) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):
         raise BadRequest("give a key, a prefix, or start and end")
+
     body: dict[str, Any] = {"verbs": [verbs] if isinstance(verbs, str) else list(verbs)}
-    for name, key in given.items():
+    for name, key in bounds.items():
         body |= text_json(name, key)
     return body
-
-
-# The cluster and its members, as methods of AsyncClient.
 
 
 class ClusterCalls(Calls):
@@ -251,13 +251,6 @@ class ClusterCalls(Calls):
         return decode_json((await self._send(request, timeout_s)).body, read=False)
 
 
-# Backups, as methods of AsyncClient.
-
-_BEGIN_S_MIN: Final = 30.0
-_SILENCE_S_MAX: Final = 30.0  # however long the timeout is
-_HEADERS: Final = {"Accept": "application/octet-stream"}
-
-
 class Target(Protocol):
     """The destination of a backup: a binary file that is open for writing."""
 
@@ -285,19 +278,21 @@ class SnapshotCalls(Calls):
         """
         if not hasattr(file, "write"):
             raise TypeError(f"'file' must be a binary file, not {type(file).__name__}. Pass open(path, \"wb\").")
+
         self._reopen_if_forked()
         begin_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
-        request = Request("GET", "/v1/snapshot", query([("level", level)]), _HEADERS, None, write=False)
+        request = Request("GET", "/v1/snapshot", query([("level", level)]), _BACKUP_HEADERS, None, write=False)
 
         async def download(attempt: Attempt) -> int:
-            index = 0
+            resume_index = 0
             while True:
-                resumed = request.with_headers({**_HEADERS, "KV-Resume-Index": str(index)})
+                resumed = request.with_headers({**_BACKUP_HEADERS, "KV-Resume-Index": str(resume_index)})
                 stream = await attempt.open(resumed, begin_s=begin_s, idle_s=_SILENCE_S_MAX, statuses=(200, 202))
                 with closing(stream):
                     if stream.status == 200:
                         return await _save(stream, file)
-                    index = _number(stream.headers, "KV-Applied-Index", "how to resume it")
+                    # 202: the node is still writing its snapshot.
+                    resume_index = _number_header(stream.headers, "KV-Applied-Index", "how to resume it")
 
         with span(request.method, request.path):
             call = StreamCall(download, timeout_per_endpoint=True, waits_s=math.inf)
@@ -306,9 +301,10 @@ class SnapshotCalls(Calls):
 
 
 async def _save(stream: Stream, file: Target) -> int:
-    length = _number(stream.headers, "Content-Length", "how long it is")
+    length = _number_header(stream.headers, "Content-Length", "how long it is")
     file.seek(0)
     file.truncate()
+
     size = 0
     while part := await stream.read():
         file.write(part)
@@ -318,7 +314,7 @@ async def _save(stream: Stream, file: Target) -> int:
     return size
 
 
-def _number(headers: Mapping[str, str], name: str, meaning: str) -> int:
+def _number_header(headers: Mapping[str, str], name: str, meaning: str) -> int:
     try:
         return int(headers[name])
     except (KeyError, ValueError):

@@ -96,22 +96,29 @@ class Calls:
         transport: Transport | None = None,
         pacing: Pacing | None = None,
     ) -> None:
-        by_default = False
+        uses_default = False
         if endpoints is None:
             sources = config.environment(read_profile=None)
-            setting, tls = config.lookup(sources, "endpoints"), tls or config.tls_of(sources)
-            endpoints, by_default = "" if setting is None else setting.text, setting is None
-            if token is user is password is None and getattr(tls, "cert", None) is None:
+            setting = config.lookup(sources, "endpoints")
+            tls = tls or config.tls_of(sources)
+            uses_default = setting is None
+            endpoints = "" if setting is None else setting.text
+            # An identity among the arguments wins over the environment's.
+            if token is None and user is None and password is None and getattr(tls, "cert", None) is None:
                 token, user, password = _credentials(sources)
+
         if (user is None) != (password is None):
             raise ValueError("'user' and 'password' must be given together")
         if tls is not None and not isinstance(tls, Tls):
             raise TypeError(f"'tls' must be a Tls, not {type(tls).__name__}. For example: Tls(cacert=\"ca.pem\")")
-        given = parse_endpoints(DEFAULT_ENDPOINT if by_default else endpoints, self._default_port)
-        self._pacing = pacing = pacing or Pacing()
+
+        parsed_endpoints = parse_endpoints(DEFAULT_ENDPOINT if uses_default else endpoints, self._default_port)
+        pacing = pacing or Pacing()
+        self._pacing = pacing
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._use_sessions = sessions
-        self._members = members = Members(given)
+        members = Members(parsed_endpoints)
+        self._members = members
         last_restore = LastRestore()  # outside the transport, which a fork replaces
 
         def new_login() -> Login | None:
@@ -119,7 +126,7 @@ class Calls:
 
         def new_transport(login: Login | None) -> Transport:
             carrier = _http_transport(tls, last_restore) if transport is None else transport
-            if by_default:
+            if uses_default:
                 carrier = _DefaultEndpointTransport(carrier)
             if discover and transport is None:
                 carrier = DiscoveringTransport(carrier, members, login, pacing.now)
@@ -127,7 +134,7 @@ class Calls:
 
         self._new_login = new_login
         self._new_transport = new_transport
-        self._new_choice: Callable[[], Choice] = lambda: Choice(given, balance, weights, address)
+        self._new_choice: Callable[[], Choice] = lambda: Choice(parsed_endpoints, balance, weights, address)
         self._open()
 
     def _open(self) -> None:
@@ -180,7 +187,8 @@ class Calls:
             request = request.with_name("Idempotency-Key", _checked(idempotency_key))
         level = level_name(level)
         naming = automatic_naming(level, sessions=self._use_sessions)
-        return await self._failover.send(request, self._timeout(timeout_s), naming, key if level == "one" else b"")
+        hinted_key = key if level == "one" else b""
+        return await self._failover.send(request, self._timeout(timeout_s), naming, hinted_key)
 
     async def _administer(self, request: Request, timeout_s: Duration | None) -> Reply:
         """Like `_write`, for a route whose names older clusters ignore (rule 10 of the retry loop)."""
@@ -205,10 +213,11 @@ def _http_transport(tls: Tls | None, last_restore: LastRestore) -> Transport:
 def _credentials(sources: list[config.Source]) -> tuple[str | None, str | None, str | None]:
     """Token, user and password. Incomplete ones are ignored: they are meant for `kv`, which can prompt."""
     try:
-        found = config.credentials_of(sources)
+        credentials = config.credentials_of(sources)
     except config.InvalidConfig:
-        found = {}
-    return found.get("token"), found.get("user") if "password" in found else None, found.get("password")
+        credentials = {}
+    user = credentials.get("user") if "password" in credentials else None
+    return credentials.get("token"), user, credentials.get("password")
 
 
 class _DefaultEndpointTransport:

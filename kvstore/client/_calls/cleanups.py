@@ -27,6 +27,6 @@ class Cleanups:
     async def wait(self, timeout_s: float) -> None:
         """Waits until this event loop has no cleanup in progress, for at most `timeout_s`."""
         loop = asyncio.get_running_loop()
-        ends = loop.time() + timeout_s
-        while loop.time() < ends and (tasks := [task for task in self._tasks if task.get_loop() is loop]):
-            await asyncio.wait(tasks, timeout=ends - loop.time())
+        deadline = loop.time() + timeout_s
+        while loop.time() < deadline and (tasks := [task for task in self._tasks if task.get_loop() is loop]):
+            await asyncio.wait(tasks, timeout=deadline - loop.time())

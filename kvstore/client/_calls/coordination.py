@@ -63,8 +63,12 @@ class TransactionCalls(Calls):
 
         Raises LeaseNotFound for a put with an expired lease, TooLarge if the transaction changes too much.
         """
-        then, otherwise = (list(steps) if isinstance(steps, Iterator) else steps for steps in (then, otherwise))
-        body = txn.body(list(compare) if isinstance(compare, Iterator) else compare, then, otherwise)
+        # An iterator can be read only once, and the steps are needed again to parse the response.
+        then = list(then) if isinstance(then, Iterator) else then
+        otherwise = list(otherwise) if isinstance(otherwise, Iterator) else otherwise
+        compare = list(compare) if isinstance(compare, Iterator) else compare
+
+        body = txn.body(compare, then, otherwise)
         request = Request("POST", "/v1/txn", query([("level", level)]), JSON_BODY, body, write=True)
         reply = await self._write(request, level, idempotency_key, timeout_s)
         return txn.parse(decode_json(reply.body, read=False), then, otherwise)
@@ -83,10 +87,11 @@ class TransactionCalls(Calls):
         """Deletes the keys with `prefix`, or those from `start` up to but excluding `end`, at one revision. `dry_run`
         only counts them. Raises TooLarge if they are too many for one revision.
         """
-        limited = bounds(prefix, start, end, read=False)
-        if all(bound is None for _, bound in limited):
+        range_bounds = bounds(prefix, start, end, read=False)
+        if all(bound is None for _, bound in range_bounds):
             raise InvalidArgument("give 'prefix', or 'start' and 'end'; an empty prefix deletes all keys")
-        parameters = query([*limited, ("dry_run", "true" if dry_run else None), ("level", level)])
+
+        parameters = query([*range_bounds, ("dry_run", "true" if dry_run else None), ("level", level)])
         request = Request("DELETE", "/v1/kv", parameters, JSON, None, write=not dry_run)
         if dry_run:
             return parse_range_deleted((await self._send(request, timeout_s)).body, read=True)
@@ -130,13 +135,15 @@ class TransactionCalls(Calls):
         """
         if (key is None) == (prefix is None):
             raise InvalidArgument("give either 'key' or 'prefix' to watch", read=True)
-        key, prefix = maybe_bytes("key", key), maybe_bytes("prefix", prefix)
+        key = maybe_bytes("key", key)
+        prefix = maybe_bytes("prefix", prefix)
         if key == b"":
             raise InvalidArgument("the key is empty; an empty prefix watches all keys", read=True)
         start = revision_number("start", start)
         if start is not None and not 0 < start <= limits.REVISION_MAX:
             raise InvalidArgument(f"'start' must be a revision above 0, not {start}", read=True)
-        reconnect = patience_s if reconnect_timeout_s is None else reconnect_timeout_s
+
+        reconnect_s = patience_s if reconnect_timeout_s is None else reconnect_timeout_s
         self._reopen_if_forked()
         watch = AsyncWatch(
             self._failover,
@@ -147,7 +154,7 @@ class TransactionCalls(Calls):
             start=start,
             previous=previous,
             timeout_s=self._timeout(timeout_s),
-            patience_s=optional_seconds("reconnect_timeout_s", reconnect),
+            patience_s=optional_seconds("reconnect_timeout_s", reconnect_s),
         )
         self._watches.add(watch)
         return watch
@@ -181,7 +188,9 @@ class LeaseCalls(Calls):
 
     async def keep_alive(self, lease_ids: int | Sequence[int], *, timeout_s: Duration | None = None) -> KeptAlive:
         """Renews one lease or several. The result says which were renewed, and which no longer exist."""
-        ids = [lease_number("lease_ids", each) for each in ([lease_ids] if isinstance(lease_ids, int) else lease_ids)]
+        if isinstance(lease_ids, int):
+            lease_ids = [lease_ids]
+        ids = [lease_number("lease_ids", lease_id) for lease_id in lease_ids]
         body = json.dumps({"ids": ids}).encode()
         # Like a read it can be repeated safely.
         request = Request("POST", "/v1/leases/keepalive", "", JSON_BODY, body, write=False, urgent=True)

@@ -58,6 +58,7 @@ class Counters:
             self._queues[key] = []
             self._tasks.start(self._drain(key, self._queues[key]))
         self._queues[key].append(call)
+
         try:
             async with asyncio.timeout(timeout_s + _GRACE_S):
                 return await call.result
@@ -67,7 +68,8 @@ class Counters:
 
     async def close(self) -> None:
         """Fails the calls in progress with ConnectionLost."""
-        queues, self._queues = self._queues, {}
+        queues = self._queues
+        self._queues = {}
         for queue in queues.values():
             _fail(queue, ConnectionLost("the client was closed before the response arrived"))
         await self._tasks.stop()
@@ -87,22 +89,26 @@ class Counters:
         conflicts = 0
         while values := _values(key, record, _pending(queue)):
             calls = [call for call, _ in values]
+            _, final_value = values[-1]
             started = self._pacing.now()
-            swapped, record = await self._swap(key, record, values[-1][1], calls)
+            swapped, record = await self._swap(key, record, final_value, calls)
             round_trip_s = self._pacing.now() - started
             if swapped:
                 for call, value in values:
                     if not call.result.done():
                         call.result.set_result(value)
                 return
+
             conflicts += 1
             # An attempt without enough time would turn "not applied" into "unknown".
             spare_s = min(call.deadline for call in calls) - self._pacing.now()
-            too_late = self._pacing.now() + max(limits.RETRY_REMAINING_S_MIN, 2 * round_trip_s)
-            late = [call for call in calls if call.deadline < too_late]
-            _fail(late, Overloaded(f"'{printable(key)}' was changed by other clients until the deadline"))
+            next_attempt_ends = self._pacing.now() + max(limits.RETRY_REMAINING_S_MIN, 2 * round_trip_s)
+            late_calls = [call for call in calls if call.deadline < next_attempt_ends]
+            _fail(late_calls, Overloaded(f"'{printable(key)}' was changed by other clients until the deadline"))
+
+            # Rule 4.
             backoff_s = limits.CLIENT_COUNTER_BACKOFF_ROUNDS_MAX * round_trip_s
-            if conflicts <= limits.CLIENT_COUNTER_BACKOFFS_MAX and spare_s > 4 * backoff_s and not late:
+            if conflicts <= limits.CLIENT_COUNTER_BACKOFFS_MAX and spare_s > 4 * backoff_s and not late_calls:
                 await self._pacing.sleep(self._pacing.uniform(0.0, backoff_s))
                 record = await self._read(key, calls)
 
@@ -120,12 +126,14 @@ class Counters:
             except PreconditionFailed:
                 _mark(calls, in_flight=False)
                 return False, await self._read(key, calls)
+
         result = await self._client.txn(
             txn.mod_revision(key) == (0 if record is None else record.mod_revision),
             txn.Put(key, b"%d" % value, keep_lease=record is not None),
             txn.Get(key),
             timeout_s=timeout_s,
         )
+        # After a success, the calls stay in flight until they have their results.
         _mark(calls, in_flight=result.succeeded)
         (step,) = result.results
         return result.succeeded, step.record if isinstance(step, txn.GetDone) else None
@@ -151,6 +159,7 @@ def _values(key: bytes, record: Record | None, calls: list[_Increment]) -> list[
     """The value of the counter after each call. A call that would overflow it fails, and is left out."""
     if record is not None and not _INTEGER.fullmatch(record.value):
         raise ValueError(f"The value of '{printable(key)}' is not an integer. Nothing was changed.")
+
     total = 0 if record is None else int(record.value)
     values = []
     for call in calls:

@@ -74,7 +74,7 @@ async def contenders(client: Reader, name: bytes, timeout_s: float) -> tuple[int
     cursor: str | None = None
     while True:
         page = await client.range(prefix=name + b"/", cursor=cursor, timeout_s=timeout_s)
-        queue += [item for item in page.records if is_contender(name, item[0])]
+        queue += [(key, record) for key, record in page.records if is_contender(name, key)]
         cursor = page.cursor
         if cursor is None:
             return page.revision, queue
@@ -119,7 +119,8 @@ class LocalContenders:
     @contextmanager
     def waiting(self, key: bytes) -> Iterator[None]:
         """The contender with `key` does not hold its lock before the end of the block."""
-        done = self._waiting[key] = asyncio.Event()
+        done = asyncio.Event()
+        self._waiting[key] = done
         try:
             yield
         finally:
@@ -140,7 +141,7 @@ class Place:
         self._key = key
         self._revision = revision
         self._timeout_s = timeout_s
-        self._end = name + b"/g"  # every older contender is below this key
+        self._end = name + b"/g"  # every older contender is below this key: "g" follows the hexadecimal digits
         self._ahead: tuple[bytes, int] | None = None  # an older contender, and the revision at which it was seen
 
     async def locate(self) -> None:
@@ -174,26 +175,34 @@ class Place:
 
     async def _read(self, revision: int | None) -> None:
         """Finds an older contender. Pages may be of different revisions, because older contenders only disappear."""
-        end, size, present = self._end, _FIRST_PAGE_KEYS, False
+        end = self._end
+        page_size = _FIRST_PAGE_KEYS
+        saw_own_key = False
         while True:
             page = await self._client.range(
                 start=self._name + b"/0",
                 end=end,
-                limit=size,
+                limit=page_size,
                 reverse=True,
                 revision=revision,
                 timeout_s=self._timeout_s,
             )
             if end == self._end and page.records:
-                self._end = page.records[0][0] + b"\0"
+                highest_key, _ = page.records[0]
+                self._end = highest_key + b"\0"  # later reads skip whatever arrives above it
+
             queue = [(record.create_revision, key) for key, record in page.records if is_contender(self._name, key)]
-            present = present or (self._revision, self._key) in queue
-            if older := [contender for contender in queue if contender[0] < self._revision]:
-                self._ahead = max(older)[1], page.revision
+            saw_own_key = saw_own_key or (self._revision, self._key) in queue
+            if older := [(created, key) for created, key in queue if created < self._revision]:
+                _, nearest_key = max(older)
+                self._ahead = nearest_key, page.revision
                 return
             if page.cursor is None:
                 break
-            end, size = page.records[-1][0], min(4 * size, limits.RANGE_LIMIT_DEFAULT)
-        if not present:
+
+            end, _ = page.records[-1]
+            page_size = min(4 * page_size, limits.RANGE_LIMIT_DEFAULT)
+
+        if not saw_own_key:
             raise LeaseLost(f"'{printable(self._key)}' was deleted while it waited for the lock")
         self._ahead = None

@@ -22,11 +22,12 @@ def flattened(pages: Callable[P, AsyncIterator[Sequence[T]]]) -> Callable[P, Asy
             for item in page:
                 yield item
 
+    # `help` and editors are to show an iterator of items, not of pages.
     signature = inspect.signature(pages)
     (page_type,) = get_args(signature.return_annotation)
-    returned = GenericAlias(AsyncIterator, get_args(page_type))
-    items.__annotations__ = {**pages.__annotations__, "return": returned}
-    vars(items).update(__signature__=signature.replace(return_annotation=returned), _pages=pages)
+    return_type = GenericAlias(AsyncIterator, get_args(page_type))
+    items.__annotations__ = {**pages.__annotations__, "return": return_type}
+    vars(items).update(__signature__=signature.replace(return_annotation=return_type), _pages=pages)
     return items
 
 

@@ -77,7 +77,7 @@ class _Headers(Mapping[str, str]):
 
 
 class Connection(asyncio.Protocol):
-    """One connection, with at most one request in progress. `_parts` holds the body received so far."""
+    """One connection, with at most one request in progress."""
 
     def __init__(
         self,
@@ -93,28 +93,37 @@ class Connection(asyncio.Protocol):
         self.contact = Contact()
         self.address = ""  # the one of its host's addresses that accepted it
         self.has_expired_address = False  # when it was dialed
-        self.idle_since = -math.inf
-        self.hedge: Hedge | None = None  # of the request that waits for its response
         self.began_ms = 0  # of the cluster at the other end, once that has been checked
-        self.status = 0
-        self.headers = _Headers()
+        self.idle_since = -math.inf
         self._authority = authority
         self._buffer = buffer
         self._transport: asyncio.Transport | None = None
         self._parser = httptools.HttpResponseParser(self)
-        self._parts: deque[bytes] = deque()
-        self._size = 0
-        self._whole = True
-        self._head_received = False  # the head of the response has been received
+        self._failure: AttemptFailed | None = None  # why the connection has ended
+
+        # The request that waits for its response.
+        self.hedge: Hedge | None = None
+        self.movable = False
+        self._on_silence: Callable[[Connection], None] | None = None
+
+        # The latest response.
+        self.status = 0
+        self.headers = _Headers()
+        self._parts: deque[bytes] = deque()  # the body received so far, and not read yet
+        self._size = 0  # of `_parts`, in bytes
+        self._whole = True  # False for a stream
+        self._head_received = False
         self._done = True
         self._keep_alive = True
-        self._failure: AttemptFailed | None = None
+
+        # The wait for it.
         self._waiter: asyncio.Future[None] | None = None
+        self._ends = 0.0
+        self._idle_s = 0.0
+        self.silent_since = 0.0
+        self._check_at = math.inf  # when a timeout, a probe or a copy may be due
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = self._check_at = math.inf
-        self._on_silence: Callable[[Connection], None] | None = None
-        self.movable = False
-        self._ends = self._idle_s = self.silent_since = 0.0
+        self._timer_at = math.inf
 
     @property
     def reusable(self) -> bool:
@@ -165,14 +174,19 @@ class Connection(asyncio.Protocol):
         request waits.
         """
         head = _head(request, self._authority)
+
         self._parts = deque()
         self._size = 0
         self._whole = whole
-        self.movable, self.hedge = request.movable, request.hedge
+        self._head_received = False
+        self._done = False
+
+        self.movable = request.movable
+        self.hedge = request.hedge
         self._on_silence = on_silence if request.movable or request.hedge else None
         if request.hedge:
-            idle_s = math.inf
-        self._head_received = self._done = False
+            idle_s = math.inf  # it gets copies instead of timing out
+
         assert self._transport is not None
         if request.body is None or len(request.body) > limits.CLIENT_JOINED_BYTES_MAX:
             self._transport.write(head)
@@ -180,16 +194,19 @@ class Connection(asyncio.Protocol):
                 self._transport.write(request.body)
         else:
             self._transport.write(head + request.body)
+
         try:
             await self._wait(ends, idle_s)
         finally:
-            self._on_silence = self.hedge = None
+            self._on_silence = None
+            self.hedge = None
             self.movable = False
 
     async def read(self, idle_s: float) -> bytes:
         """The body received since the last call, b"" at its end. Raises AttemptFailed."""
         if not self._parts and not self._done:
             await self._wait(float("inf"), idle_s)
+
         data = b"".join(self._parts)
         self._parts.clear()
         if self._size >= limits.CLIENT_STREAM_BYTES_MAX and self._transport is not None:
@@ -212,14 +229,17 @@ class Connection(asyncio.Protocol):
             self.hedge.send_copy(self._waiter)
 
     def give_up_if_movable(self) -> None:
-        """The node is frozen."""
+        """Fails the waiting request because its node is frozen, if it can be repeated at another endpoint."""
         if self.movable:
             self._wake(Frozen("no response, not even to a probe"))
 
     async def _wait(self, ends: float, idle_s: float) -> None:
         if self._failure is not None:
             raise self._failure
-        self._ends, self._idle_s, self.silent_since = ends, idle_s, self.loop.time()
+
+        self._ends = ends
+        self._idle_s = idle_s
+        self.silent_since = self.loop.time()
         self._waiter = self.loop.create_future()
         self._schedule_check(self.silent_since)
         try:
@@ -237,6 +257,7 @@ class Connection(asyncio.Protocol):
         elif self.hedge is not None and not self.hedge.may_copy():
             check_at = now + limits.CLIENT_PROBE_S_MIN  # the budget may allow a copy long before the next probe
         self._check_at = min(self._ends, check_at, probe_at)
+
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
         if self._check_at < self._timer_at:
             self._start_timer()
@@ -249,13 +270,16 @@ class Connection(asyncio.Protocol):
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
 
     def _on_timer(self) -> None:
         of_earlier_request = self._timer_at < self._check_at
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         if self._waiter is None:
             return
+
         now = self.loop.time()
         if of_earlier_request:
             self._start_timer()
@@ -285,7 +309,8 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # that of uvloop is no instance of it
 
     def data_received(self, data: bytes | memoryview) -> None:
-        self.silent_since = self.contact.received_at = self.loop.time()
+        self.silent_since = self.loop.time()
+        self.contact.received_at = self.silent_since
         if self._done:
             self.abort("the server sent an unsolicited response")
             return
@@ -297,6 +322,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if self._head_received and not self._done and error is None and self._until_end():
             self._done = True
+
         if isinstance(error, ssl.SSLError) and is_rejection(error):
             # In TLS 1.3 the server checks the certificate after the client's handshake, and before it reads a request.
             self._end(NotSent(tls_reason(error)))
@@ -322,7 +348,8 @@ class Connection(asyncio.Protocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         if self._done:
             return
-        raw, name = self.headers.raw, name.lower()
+        raw = self.headers.raw
+        name = name.lower()
         raw[name] = raw[name] + b", " + value if name in raw else value
 
     def on_headers_complete(self) -> None:
@@ -384,6 +411,7 @@ def _head(request: Request, authority: str) -> bytes:
         lines.append(f"Content-Length: {len(request.body)}")
     elif request.method in ("POST", "PUT"):
         lines.append("Content-Length: 0")
+
     text = "\r\n".join(lines) + "\r\n\r\n"
     if text.count("\r") != len(lines) + 1 or text.count("\n") != len(lines) + 1 or "\0" in text:
         raise NotSent("a header holds a line end")

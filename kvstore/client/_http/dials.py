@@ -37,6 +37,7 @@ class DialQueue(Generic[C]):
         if self._dials < CLIENT_DIALS_MAX:
             self._dials += 1
             return None
+
         waiters = self._lasting if lasting else self._short
         waiter: asyncio.Future[C | None] = asyncio.get_running_loop().create_future()
         waiters[waiter] = None
@@ -45,6 +46,7 @@ class DialQueue(Generic[C]):
                 return await waiter
         except (TimeoutError, asyncio.CancelledError) as error:
             waiters.pop(waiter, None)
+            # A turn or a connection may have arrived in the same moment, and must be passed on.
             if not waiter.cancelled() and waiter.exception() is None:
                 if (connection := waiter.result()) is None:
                     self.end_turn()

@@ -101,20 +101,21 @@ class HttpTransport:
         now = loop.time()
         self._keep_addresses_fresh(now)
 
-        ends = now + total_s
+        deadline = now + total_s
         slots = self._free_urgent if request.urgent else self._free
         if request.waits_s or request.is_copy:  # overdue requests may hold all slots of their own kind
             slots = self._free_streams
         if request.fresh and (idle := self._idle.get(endpoint)):
             self.leave_node(idle[-1])
+
         await (_acquire(slots, total_s) if slots.locked() else slots.acquire())
         try:
-            connection = await self._connection(endpoint, request, ends, idle_s)
+            connection = await self._connection(endpoint, request, deadline, idle_s)
             if self._needs_check(connection, request):
-                connection = await self._check_before_use(connection, request, ends, idle_s)
+                connection = await self._check_before_use(connection, request, deadline, idle_s)
             try:
                 started = loop.time()
-                await connection.exchange(request, ends, idle_s, whole=True, on_silence=self._on_silence)
+                await connection.exchange(request, deadline, idle_s, whole=True, on_silence=self._on_silence)
                 if not request.waits_s:
                     connection.contact.response_s = loop.time() - started
                 self._check_response(connection)
@@ -133,16 +134,17 @@ class HttpTransport:
         now = binding.loop.time()
         self._keep_addresses_fresh(now)
 
-        ends = now + begin_s
+        deadline = now + begin_s
         if request.fresh and (contact := self._contacts.get(endpoint)) and contact.last_stream:
             self.leave_node(contact.last_stream)
+
         await _acquire(self._free_streams, begin_s)
         try:
-            connection = await self._connection(endpoint, request, ends, begin_s, stream=True)
+            connection = await self._connection(endpoint, request, deadline, begin_s, stream=True)
             if self._needs_check(connection, request):
-                connection = await self._check_before_use(connection, request, ends, idle_s)
+                connection = await self._check_before_use(connection, request, deadline, idle_s)
             try:
-                await connection.exchange(request, ends, idle_s, whole=False, on_silence=self._on_silence)
+                await connection.exchange(request, deadline, idle_s, whole=False, on_silence=self._on_silence)
                 self._check_response(connection)
             except BaseException:
                 self._abandon(connection)
@@ -156,17 +158,22 @@ class HttpTransport:
         """Closes every connection; those of a closed loop are gone already. Raises WrongLoop."""
         if self._binding is None or self._finalizer is None:
             return
-        dead = self._binding.forked or self._binding.loop.is_closed()
-        if not dead:
+        loop_is_gone = self._binding.forked or self._binding.loop.is_closed()
+        if not loop_is_gone:
             self._binding.check()
+
         self._finalizer.detach()
         self._binding = None
-        connections, self._open = self._open, {}
+        connections = self._open
+        self._open = {}
         self._idle.clear()
-        probes, self._probes = self._probes, Tasks("client probes")
+        probes = self._probes
+        self._probes = Tasks("client probes")
         self._contacts.clear()
-        queues, self._dial_queues = self._dial_queues, defaultdict(DialQueue)
-        if dead:
+        queues = self._dial_queues
+        self._dial_queues = defaultdict(DialQueue)
+
+        if loop_is_gone:
             self._dialers.clear()  # their lookups belong to that loop
         else:
             for queue in queues.values():
@@ -204,15 +211,16 @@ class HttpTransport:
         return connection.began_ms < self._last_restore.ms
 
     async def _check_before_use(
-        self, connection: Connection, request: Request, ends: float, idle_s: float
+        self, connection: Connection, request: Request, deadline: float, idle_s: float
     ) -> Connection:
         """Rules 6 and 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
         if request.only_endpoint and request.probe_s:
-            connection = await self._responsive(connection, request, ends, idle_s)
+            connection = await self._responsive(connection, request, deadline, idle_s)
             request = request._replace(probe_s=0.0)
             if not self._needs_check(connection, request):
                 return connection
-        await self._probe_on(connection, ends, request.probe_s or idle_s, movable=request.movable)
+
+        await self._probe_on(connection, deadline, request.probe_s or idle_s, movable=request.movable)
         self._check_not_avoided(connection, request)
         # A proxy may not serve /livez. Then only the responses are checked.
         began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
@@ -220,22 +228,23 @@ class HttpTransport:
             self.leave_node(connection)
             self._discard(connection)
             raise NotSent(PREDECESSOR)
+
         if not connection.reusable:  # a proxy may allow only one request per connection
             self._discard(connection)
-            connection = await self._connection(connection.endpoint, request, ends, idle_s)
+            connection = await self._connection(connection.endpoint, request, deadline, idle_s)
         connection.began_ms = began_ms
         return connection
 
-    async def _responsive(self, connection: Connection, request: Request, ends: float, idle_s: float) -> Connection:
+    async def _responsive(self, connection: Connection, request: Request, deadline: float, idle_s: float) -> Connection:
         """Rule 6 for an only endpoint: tries connections until one responds to a probe. The endpoint may just be slow,
         so after half of the time any connection will do, unless the request avoids a node. Raises NotSent.
         """
         now = connection.loop.time
-        until = (now() + ends - request.waits_s) / 2
+        probe_deadline = (now() + deadline - request.waits_s) / 2
         responded = False
-        while not responded and now() < until:
+        while not responded and now() < probe_deadline:
             try:
-                await self._probe_on(connection, until, connection.contact.patience_s)
+                await self._probe_on(connection, probe_deadline, connection.contact.patience_s)
                 self._check_not_avoided(connection, request)
                 responded = True
             except NotSent as error:
@@ -243,7 +252,8 @@ class HttpTransport:
                     raise
             if not connection.reusable:
                 self._discard(connection)
-                connection = await self._connection(connection.endpoint, request, ends, idle_s)
+                connection = await self._connection(connection.endpoint, request, deadline, idle_s)
+
         if request.avoid and not responded:
             self._discard(connection)
             raise NotSent("no response to a probe")
@@ -255,11 +265,11 @@ class HttpTransport:
             self._discard(probed)
             raise NotSent(f"{name} was reported unreachable")
 
-    async def _probe_on(self, connection: Connection, ends: float, idle_s: float, *, movable: bool = False) -> None:
+    async def _probe_on(self, connection: Connection, deadline: float, idle_s: float, *, movable: bool = False) -> None:
         """Without a response, it closes `connection` and raises NotSent."""
         probe = _PROBE._replace(movable=movable)
         try:
-            await connection.exchange(probe, ends, idle_s, whole=True, on_silence=self._on_silence)
+            await connection.exchange(probe, deadline, idle_s, whole=True, on_silence=self._on_silence)
         except BaseException as error:
             self._abandon(connection)
             if isinstance(error, AttemptFailed):
@@ -270,6 +280,7 @@ class HttpTransport:
         """Rules 7 and 9, after the head of a response. Raises Broken."""
         if connection.status in CANNOT_SERVE:
             self.leave_node(connection)
+
         last = self._last_restore
         if not last.ms and b"kv-restored" not in connection.headers.raw:
             return  # most clusters were never restored
@@ -286,7 +297,8 @@ class HttpTransport:
 
     def _on_silence(self, connection: Connection) -> None:
         """Rules 6 and 10."""
-        contact, now = connection.contact, connection.loop.time()
+        contact = connection.contact
+        now = connection.loop.time()
         if connection.movable:
             if not contact.probing and now - contact.received_at >= contact.patience_s / 2:
                 contact.probing = True
@@ -304,13 +316,15 @@ class HttpTransport:
 
     async def _search(self, overdue: Connection) -> None:
         """Rule 10, with one new connection."""
-        contact, dialer = overdue.contact, self._dialers[overdue.endpoint]
+        contact = overdue.contact
+        dialer = self._dialers[overdue.endpoint]
         within_s = limits.CONNECT_S_MAX + contact.patience_s
         dialer.dial_last(overdue.address)
         try:
             probed = await self._dial(overdue.endpoint, within_s, urgent=True)
         except NotSent:
             return
+
         contact.searches.append(probed)
         with suppress(AttemptFailed):
             started = probed.loop.time()
@@ -319,6 +333,7 @@ class HttpTransport:
             if contact.searches[0] is not probed:
                 contact.nodes.add("")  # an earlier probe is still unanswered, so it has reached another node
         contact.searches.remove(probed)
+
         if probed.node and self._send_copies(probed):
             self._release(probed)  # the first copy takes it
         else:
@@ -339,9 +354,10 @@ class HttpTransport:
         nodes.add(probed.node)
         if len(nodes) == 1:
             return False  # a new connection has not shown its node yet, which may be this only one
+
         sent = False
         for connections in by_request.values():
-            if all(each.is_overdue for each in connections) and not _has_request(probed.node, connections):
+            if all(connection.is_overdue for connection in connections) and not _has_request(probed.node, connections):
                 self.leave_node(connections[0])
                 connections[0].send_copy_if_overdue()
                 sent = True
@@ -349,12 +365,12 @@ class HttpTransport:
 
     async def _probe(self, endpoint: str, contact: Contact) -> None:
         received_at = contact.received_at
-        ends = asyncio.get_running_loop().time() + contact.patience_s
+        deadline = asyncio.get_running_loop().time() + contact.patience_s
         try:
             await self.send(endpoint, _PROBE, total_s=contact.patience_s, idle_s=contact.patience_s)
         except AttemptFailed:
             # A node that refuses the connection is stopping, and still answers the requests that it has.
-            if contact.received_at == received_at and asyncio.get_running_loop().time() >= ends - _TIMER_SLACK_S:
+            if contact.received_at == received_at and asyncio.get_running_loop().time() >= deadline - _TIMER_SLACK_S:
                 for connection in self._open:
                     if connection.endpoint == endpoint:
                         connection.give_up_if_movable()
@@ -370,10 +386,11 @@ class HttpTransport:
     def leave_node(self, failed: Connection) -> None:
         """Rule 9. Connections stay if they lead to another node, or got a response while `failed` was waiting."""
         self._dialers[failed.endpoint].dial_last(failed.address)
-        node, idle = failed.node, self._idle.get(failed.endpoint, [])
+        node = failed.node
+        idle = self._idle.get(failed.endpoint, [])
         for connection in idle:
-            elsewhere = node and connection.node not in ("", node)
-            if not elsewhere and connection.silent_since <= failed.silent_since:
+            leads_elsewhere = node and connection.node not in ("", node)
+            if not leads_elsewhere and connection.silent_since <= failed.silent_since:
                 self._discard(connection)
         idle[:] = [connection for connection in idle if connection.reusable]
 
@@ -384,9 +401,9 @@ class HttpTransport:
         self._discard(connection)
 
     def _release(self, connection: Connection) -> None:
-        current = connection.context is None or connection.context is self._context
+        has_current_tls = connection.context is None or connection.context is self._context
         can_serve = connection.status not in CANNOT_SERVE and not connection.has_expired_address
-        if current and can_serve and connection.reusable and connection in self._open:
+        if has_current_tls and can_serve and connection.reusable and connection in self._open:
             connection.idle_since = connection.silent_since
             if not self._dial_queues[connection.endpoint].offer(connection):
                 self._idle.setdefault(connection.endpoint, []).append(connection)
@@ -398,20 +415,23 @@ class HttpTransport:
         connection.abort()
 
     async def _connection(
-        self, endpoint: str, request: Request, ends: float, dial_s: float, *, stream: bool = False
+        self, endpoint: str, request: Request, deadline: float, dial_s: float, *, stream: bool = False
     ) -> Connection:
         """A pooled connection that is still open, or a new one, whose dial may take `dial_s`. Raises NotSent."""
         if (connection := self._idle_connection(endpoint)) is not None:
             return connection
         now = asyncio.get_running_loop().time
         if request.urgent:
-            return await self._dial(endpoint, min(dial_s, ends - now()), urgent=True)
-        queue, lasting = self._dial_queues[endpoint], stream or request.waits_s > 0
-        while (connection := await queue.wait(ends, self._release, lasting=lasting)) is not None:
+            return await self._dial(endpoint, min(dial_s, deadline - now()), urgent=True)
+
+        queue = self._dial_queues[endpoint]
+        lasting = stream or request.waits_s > 0
+        while (connection := await queue.wait(deadline, self._release, lasting=lasting)) is not None:
             if connection.reusable:
                 return connection
             self._discard(connection)
-        within_s = min(dial_s, ends - now())
+
+        within_s = min(dial_s, deadline - now())
         try:
             return await self._dial(endpoint, within_s)
         except NotSent as error:
@@ -427,6 +447,7 @@ class HttpTransport:
             self._dialers[endpoint] = Dialer(endpoint)
         if self._dialers[endpoint].tls:
             self._refresh_context()
+
         idle = self._idle.get(endpoint)
         while idle:
             connection = idle.pop()
@@ -436,7 +457,8 @@ class HttpTransport:
         return None
 
     async def _dial(self, endpoint: str, within_s: float, *, urgent: bool = False) -> Connection:
-        dialer, started = self._dialers[endpoint], asyncio.get_running_loop().time()
+        dialer = self._dialers[endpoint]
+        started = asyncio.get_running_loop().time()
         connection = await dialer.dial(self._context if dialer.tls else None, self._buffer, within_s, urgent=urgent)
         connection.contact.response_s = connection.loop.time() - started
         connection.contact = self._contacts.setdefault(endpoint, connection.contact)
@@ -507,7 +529,7 @@ def _has_request(node: str, connections: list[Connection]) -> bool:
     """Whether `node` is likely to have the request that waits, with its copies, on `connections`."""
     if len(connections) == 1 and connections[0].silent_s > _SAME_NODE_S_MAX:
         return False  # an HTTP load balancer may choose another node for each request of a connection
-    return any(each.node == node for each in connections)
+    return any(connection.node == node for connection in connections)
 
 
 async def _acquire(slots: asyncio.Semaphore, within_s: float) -> None:

@@ -53,12 +53,12 @@ class Attempt:
     """A call's turn at `endpoint`. `deadline` is that of the call, on the clock `now`. `rounds`: how often all
     endpoints have failed so far. `endpoints`: all of the client's, if the attempt may be followed by another. Without
     a `budget` nothing is hedged.
-
-    `overtaken`: whether a copy of a request has won. `in_doubt`: whether a write may take effect whatever its response
-    says, because it was sent twice.
     """
 
-    overtaken = in_doubt = False
+    overtaken = False
+    """Whether a copy of a request has won."""
+    in_doubt = False
+    """Whether a write may take effect whatever its response says, because it was sent twice."""
     last_reply: Reply | None = None
     avoid: frozenset[str] | None = None
     """Unless None, only a node that responds to a probe gets a request, and none with one of these names."""
@@ -94,6 +94,7 @@ class Attempt:
         token = None if self._credentials is None else await self._credentials.token(self, request)
         if token is not None:
             request = request.with_headers(_with_token(request.headers, token))
+
         hedge = self._hedge(request)
         try:
             try:
@@ -102,7 +103,9 @@ class Attempt:
                 if hedge is None or not hedge.copies:
                     raise
                 return await self._best(hedge, failure)
-            return reply if hedge is None or not hedge.copies else await self._best(hedge, reply)
+            if hedge is not None and hedge.copies:
+                return await self._best(hedge, reply)
+            return reply
         except Unauthenticated as error:
             raise self._rejection(request, error, token) from None
         finally:
@@ -110,6 +113,7 @@ class Attempt:
                 hedge.close()
 
     async def _best(self, hedge: HedgedRequest, original: Reply | Exception) -> Reply:
+        """Returns or raises the best result of a request and its copies."""
         best = await hedge.best(original)
         self.overtaken |= best is not original
         if hedge.request.write and hedge.request.path not in (LOGIN_PATH, SESSIONS_PATH):  # these only precede a write
@@ -130,12 +134,17 @@ class Attempt:
         return None
 
     def _copy(self, hedge: HedgedRequest) -> Coroutine[Any, Any, Reply] | None:
-        """With several endpoints, copies visit them one at a time, as retries do."""
+        """The coroutine that sends the next copy, or None if none is to be sent now.
+
+        With several endpoints, copies visit them one at a time, as retries do.
+        """
         if self.remaining_s < limits.RETRY_REMAINING_S_MIN or (self._can_move and hedge.running):
             return None
-        request, endpoints = hedge.request._replace(is_copy=True), self._endpoints
+        request = hedge.request._replace(is_copy=True)
+        endpoints = self._endpoints
         if not self._can_move:
             return self._exchange_copy(request, hedge)
+
         rounds, offset = divmod(hedge.copies + 1, len(endpoints))
         endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
         retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
@@ -153,10 +162,16 @@ class Attempt:
             raise
 
     async def _exchange(self, request: Request, hedge: Hedge | None) -> Reply:
+        """Sends `request` once, with the timeouts and probes that suit its kind."""
         total_s = self.remaining_s
-        node_s = response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
-        movable, probe_s = False, 0.0
+        # How long the client waits in silence, and the timeout that the node gets. Neither counts a long poll's wait.
+        response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)
+        node_s = response_s
+        movable = False
+        probe_s = 0.0
+
         if hedge is None and request.write and not request.repeatable:
+            # It is never retried, so it must not go to a frozen node (rule 3).
             probe_s = self._probe_s() if self._can_move else 0.0
         elif request.waits_s:
             probe_s = self._probe_s()
@@ -168,14 +183,15 @@ class Attempt:
                 hedge = LongPollHedge(request.waits_s + response_s)
         elif self._can_move:
             movable = self._rounds == 0
-            node_s = response_s = min(response_s, self._limit_s(request))
-            if hedge is not None:
-                node_s = total_s  # the budget may allow neither a copy nor a retry
+            response_s = min(response_s, self._limit_s(request))
+            # A hedged request gets all the time, because the budget may allow neither a copy nor a retry.
+            node_s = response_s if hedge is None else total_s
         elif isinstance(request, DeliveryRequest):
             probe_s = self._probe_s()  # it gets no copy that could leave a frozen node
             # A node that cannot catch up passes the probe. It is left only if the next one would have as much time.
             if total_s >= 2 * self._limit_s(request):
                 hedge = LongPollHedge(self._limit_s(request))
+
         if self.avoid is not None:
             probe_s = self._probe_s()
             request = request._replace(avoid=self.avoid)
@@ -212,6 +228,7 @@ class Attempt:
         stream = await self.transport.open(self.endpoint, request, begin_s=begin_s, idle_s=idle_s)
         if stream.status in statuses:
             return stream
+
         body = b""
         try:
             while len(body) < limits.ADMIN_BODY_BYTES_MAX and (part := await stream.read()):
@@ -231,6 +248,7 @@ class Attempt:
         return first_round_s * 2.0 ** min(self._rounds, 10)
 
     def _rejection(self, request: Request, error: KvError, token: str | None) -> KvError | TokenRejected:
+        """What to raise for `error`: TokenRejected if a new login may help, and otherwise the error itself."""
         if not isinstance(error, Unauthenticated) or request.path == LOGIN_PATH or self._credentials is None:
             return error
         if request.path.startswith(f"{SESSIONS_PATH}/"):

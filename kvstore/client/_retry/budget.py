@@ -27,7 +27,7 @@ _DECAY_PER_REQUEST: Final = 0.98
 
 
 class RetryBudget:
-    """All times are on the clock `now`, which is that of `pacing`."""
+    """The tokens that pay for copies and retries. All times are on the clock `now`, which is that of `pacing`."""
 
     def __init__(self, pacing: Pacing) -> None:
         self.now = pacing.now
@@ -39,7 +39,7 @@ class RetryBudget:
         self._sleeps: OrderedDict[asyncio.Task[None], None] = OrderedDict()  # of the retries that wait for a token
 
     def on_response(self, *, refund: bool) -> None:
-        """Rule 1, and with `refund` rule 2."""
+        """Earns a fraction of a token, and with `refund` the one that a retry has cost. Wakes the waiting retries."""
         if self._tokens < _TOKENS_MAX or self._sleeps:
             self._tokens = min(self._tokens + _TOKENS_PER_RESPONSE + refund, _TOKENS_MAX)
             for _ in range(min(int(self._tokens), len(self._sleeps))):
@@ -51,7 +51,7 @@ class RetryBudget:
         self._slowest_s = max(self.now() - sent_at, self._slowest_s * _DECAY_PER_REQUEST)
 
     def on_copy_won(self) -> None:
-        """Rule 4."""
+        """Records that not all nodes are slow (rule 4)."""
         self._copy_won_at = self.now()
 
     def allows_copy(self, sent_at: float) -> bool:

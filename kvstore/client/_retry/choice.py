@@ -32,7 +32,7 @@ class Choice:
         """
         self.endpoints = tuple(endpoints)
         self._balancer = _balancer(balance, address)
-        self._weights = _weights(self.endpoints, weights or {}, chosen=balance is not None)
+        self._weights = _weights(self.endpoints, weights or {}, has_algorithm=balance is not None)
         self._preferred = 0
         self._open = [0] * len(self.endpoints)
         self._failures = [0] * len(self.endpoints)
@@ -42,15 +42,16 @@ class Choice:
         """The index of the endpoint for the first attempt of a request."""
         if self._balancer is None:
             return self._preferred
+
         nodes = [
-            Node(endpoint, weight, until <= now, count)
-            for endpoint, weight, until, count in zip(
+            Node(endpoint, weight, aside_until <= now, open_requests)
+            for endpoint, weight, aside_until, open_requests in zip(
                 self.endpoints, self._weights, self._aside_until, self._open, strict=True
             )
         ]
         index = self._balancer.choose(nodes)
         if self._failures[index]:
-            self._set_aside(index, now)
+            self._set_aside(index, now)  # rule 2: only this request tries it
         return index
 
     def begun(self, index: int) -> None:
@@ -88,8 +89,8 @@ def _balancer(balance: str | Balancer | None, address: str | None) -> Balancer |
     return ALGORITHMS[balance](socket.gethostname() if address is None else address)
 
 
-def _weights(endpoints: tuple[str, ...], weights: Mapping[str, int], *, chosen: bool) -> list[int]:
-    if weights and not chosen:
+def _weights(endpoints: tuple[str, ...], weights: Mapping[str, int], *, has_algorithm: bool) -> list[int]:
+    if weights and not has_algorithm:
         raise ValueError("'weights' need an algorithm: choose one with balance=")
     unknown = [endpoint for endpoint in weights if endpoint not in endpoints]
     if unknown:

@@ -70,36 +70,44 @@ class Members:
 
     def observe(self, views: dict[str, ClusterView]) -> None:
         """Takes the views of the endpoints and candidates that have responded."""
-        given = [view for endpoint, view in views.items() if endpoint in self.endpoints]
-        if given and not self.replacements and all(view.cluster_id != self.cluster_id for view in given):
+        endpoint_views = [view for endpoint, view in views.items() if endpoint in self.endpoints]
+        if (
+            endpoint_views
+            and not self.replacements
+            and all(view.cluster_id != self.cluster_id for view in endpoint_views)
+        ):
             # The first view, or a new cluster at the given addresses.
-            self.cluster_id, self._behind, self._current, self._addresses = given[0].cluster_id, {}, set(), {}
-        own = {endpoint: view for endpoint, view in views.items() if view.cluster_id == self.cluster_id}
-        for endpoint, view in own.items():
+            self.cluster_id = endpoint_views[0].cluster_id
+            self._behind = {}
+            self._current = set()
+            self._addresses = {}
+
+        own_views = {endpoint: view for endpoint, view in views.items() if view.cluster_id == self.cluster_id}
+        for endpoint, view in own_views.items():
             if endpoint in self.endpoints and (member := _responder(view)) is not None:
                 self._behind[endpoint] = member
+
         # A removed member is not notified: its list is out of date, and it has no leader.
-        live = [endpoint for endpoint, view in own.items() if view.leader is not None or not self._current]
-        if live:
-            source = max(live, key=lambda endpoint: own[endpoint].commit_index)
-            self._take(own[source].members, source)
+        up_to_date = [endpoint for endpoint, view in own_views.items() if view.leader is not None or not self._current]
+        if up_to_date:
+            source = max(up_to_date, key=lambda endpoint: own_views[endpoint].commit_index)
+            self._take(own_views[source].members, source)
 
     def replace(self, views: dict[str, ClusterView]) -> None:
-        """Rules 2 to 4. `views`: those of the same round, which prove the member at an address."""
-        verified = [
-            address
-            for member, address in self._addresses.items()
-            if (view := views.get(address)) is not None
-            and address not in self.endpoints
-            and (view.cluster_id, _responder(view)) == (self.cluster_id, member)
-            and _can_serve(view)
-        ]
+        """Replaces the endpoints of removed members, and restores the others (rules 2 to 4).
+
+        `views`: those of the same round, which prove the member at an address.
+        """
+        verified = self._verified_addresses(views)
         replacements = {endpoint: self.replacements.get(endpoint, endpoint) for endpoint in self.removed}
         for endpoint, address in replacements.items():
-            usable = [each for each in verified if _scheme(each) == _scheme(endpoint)]
+            usable = [candidate for candidate in verified if _scheme(candidate) == _scheme(endpoint)]
             if usable:
-                others = [each for other, each in replacements.items() if other != endpoint]
-                replacements[endpoint] = min(usable, key=lambda each: (others.count(each), each != address))
+                # Prefer the address that replaces the fewest other endpoints, and among those the present one.
+                in_use = [candidate for other, candidate in replacements.items() if other != endpoint]
+                replacements[endpoint] = min(
+                    usable, key=lambda candidate: (in_use.count(candidate), candidate != address)
+                )
             if replacements[endpoint] != address:
                 _log.warning(
                     "The member at %s has left the cluster; using %s instead. Update the endpoints of this program.",
@@ -108,13 +116,26 @@ class Members:
                 )
         self.replacements = {endpoint: address for endpoint, address in replacements.items() if address != endpoint}
 
+    def _verified_addresses(self, views: dict[str, ClusterView]) -> list[str]:
+        """The addresses that may replace an endpoint: the expected voter has responded there, and can serve."""
+        verified = []
+        for member, address in self._addresses.items():
+            view = views.get(address)
+            if view is None or address in self.endpoints:
+                continue
+            if view.cluster_id == self.cluster_id and _responder(view) == member and _can_serve(view):
+                verified.append(address)
+        return verified
+
     def _take(self, members: list[MemberView], source: str) -> None:
+        """Adopts the member list that the endpoint `source` has sent."""
         members = members[: limits.ENDPOINTS_MAX]
         self._current = {_Member(member.name, member.peer) for member in members}
-        known, self._addresses = self._addresses, {}
+        old_addresses = self._addresses
+        self._addresses = {}
         for member in members:
             identity = _Member(member.name, member.peer)
-            address = _address(member, source) or known.get(identity)
+            address = _address(member, source) or old_addresses.get(identity)
             if address in self.endpoints:
                 self._behind.setdefault(address, identity)
             if address is not None and member.voter:
@@ -127,7 +148,9 @@ def _responder(view: ClusterView) -> _Member | None:
 
 def _can_serve(view: ClusterView) -> bool:
     """Whether the responding node can serve. One that is too old to say is judged by whether it has a leader."""
-    return view.leader is not None and all(each.ready is not False for each in view.members if each.name == view.node)
+    return view.leader is not None and all(
+        member.ready is not False for member in view.members if member.name == view.node
+    )
 
 
 def _address(member: MemberView, source: str) -> str | None:
@@ -199,7 +222,8 @@ class DiscoveringTransport:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        refreshes, self._refreshes = self._refreshes, Tasks("client discovery")
+        refreshes = self._refreshes
+        self._refreshes = Tasks("client discovery")
         if all(task.get_loop() is asyncio.get_running_loop() for task in refreshes):
             await refreshes.stop()
         await self._transport.close()
@@ -211,6 +235,7 @@ class DiscoveringTransport:
         # One endpoint that works is enough for the list.
         working = [endpoint for endpoint in members.endpoints if endpoint not in doubtful][:1]
         views = await self._views([*working, *(endpoint for endpoint in members.endpoints if endpoint in doubtful)])
+
         members.observe(views)
         if members.removed or self._all_failing or all(view.leader is None for view in views.values()):
             queried = set(members.endpoints)
@@ -259,12 +284,13 @@ class DiscoveringTransport:
         """Refreshes early. Once in an outage the attempt waits for that, or its caller would give up just before."""
         if self._members.cluster_id is None:
             return
+
         self._failing.add(endpoint)
         now = asyncio.get_running_loop().time()
-        wait = self._all_failing and not self._waited and bool(self._members.candidates)
-        if wait or now - self._refreshed_at >= limits.DISCOVERY_S_MIN:
+        should_wait = self._all_failing and not self._waited and bool(self._members.candidates)
+        if should_wait or now - self._refreshed_at >= limits.DISCOVERY_S_MIN:
             self._start()
-        if wait and ends > now:
+        if should_wait and ends > now:
             await self._refreshes.wait(min((ends - now) / 2, 2 * limits.DISCOVERY_REQUEST_S_MAX))
             self._waited = True
 
@@ -289,5 +315,5 @@ def _on_timer(reference: "weakref.ref[DiscoveringTransport]") -> None:
 
 
 def _naming(error: AttemptFailed, endpoint: str, target: str) -> AttemptFailed:
-    """`error`, for a message about `endpoint`."""
+    """`error`, which also names the `target` that has replaced `endpoint`, if any."""
     return error if target == endpoint else type(error)(f"replaced by {target}: {error}")

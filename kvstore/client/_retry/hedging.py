@@ -52,12 +52,14 @@ class HedgedRequest:
             self.running = Tasks("hedged request")
             self._original = response
             self._results: list[Reply | BaseException] = []
+
         if len(self.running) < _COPIES_MAX and (copy := self._sender(self)) is not None:
             self.copies += 1
             if not self.request.urgent:
                 self._budget.charge_copy(self._last_sent_at)
             self._last_sent_at = self._budget.now()
-            self.running.start(copy, awaited=True).add_done_callback(partial(self._on_copy_done, self._last_sent_at))
+            task = self.running.start(copy, awaited=True)
+            task.add_done_callback(partial(self._on_copy_done, self._last_sent_at))
 
     def close(self) -> None:
         """Cancels the remaining copies, once the caller has stopped waiting."""
@@ -66,7 +68,7 @@ class HedgedRequest:
             self.running.cancel()
 
     async def best(self, original: Reply | Exception) -> Reply | BaseException:
-        """Rules 2 and 3, given the result of the original request."""
+        """The winning response, or else the most telling failure (rules 2 and 3). `original`: the first request's."""
         if not isinstance(original, Superseded):
             self._results.append(original)
         while self.running and not any(map(_wins, self._results)):
@@ -78,8 +80,8 @@ class HedgedRequest:
         return _wins(result), self.request.write and not _had_no_effect(result), isinstance(result, KvError)
 
     def others_had_no_effect(self, best: Reply | BaseException) -> bool:
-        """Whether that is certain of all requests but the one whose result is `best`."""
-        return sum(_had_no_effect(each) for each in self._results if each is not best) == self.copies
+        """Whether all requests but the one whose result is `best` certainly had no effect."""
+        return sum(_had_no_effect(result) for result in self._results if result is not best) == self.copies
 
     def _on_copy_done(self, sent_at: float, copy: asyncio.Task[Reply]) -> None:
         if not copy.cancelled():

@@ -22,7 +22,9 @@ from kvstore.errors import (
 )
 
 _SETTLED: Final = (NotSent, NoQuorum, MembersUnreachable, StorageFull, NotAVoter, UpgradeIncomplete)
+"""The failures that waiting will not change (rule 7)."""
 _FOREIGN: Final = (InternalError,)
+"""The failures of an endpoint that is not a working node, such as a proxy."""
 _ONLY_ENDPOINT_TRIES: Final = 3
 
 
@@ -35,10 +37,10 @@ class History:
         self._endpoints = endpoints
         self._write = write
         self._named = named
-        self._settled = 0
-        self._seen: dict[str, AttemptFailed] = {}
-        self._problem: KvError | None = None
-        self._unknown: KvError | ConnectionLost | None = None
+        self._settled = 0  # consecutive failures that waiting will not change
+        self._seen: dict[str, AttemptFailed] = {}  # by endpoint, if its last attempt got no response
+        self._problem: KvError | None = None  # the last error that was received
+        self._unknown: KvError | ConnectionLost | None = None  # the last failure that left the outcome unknown
 
     @property
     def outcome_unknown(self) -> bool:
@@ -51,9 +53,11 @@ class History:
             self._seen.pop(endpoint, None)
             self._record_error(failure)
             return
+
         self._seen[endpoint] = failure
         if not self._write or isinstance(failure, NotSent):
             return
+
         if isinstance(failure, Broken):
             self._unknown = ConnectionLost(f"{endpoint}: {failure}")
         else:
@@ -71,11 +75,13 @@ class History:
             return
         if isinstance(failure, _FOREIGN) and failure.outcome in (None, "not_applied"):
             return  # it had no effect, and another endpoint may be a working node
+
         if failure.outcome == "unknown":
             self._unknown = failure
             if self._named:
                 return
         elif self._unknown is not None and failure.outcome != "committed" and not _is_result(failure):
+            # The refusal of a retry says nothing about the earlier attempt (rule 4).
             raise self._unknown from failure
         raise failure
 
@@ -85,8 +91,9 @@ class History:
             return True
         if names_are_full(failure) and not self.outcome_unknown:
             return True
-        final = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
-        is_final = isinstance(failure, final) and not isinstance(failure, QueueTimedOut)
+
+        final_types = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
+        is_final = isinstance(failure, final_types) and not isinstance(failure, QueueTimedOut)
         self._settled = self._settled + 1 if is_final else 0
         return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * round_length(self._endpoints)
 
@@ -98,8 +105,9 @@ class History:
             return self._unknown
         if self._problem is not None:
             return self._problem
-        seen = [endpoint for endpoint in self._endpoints if endpoint in self._seen]
-        reasons = "; ".join(f"{endpoint}: {self._seen[endpoint]}" for endpoint in seen)
+
+        unresponsive = [endpoint for endpoint in self._endpoints if endpoint in self._seen]
+        reasons = "; ".join(f"{endpoint}: {self._seen[endpoint]}" for endpoint in unresponsive)
         if all(isinstance(failure, NotSent) for failure in self._seen.values()):
             return CannotConnect(reasons)
         return DeadlineExceeded(f"no endpoint responded before the deadline ({reasons})", read=True)

@@ -45,11 +45,13 @@ class Login:
         now = self._now()
         if now < self._renew_at:
             return self._token
+
         # A keepalive must not wait for a login that is queued behind other requests. Discovery has its own transport.
         key = attempt.transport, attempt.endpoint, request.urgent
         login = self._logins.join(key, attempt, partial(self._log_in, urgent=request.urgent))
         if now < self._expires_at:
             return self._token  # rule 3
+
         try:
             await login.wait(attempt)
         except QueueTimedOut:

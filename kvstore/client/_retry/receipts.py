@@ -92,7 +92,7 @@ class RepeatedWrites:
         if not awaited or wait_s < limits.RETRY_REMAINING_S_MIN:  # the write itself would have too little time left
             return
 
-        responses = {key: each.response for key, each in awaited.items()}
+        responses = {key: acknowledgement.response for key, acknowledgement in awaited.items()}
         are_handed_off = False
         try:
             are_handed_off = await self._are_handed_off(responses, send, self._pacing.now() + min(wait_s, _WAIT_S_MAX))
@@ -113,7 +113,11 @@ class RepeatedWrites:
 
     def _forget_overdue(self) -> None:
         """Level ONE must work without a majority, so after one failed wait the other keys do not each wait in vain."""
-        self.acknowledgements = {key: each for key, each in self.acknowledgements.items() if not self._is_overdue(each)}
+        self.acknowledgements = {
+            key: acknowledgement
+            for key, acknowledgement in self.acknowledgements.items()
+            if not self._is_overdue(acknowledgement)
+        }
 
     async def _are_handed_off(self, writes: dict[bytes, Reply | WriteResult], send: Sender, deadline: float) -> bool:
         async def fetch(receipt_id: str, timeout_s: float) -> Receipt:
@@ -131,7 +135,9 @@ class RepeatedWrites:
 
 def _last_receipts(writes: dict[bytes, Reply | WriteResult]) -> list[str]:
     """A node hands off its writes in order, so of each node and epoch only the last one must be awaited."""
-    results = (parse_write(key, each.body) if isinstance(each, Reply) else each for key, each in writes.items())
+    results = (
+        parse_write(key, response.body) if isinstance(response, Reply) else response for key, response in writes.items()
+    )
     receipts = [result.receipt for result in results if result.receipt]
 
     # An id is NODE.EPOCH.SEQUENCE, and a longer sequence is a higher one.

@@ -27,7 +27,7 @@ class Rotation:
         if len(self._skipped) == self._count:
             self._skipped.clear()
         following = ((index + step) % self._count for step in range(1, self._count + 1))
-        return next(each for each in following if each not in self._skipped)
+        return next(candidate for candidate in following if candidate not in self._skipped)
 
     def _on_members_missing(self, error: KvError, attempt: Attempt) -> None:
         if lacks_member_for_all(error):

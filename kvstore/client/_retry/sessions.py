@@ -46,7 +46,7 @@ class Session:
         self.floor = 1
         self._next = 1
         self._outstanding: set[int] = set()
-        self._waiting: deque[tuple[int, asyncio.Future[int]]] = deque()
+        self._waiting: deque[tuple[int, asyncio.Future[int]]] = deque()  # how many sequences, and for whom
 
     @property
     def outstanding(self) -> int:
@@ -61,6 +61,7 @@ class Session:
             return self._allocate(count)
         if len(self._waiting) >= limits.CLIENT_WRITES_WAITING_MAX:
             raise Overloaded(f"{len(self._waiting):,} writes of this client wait for their turn already")
+
         waiter: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._waiting.append((count, waiter))
         try:
@@ -68,6 +69,7 @@ class Session:
                 return await waiter
         except BaseException as error:
             if waiter.done() and not waiter.cancelled():
+                # The sequences arrived just as the caller gave up.
                 for sequence in range(waiter.result(), waiter.result() + count):
                     self.retire(sequence)
             elif (count, waiter) in self._waiting:
@@ -136,7 +138,8 @@ class Sessions:
     async def close(self) -> Request | None:
         """Abandons the session. Returns the request that closes it, unless a call still needs it."""
         await self._openings.cancel()
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is None or session.outstanding:
             return None
         return RepeatableRequest("DELETE", f"{SESSIONS_PATH}/{session.number}", "", _HEADERS, None, write=True)
@@ -154,6 +157,7 @@ class Sessions:
 
     async def _open(self, attempt: Attempt) -> None:
         reply = await attempt.send(_OPEN)
-        number, level = parse_session(reply.body), reply.headers.get("KV-Feature-Level", "")
+        number = parse_session(reply.body)
+        level = reply.headers.get("KV-Feature-Level", "")
         if self._session is None:  # an opening at another endpoint may have been faster
             self._session = Session(number, self._now(), int(level) if level.isdecimal() else 0)

@@ -30,6 +30,7 @@ def span(method: str, path: str) -> AbstractContextManager[None]:
 
 
 def _operation(method: str, path: str) -> str:
+    """The name of a span: "put" for PUT /v1/kv/a, "range" for GET /v1/kv, "POST leases" for POST /v1/leases."""
     resource, *argument = path.removeprefix("/v1").removeprefix("/").split("/", 1)
     if resource == "kv":
         return method.lower() if argument else _RANGE_OPERATIONS[method]
@@ -44,20 +45,21 @@ def _span(trace: Any, operation: str) -> Iterator[None]:
         attributes={"db.system.name": "kvstore", "db.operation.name": operation},
         record_exception=False,  # its message may name the key
         set_status_on_exception=False,
-    ) as current:
+    ) as current_span:
         request_id, parent = REQUEST.get() or ("", "")
-        if not parent and (context := current.get_span_context()).is_valid:
+        if not parent and (context := current_span.get_span_context()).is_valid:
             parent = f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
-        before = REQUEST.set((request_id, parent))
+
+        reset_token = REQUEST.set((request_id, parent))
         try:
             yield
         except (NotFound, PreconditionFailed):
             raise  # ordinary results
         except (KvError, LocalError) as error:
-            current.set_status(trace.StatusCode.ERROR)
-            current.set_attribute("error.type", type(error).__name__)
+            current_span.set_status(trace.StatusCode.ERROR)
+            current_span.set_attribute("error.type", type(error).__name__)
             if isinstance(error, KvError) and error.outcome is not None:
-                current.set_attribute("kvstore.outcome", error.outcome)
+                current_span.set_attribute("kvstore.outcome", error.outcome)
             raise
         finally:
-            REQUEST.reset(before)
+            REQUEST.reset(reset_token)
