@@ -52,13 +52,16 @@ def optional_seconds(name: str, duration: Duration | None) -> float | None:
 
 def lifetime(ttl: Duration | None, ttl_seconds: Duration | None = None) -> float:
     """The seconds of `ttl`, or else of its older name `ttl_seconds`, within the bounds of a lease."""
-    name, duration = ("ttl_seconds", ttl_seconds) if ttl is None and ttl_seconds is not None else ("ttl", ttl)
+    name = "ttl_seconds" if ttl is None else "ttl"
+    duration = ttl_seconds if ttl is None else ttl
     if duration is None:
         raise TypeError("'ttl' is required: a number of seconds or a timedelta")
+
     number = seconds(name, duration)
     if not limits.LEASE_TTL_MS_MIN <= number * 1000 <= limits.LEASE_TTL_MS_MAX:
-        shortest, longest = limits.LEASE_TTL_MS_MIN / 1000, limits.LEASE_TTL_MS_MAX / 86_400_000
-        raise InvalidArgument(f"'{name}' must be between {shortest:g} second and {longest:g} days, not {number:g} s")
+        min_s = limits.LEASE_TTL_MS_MIN / 1000
+        max_days = limits.LEASE_TTL_MS_MAX / 86_400_000
+        raise InvalidArgument(f"'{name}' must be between {min_s:g} second and {max_days:g} days, not {number:g} s")
     return number
 
 

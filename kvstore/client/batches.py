@@ -1,4 +1,18 @@
-"""Batches: their operations on the wire, and the automatic batching of concurrent calls."""
+"""Batches: their operations on the wire, and the automatic batching of concurrent calls.
+
+A batch is sent as msgpack, in which keys and values are bytes as they are. Each of its operations follows the rules of
+a single call (failover.py, sessions.py).
+
+1. Reads, the writes of each naming, and each level go in separate requests. So none delays another, and all
+   operations of a request are retried, or not, for the same reason.
+2. Each operation has its own outcome. The next attempt, at the next endpoint, carries those that are still undecided,
+   with the same sequences and keys. If a whole attempt is lost, each operation is treated as a call that lost it.
+3. A session write holds its sequence until its own outcome is decided, not that of the whole batch. All sequences of
+   a request are taken at once.
+4. A read whose value did not fit into the batch's response is repeated alone.
+5. Automatic batching: calls that start in the same iteration of the loop and have the same timeout are sent together,
+   so each keeps its deadline. The operation of a cancelled caller stays in its batch, and may take effect.
+"""
 
 import asyncio
 import functools
@@ -27,10 +41,6 @@ from kvstore.errors import (
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record
 from kvstore.util.tasks import Tasks
-
-# The operations of a batch, and their shapes on the wire.
-#
-# A batch is sent as msgpack, in which keys and values are bytes as they are.
 
 
 class Put(NamedTuple):
@@ -71,7 +81,7 @@ _OVERHEAD_BYTES: Final = 128
 
 
 class Kind(NamedTuple):
-    """What the operations of one request have in common (rule 1 below)."""
+    """What the operations of one request have in common (rule 1)."""
 
     write: bool
     level: str
@@ -89,7 +99,7 @@ def normalized(op: BatchOp) -> BatchOp:
     if isinstance(op, Put):
         if op.ttl is not None:
             op = op._replace(ttl=seconds("ttl", op.ttl))
-        if type(op.key) is type(op.value) is bytes:
+        if type(op.key) is bytes and type(op.value) is bytes:
             return op
         return op._replace(key=as_bytes("key", op.key), value=as_bytes("value", op.value))
     if isinstance(op, (Delete, Get)):
@@ -128,11 +138,12 @@ def refusal_of(op: BatchOp) -> KvError | None:
         return KeyTooLong(f"the key has {len(op.key):,} bytes; at most {limits.KEY_BYTES_MAX:,} are allowed", read=read)
     if op.level not in _LEVELS:
         return BadRequest(f"'level' must be one, quorum or all, not {op.level!r}", read=read)
+
     if not isinstance(op, Get):
         if op.if_revision is not None and not 0 < op.if_revision <= limits.REVISION_MAX:
             return BadRequest("if_revision is a revision, above 0; for a new key use if_absent")
-        if op.idempotency_key is not None and (invalid := key_problem(op.idempotency_key)):
-            return BadRequest(invalid)
+        if op.idempotency_key is not None and (problem := key_problem(op.idempotency_key)):
+            return BadRequest(problem)
     if isinstance(op, Put):
         if len(op.value) > limits.VALUE_BYTES_MAX:
             return TooLarge(f"the value has {len(op.value):,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed")
@@ -156,18 +167,19 @@ def wire_op(op: BatchOp) -> dict[str, Any]:
     """`op` as it is sent, without its level and the name that the retry loop gives it."""
     if isinstance(op, Get):
         return {"op": "get", "key": op.key}
-    shape: dict[str, Any] = {"op": "put" if isinstance(op, Put) else "delete", "key": op.key}
+
+    document: dict[str, Any] = {"op": "put" if isinstance(op, Put) else "delete", "key": op.key}
     if isinstance(op, Put):
-        shape["value"] = op.value
+        document["value"] = op.value
         if op.if_absent:
-            shape["if_absent"] = True
+            document["if_absent"] = True
         if op.ttl is not None:
-            shape["ttl_seconds"] = op.ttl
+            document["ttl_seconds"] = op.ttl
     if op.if_revision is not None:
-        shape["if_revision"] = op.if_revision
+        document["if_revision"] = op.if_revision
     if op.idempotency_key is not None:
-        shape["idempotency_key"] = op.idempotency_key
-    return shape
+        document["idempotency_key"] = op.idempotency_key
+    return document
 
 
 def parse_results(body: bytes, ops: Sequence[BatchOp], *, read: bool) -> list[BatchResult]:
@@ -178,7 +190,7 @@ def parse_results(body: bytes, ops: Sequence[BatchOp], *, read: bool) -> list[Ba
         results = msgspec.msgpack.decode(body)["results"]
         if len(results) != len(ops):
             raise ValueError(f"{len(results)} results for {len(ops)} operations")
-        return [_result(op, each) for op, each in zip(ops, results, strict=True)]
+        return [_result(op, document) for op, document in zip(ops, results, strict=True)]
     except (msgspec.DecodeError, KeyError, TypeError, ValueError, AttributeError) as invalid:
         raise foreign(f"not the result of a batch ({invalid!r})", read=read) from invalid
 
@@ -187,22 +199,11 @@ def _result(op: BatchOp, document: dict[str, Any]) -> BatchResult:
     if "code" in document:
         error = from_problem(document)
         return None if isinstance(op, Get) and isinstance(error, NotFound) else error
-    return record_from_json(document)[1] if isinstance(op, Get) else write_from_json(as_bytes("key", op.key), document)
+    if isinstance(op, Get):
+        _, record = record_from_json(document)
+        return record
+    return write_from_json(as_bytes("key", op.key), document)
 
-
-# Sending batches. Each operation follows the rules of a single call (failover.py, sessions.py).
-#
-# 1. Reads, the writes of each naming, and each level go in separate requests. So none delays another, and all
-#    operations of a request are retried, or not, for the same reason.
-# 2. Each operation has its own outcome. The next attempt, at the next endpoint, carries those that are still undecided,
-#    with the same sequences and keys. If a whole attempt is lost, each operation is treated as a call that lost it.
-# 3. A session write holds its sequence until its own outcome is decided, not that of the whole batch. All sequences of
-#    a request are taken at once.
-# 4. A read whose value did not fit into the batch's response is repeated alone.
-# 5. Automatic batching: calls that start in the same iteration of the loop and have the same timeout are sent together,
-#    so each keeps its deadline. The operation of a cancelled caller stays in its batch, and may take effect. While
-#    nothing else is in progress, many reads are split into two halves, so that the cluster works on one while the
-#    client processes the other. Writes stay together, and so in order.
 
 _Calls = list[tuple[BatchOp, asyncio.Future[BatchResult]]]
 
@@ -215,13 +216,13 @@ class _Item(Operation):
         super().__init__(naming, as_bytes("key", op.key) if is_write_at_one else b"")
         self.op = op
 
-    def shape(self) -> dict[str, Any]:
-        shape = wire_op(self.op)
+    def to_wire(self) -> dict[str, Any]:
+        document = wire_op(self.op)
         if self.session is not None:
-            shape["sequence"] = self.sequence
+            document["sequence"] = self.sequence
         elif self.random_key is not None:
-            shape["idempotency_key"] = self.random_key
-        return shape
+            document["idempotency_key"] = self.random_key
+        return document
 
 
 class _BatchCall(Call):
@@ -235,15 +236,17 @@ class _BatchCall(Call):
         first = operations[0]
         # The transport cannot see that a node has refused the last attempt: the response to a batch has status 200.
         fresh = isinstance(first.result, KvError) and first.result.status in CANNOT_SERVE
-        body: dict[str, Any] = {"ops": [item.shape() for item in operations]}
+
+        body: dict[str, Any] = {"ops": [item.to_wire() for item in operations]}
         if first.session is not None:
             body |= {"session": first.session.number, "floor": first.session.floor}
         has_names = first.session is not None or "idempotency_key" in body["ops"][0]
-        request_type, data = RepeatableRequest if has_names else Request, msgspec.msgpack.encode(body)
+        request_type = RepeatableRequest if has_names else Request
+        data = msgspec.msgpack.encode(body)
+        request = request_type("POST", "/v1/batch", self._query, _HEADERS, data, self.write, fresh=fresh)
+
         try:
-            reply = await attempt.send(
-                request_type("POST", "/v1/batch", self._query, _HEADERS, data, self.write, fresh=fresh)
-            )
+            reply = await attempt.send(request)
         except KvError as error:
             if not self.write:
                 error.outcome = None  # the node takes a batch that fails as a whole for a write
@@ -274,11 +277,13 @@ class Batches:
         for position, op in enumerate(ops):
             if results[position] is None:
                 by_kind.setdefault(kind_of(op, sessions=self._sessions), []).append(position)
+
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
             responses = await _gather(
                 [self._part(kind, [ops[position] for position in part], timeout_s) for kind, part in parts]
             )
+
         for (_, part), part_results in zip(parts, responses, strict=True):
             for position, result in zip(part, part_results, strict=True):
                 results[position] = result
@@ -288,6 +293,7 @@ class Batches:
         deadline = self._pacing.now() + timeout_s
         items = [_Item(op, kind.naming) for op in ops]
         await self._failover.run(_BatchCall(kind), items, timeout_s)
+
         if not kind.write:
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
@@ -310,25 +316,33 @@ class AutoBatcher:
         if not self._waiting:
             loop.call_soon(self._flush)
         self._waiting.setdefault(timeout_s, []).append((_with_level_name(op), future))
+
         result = await future
         if isinstance(result, (KvError, LocalError)):
             raise result
         return result
 
     def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for timeout_s, calls in waiting.items():
             # One request for each kind, so that none waits for another.
             kinds: dict[tuple[str, bool], _Calls] = {}
-            for call in calls:
-                if not call[1].done():
-                    kinds.setdefault((call[0].level, isinstance(call[0], Get)), []).append(call)
-            for together in kinds.values():
-                self._begin(together, timeout_s)
+            for op, future in calls:
+                if not future.done():
+                    kinds.setdefault((op.level, isinstance(op, Get)), []).append((op, future))
+            for calls_of_kind in kinds.values():
+                self._begin(calls_of_kind, timeout_s)
 
     def _begin(self, calls: "_Calls", timeout_s: float) -> None:
+        """Sends `calls`, which are of one kind.
+
+        While nothing else is in progress, many reads are split into two halves, so that the cluster works on one while
+        the client processes the other. Writes stay together, and so in order.
+        """
+        first_op, _ = calls[0]
         half = len(calls) // 2
-        if half >= limits.CLIENT_HALF_READS_MIN and isinstance(calls[0][0], Get) and not self._tasks:
+        if half >= limits.CLIENT_HALF_READS_MIN and isinstance(first_op, Get) and not self._tasks:
             self._send(calls[:half], timeout_s)
             calls = calls[half:]
         self._send(calls, timeout_s)
@@ -339,14 +353,14 @@ class AutoBatcher:
         task.add_done_callback(functools.partial(self._ended, calls))
 
     def _ended(self, calls: "_Calls", task: asyncio.Task[list[BatchResult]]) -> None:
-        failed = None if task.cancelled() else task.exception()
+        error = None if task.cancelled() else task.exception()
         for position, (_, future) in enumerate(calls):
             if future.done():
                 continue
             if task.cancelled():
                 future.set_result(ConnectionLost("the client was closed before the response arrived"))
-            elif failed is not None:
-                future.set_exception(failed)
+            elif error is not None:
+                future.set_exception(error)
             else:
                 future.set_result(task.result()[position])
 
@@ -361,18 +375,20 @@ async def _gather(work: list[Any]) -> list[list[BatchResult]]:
     if len(work) == 1:
         return [await work[0]]
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(each) for each in work]
+        tasks = [group.create_task(coroutine) for coroutine in work]
     return [task.result() for task in tasks]
 
 
 def _parts(ops: Sequence[BatchOp], positions: list[int]) -> Iterator[list[int]]:
+    """Splits `positions` into lists whose operations fit into one request."""
     part: list[int] = []
     size = 0
     for position in positions:
         op_size = size_of(ops[position])
         if part and (size + op_size > limits.CLIENT_BATCH_BYTES_MAX or len(part) >= limits.CLIENT_BATCH_OPS_MAX):
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(position)
         size += op_size
     if part:

@@ -141,17 +141,22 @@ class AsyncClient(
 
     async def _close(self) -> None:
         try:
-            contenders, self._contenders = self._contenders, LocalContenders()
+            contenders = self._contenders
+            self._contenders = LocalContenders()
             for lease in contenders.close():
                 self._leases.revocations.start(lease.end())
             await self._leases.close(limits.CLIENT_CLOSE_S_MAX / 2)
-            mirrors, self._mirrors = self._mirrors, {}
+
+            mirrors = self._mirrors
+            self._mirrors = {}
             for mirror in mirrors.values():
                 await mirror.close()
             for watch in list(self._watches):
                 watch.close()
-            polls, self._polls = self._polls, Tasks("client polls")
+            polls = self._polls
+            self._polls = Tasks("client polls")
             polls.cancel()
+
             if self._counters is not None:
                 await self._counters.close()
             await self._auto_batcher.close()
@@ -184,12 +189,14 @@ class AsyncClient(
 
         Raises PreconditionFailed if the condition does not hold, TooLarge for a value above VALUE_BYTES_MAX.
         """
-        key, value = as_bytes("key", key), as_bytes("value", value)
+        key = as_bytes("key", key)
+        value = as_bytes("value", value)
         if_revision = revision_number("if_revision", if_revision)
         try:
             if self._batching and lease is None and ttl is None and not if_exists:
                 op = Put(key, value, level, if_revision, if_absent, idempotency_key)
                 return cast(WriteResult, await self._in_batch(op, timeout_s))
+
             if len(value) > limits.VALUE_BYTES_MAX:
                 raise TooLarge(f"the value has {len(value):,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed")
             headers = _condition(if_revision, if_absent, if_exists)
@@ -223,8 +230,9 @@ class AsyncClient(
         try:
             encoded = json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
         except (TypeError, ValueError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError
-            raise kind(f"The value for '{printable(key)}' cannot be written as JSON: {error}") from None
+            error_type = TypeError if isinstance(error, TypeError) else ValueError
+            raise error_type(f"The value for '{printable(key)}' cannot be written as JSON: {error}") from None
+
         return await self.put(
             key,
             encoded,
@@ -251,6 +259,7 @@ class AsyncClient(
         if not isinstance(by, int):
             raise TypeError(f"'by' must be an int, not {type(by).__name__}")
         ttl = None if ttl is None else lifetime(ttl)
+
         self._reopen_if_forked()
         if self._counters is None:
             self._counters = Counters(self, self._pacing)
@@ -266,7 +275,8 @@ class AsyncClient(
         timeout_s: Duration | None = None,
     ) -> WriteResult:
         """Deletes `key`, with the options of `put`. Raises NotFound if it does not exist, except at level one."""
-        key, if_revision = as_bytes("key", key), revision_number("if_revision", if_revision)
+        key = as_bytes("key", key)
+        if_revision = revision_number("if_revision", if_revision)
         try:
             if self._batching:
                 op = Delete(key, level, if_revision, idempotency_key)
@@ -311,6 +321,7 @@ class AsyncClient(
         key = as_bytes("key", key)
         if self._batching and min_revision is None and max_staleness_ms is None and revision is None:
             return cast(Record | None, await self._in_batch(Get(key, level), timeout_s))
+
         if isinstance(max_staleness_ms, timedelta):
             max_staleness_ms = max_staleness_ms // timedelta(milliseconds=1)
         parameters = query(
@@ -413,7 +424,10 @@ class AsyncClient(
         key either may be the last.
         """
         self._reopen_if_forked()
-        ops = [normalized(op) for op in ([ops] if isinstance(ops, (Put, Delete, Get)) else ops)]
+        if isinstance(ops, (Put, Delete, Get)):
+            ops = [ops]
+        ops = [normalized(op) for op in ops]
+
         results = await self._batches.send(ops, self._timeout(timeout_s))
         for op, result in zip(ops, results, strict=True):
             if isinstance(result, KvError) and not isinstance(op, Get):
@@ -470,14 +484,14 @@ class AsyncClient(
         one. `timeout_s` applies to each page.
         """
         cursor: str | None = None
-        left = limit
+        keys_left = limit
         while True:
-            size = limits.RANGE_LIMIT_DEFAULT if left is None else min(left, limits.RANGE_LIMIT_DEFAULT)
+            page_size = limits.RANGE_LIMIT_DEFAULT if keys_left is None else min(keys_left, limits.RANGE_LIMIT_DEFAULT)
             page = await self.range(
                 prefix=prefix,
                 start=start,
                 end=end,
-                limit=size,
+                limit=page_size,
                 cursor=cursor,
                 reverse=reverse,
                 revision=revision,
@@ -485,9 +499,10 @@ class AsyncClient(
                 timeout_s=timeout_s,
             )
             yield page
+
             cursor = page.cursor
-            left = None if left is None else left - len(page.records)
-            if cursor is None or (left is not None and left <= 0):
+            keys_left = None if keys_left is None else keys_left - len(page.records)
+            if cursor is None or (keys_left is not None and keys_left <= 0):
                 return
 
     @flattened
@@ -531,8 +546,10 @@ class AsyncClient(
 
 
 def _condition(if_revision: int | None, if_absent: bool = False, if_exists: bool = False) -> dict[str, str]:
+    """The headers for the condition of a write."""
     if bool(if_absent) + bool(if_exists) + (if_revision is not None) > 1:
         raise InvalidArgument("a write takes one condition: if_revision, if_absent or if_exists")
+
     if if_absent:
         return {"If-None-Match": "*"}
     if if_exists:

@@ -64,10 +64,10 @@ Source = Mapping[str, Setting]
 
 def variables() -> Source:
     """The settings that have a variable of their own."""
-    found = {name: Setting(f"KV_{name.upper()}", os.environ.get(f"KV_{name.upper()}", "")) for name in NAMES}
+    settings = {name: Setting(f"KV_{name.upper()}", os.environ.get(f"KV_{name.upper()}", "")) for name in NAMES}
     for name in ("endpoints", "token"):  # a variable that was read from a file may end with a newline
-        found[name] = found[name]._replace(text=found[name].text.strip())
-    return {name: setting for name, setting in found.items() if setting.text}
+        settings[name] = settings[name]._replace(text=settings[name].text.strip())
+    return {name: setting for name, setting in settings.items() if setting.text}
 
 
 def url(text: str, origin: str = "The URL") -> Source:
@@ -75,25 +75,28 @@ def url(text: str, origin: str = "The URL") -> Source:
     scheme, _, rest = text.partition("://")
     if scheme not in _SCHEMES:
         raise InvalidConfig(f"{origin} must begin with kv://, or with kvs:// for TLS")
+
     authority, _, parameters = rest.partition("?")
     login, _, hosts = authority.rpartition("@")
-    hint = "Percent-encode special characters in a password."
+    advice = "Percent-encode special characters in a password."
     try:
         if "://" in hosts or "@" in parameters:
             raise ValueError
-        endpoints = [each.replace("http", _SCHEMES[scheme], 1) for each in parse_endpoints(hosts)]
+        endpoints = [endpoint.replace("http", _SCHEMES[scheme], 1) for endpoint in parse_endpoints(hosts)]
     except ValueError:
-        raise InvalidConfig(f"{origin} must be {scheme}://USER:PASSWORD@HOST:PORT,HOST:PORT. {hint}") from None
+        raise InvalidConfig(f"{origin} must be {scheme}://USER:PASSWORD@HOST:PORT,HOST:PORT. {advice}") from None
+
     user, _, password = login.partition(":")
     if password and not user:
         raise InvalidConfig(f"{origin} has a password, but no user. A token goes into ?token=")
-    found = {"endpoints": ",".join(endpoints), "user": unquote(user), "password": unquote(password)}
+
+    texts = {"endpoints": ",".join(endpoints), "user": unquote(user), "password": unquote(password)}
     for parameter in filter(None, parameters.split("&")):
         name, _, value = parameter.partition("=")
         if name not in _URL_PARAMETERS:
-            raise InvalidConfig(f"{origin} has an unknown parameter; known are {', '.join(_URL_PARAMETERS)}. {hint}")
-        found[name] = os.path.expanduser(unquote(value)) if name in _FILES else unquote(value)
-    return {name: Setting(f"{origin}: {name}", value) for name, value in found.items() if value}
+            raise InvalidConfig(f"{origin} has an unknown parameter; known are {', '.join(_URL_PARAMETERS)}. {advice}")
+        texts[name] = os.path.expanduser(unquote(value)) if name in _FILES else unquote(value)
+    return {name: Setting(f"{origin}: {name}", value) for name, value in texts.items() if value}
 
 
 def profile(path: str | os.PathLike[str]) -> Source:
@@ -105,17 +108,22 @@ def profile(path: str | os.PathLike[str]) -> Source:
         table = read_tables(path).get("client", {})
     except ConfigError as error:
         raise InvalidConfig(str(error)) from None
-    found = {}
+
+    settings = {}
     for name, value in table.items():
         if name not in NAMES:
-            advice = "".join(f" Did you mean '{each}'?" for each in difflib.get_close_matches(name, NAMES, n=1))
+            advice = "".join(f" Did you mean '{match}'?" for match in difflib.get_close_matches(name, NAMES, n=1))
             raise InvalidConfig(
                 f"{path}: no such setting: client.{name}; known settings are {', '.join(NAMES)}.{advice}"
             )
+
         text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-        if text:
-            found[name] = Setting(f"{path}: client.{name}", _file_of_profile(path, text) if name in _FILES else text)
-    return found
+        if not text:
+            continue
+        if name in _FILES:
+            text = _file_of_profile(path, text)
+        settings[name] = Setting(f"{path}: client.{name}", text)
+    return settings
 
 
 def _file_of_profile(profile_path: str, text: str) -> str:
@@ -136,24 +144,32 @@ def environment(read_profile: Callable[[str], Source] | None = profile) -> list[
 
 
 def lookup(sources: Sequence[Source], name: str) -> Setting | None:
-    """Rule 1."""
+    """The setting `name` from the first source that has it (rule 1)."""
     return next((source[name] for source in sources if name in source), None)
 
 
 def identity(sources: Sequence[Source]) -> dict[str, Setting]:
-    """Rule 2: `user`, and `password_file` or `password` if one is given; or `token_file` or `token`; or nothing."""
+    """The settings that say who the client is (rule 2).
+
+    These are `user`, with `password_file` or `password` if one is given; or `token_file` or `token`; or none.
+    """
     for source in sources:
         if "user" in source:
             user = source["user"]
-            own = [each for each in sources if each.get("user", user).text == user.text]
-            return {"user": user, **_first(own, "password_file", "password")}
+            sources_of_user = [other for other in sources if other.get("user", user).text == user.text]
+            return {"user": user, **_first(sources_of_user, "password_file", "password")}
         if token := _first([source], "token_file", "token"):
             return token
     return {}
 
 
 def _first(sources: Sequence[Source], *names: str) -> dict[str, Setting]:
-    return next(({name: source[name]} for source in sources for name in names if name in source), {})
+    """The first of `names` in the first source that has any of them, as a dict with at most one item."""
+    for source in sources:
+        for name in names:
+            if name in source:
+                return {name: source[name]}
+    return {}
 
 
 class FilePassword(str):
@@ -222,7 +238,8 @@ def tls_of(sources: Sequence[Source]) -> Tls | None:
     try:
         return Tls(cacert, cert, key)
     except ValueError as error:
-        raise InvalidConfig(f"{', '.join(each.origin for each in settings[1:] if each)}: {error}") from None
+        origins = [setting.origin for setting in settings[1:] if setting]  # of the certificate and its key
+        raise InvalidConfig(f"{', '.join(origins)}: {error}") from None
 
 
 def credentials_of(sources: Sequence[Source]) -> dict[str, str]:
@@ -236,26 +253,29 @@ def credentials_of(sources: Sequence[Source]) -> dict[str, str]:
 
 def arguments(sources: Sequence[Source], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """The keyword arguments of a client: `overrides`, and for the rest what `sources` say. Raises InvalidConfig."""
-    found = dict(overrides)
-    if "tls" not in found:
-        found["tls"] = tls_of(sources)
-    if "timeout_s" not in found and (timeout := lookup(sources, "timeout")):
-        found["timeout_s"] = timeout.parsed(parse_timeout)
-    if "endpoints" not in found:
-        default = DEFAULT_ENDPOINT if found["tls"] is None else DEFAULT_ENDPOINT.replace("http", "https")
+    options = dict(overrides)
+    if "tls" not in options:
+        options["tls"] = tls_of(sources)
+    if "timeout_s" not in options and (timeout := lookup(sources, "timeout")):
+        options["timeout_s"] = timeout.parsed(parse_timeout)
+
+    if "endpoints" not in options:
+        default = DEFAULT_ENDPOINT if options["tls"] is None else DEFAULT_ENDPOINT.replace("http", "https")
         setting = lookup(sources, "endpoints") or Setting("The default endpoint", default)
-        found["endpoints"] = setting.parsed(parse_endpoints)
-        if found["tls"] is not None and (clear := [each for each in found["endpoints"] if each.startswith("http:")]):
-            raise InvalidConfig(f"{setting.origin}: certificates are configured, but {clear[0]} is not TLS")
-    if "token" not in found:
-        given = {name: Setting(name, found[name]) for name in ("user", "password") if found.get(name)}
-        found |= credentials_of([given, *sources])
-        if found.get("user") and not found.get("password"):
+        options["endpoints"] = setting.parsed(parse_endpoints)
+        plaintext = [endpoint for endpoint in options["endpoints"] if endpoint.startswith("http:")]
+        if options["tls"] is not None and plaintext:
+            raise InvalidConfig(f"{setting.origin}: certificates are configured, but {plaintext[0]} is not TLS")
+
+    if "token" not in options:
+        explicit = {name: Setting(name, options[name]) for name in ("user", "password") if options.get(name)}
+        options |= credentials_of([explicit, *sources])
+        if options.get("user") and not options.get("password"):
             raise InvalidConfig(
-                f"The user '{found['user']}' has no password. Set KV_PASSWORD or KV_PASSWORD_FILE, or give it in the "
-                "URL or the profile."
+                f"The user '{options['user']}' has no password. Set KV_PASSWORD or KV_PASSWORD_FILE, or give it in "
+                "the URL or the profile."
             )
-    return found
+    return options
 
 
 class Configurable:

@@ -16,7 +16,9 @@ def parse_endpoints(texts: str | Iterable[str], default_port: int = DEFAULT_PORT
 
     Raises ValueError for an invalid address, for none and for too many.
     """
-    parts = texts.split(",") if isinstance(texts, str) else list(texts) if isinstance(texts, Iterable) else [texts]
+    if isinstance(texts, str):
+        texts = texts.split(",")
+    parts = list(texts) if isinstance(texts, Iterable) else [texts]
     if not all(isinstance(part, str) for part in parts):
         raise TypeError("'endpoints' must be a string or a list of strings, such as \"http://127.0.0.1:8480\"")
     if any("@" in part for part in parts):  # before parsing any: a comma may have split a password
@@ -25,6 +27,7 @@ def parse_endpoints(texts: str | Iterable[str], default_port: int = DEFAULT_PORT
             "an endpoint is http://HOST:PORT, without a user and a password before HOST; KV_URL and Client.from_url() "
             "take kv://USER:PASSWORD@HOST:PORT"
         )
+
     endpoints = tuple(dict.fromkeys(_endpoint(part.strip(), default_port) for part in parts if part.strip()))
     if not endpoints:
         raise ValueError("no endpoint is given")
@@ -43,6 +46,7 @@ def _endpoint(text: str, default_port: int) -> str:
         raise ValueError(f"{text!r} is not an endpoint; write http://HOST:PORT")
     if parts.path.strip("/") or parts.query or parts.fragment:
         raise ValueError(f"{text!r} is not an endpoint: it must end after the port")
+
     if port is None and "://" not in text:
         port = default_port
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname

@@ -47,6 +47,7 @@ def fields_json(fields: Mapping[str, Data]) -> dict[str, Any]:
     """Fields in the shape of the API: as text, or as base64 if they are not UTF-8."""
     if not hasattr(fields, "items"):
         raise TypeError(f'\'fields\' must be a dict, not {type(fields).__name__}. For example: {{"data": "text"}}')
+
     plain: dict[str, str] = {}
     encoded: dict[str, str] = {}
     for name, data in fields.items():
@@ -68,8 +69,9 @@ def event_from_json(document: dict[str, Any]) -> Event:
 
 def event_ids(name: str, events: Event | str | Iterable[Event | str]) -> list[str]:
     """The ids of one event or several, each given as an event or as its id."""
-    many = events if isinstance(events, Iterable) and not isinstance(events, (Event, str)) else [events]
-    return [_event_id(name, each, "an event or its id") for each in many]
+    if isinstance(events, (Event, str)) or not isinstance(events, Iterable):
+        events = [events]
+    return [_event_id(name, event, "an event or its id") for event in events]
 
 
 def _event_id(name: str, event: object, expected: str) -> str:
@@ -92,13 +94,14 @@ def _position(position: Event | str | datetime | None, name: str = "after") -> s
 
 
 def _order(event_id: str) -> tuple[int, int]:
+    """The sort key of an id: "5-9" is before "5-10"."""
     ms, _, sequence = event_id.partition("-")
     return int(ms), int(sequence or 0)
 
 
 def _events(body: bytes, *, read: bool) -> list[Event]:
     try:
-        return [event_from_json(each) for each in decode_json(body, read=read)["events"]]
+        return [event_from_json(document) for document in decode_json(body, read=read)["events"]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise foreign(f"not events ({error!r})", read=read) from error
 
@@ -134,9 +137,14 @@ class EventCalls(Calls):
         """Appends an event with these `fields` to `stream`, which is created if necessary, and returns its id. In a
         transaction use `txn.Append`. Raises StreamFull if the stream is full and a group still needs its oldest event.
         """
-        body = json.dumps(fields_json(fields) | ({} if event_id is None else {"id": event_id})).encode()
+        document = fields_json(fields)
+        if event_id is not None:
+            document["id"] = event_id
+        body = json.dumps(document).encode()
+
         request = Request("POST", _path(stream), query([("level", level)]), JSON_BODY, body, write=True)
-        return str(decode_json((await self._write(request, level, idempotency_key, timeout_s)).body, read=False)["id"])
+        reply = await self._write(request, level, idempotency_key, timeout_s)
+        return str(decode_json(reply.body, read=False)["id"])
 
     async def events(
         self,
@@ -157,7 +165,8 @@ class EventCalls(Calls):
         `reverse` and without `before`, `after` is an older name of `before`: it gives the *earlier* events.
         """
         # A node takes only the position at which to start, in either direction.
-        start, stop = _position(after), _position(before, "before")
+        start = _position(after)
+        stop = _position(before, "before")
         if reverse and stop is not None:
             start, stop = stop, start
         parameters = [("after", start), ("limit", limit), ("reverse", "true" if reverse else None)]
@@ -183,6 +192,7 @@ class EventCalls(Calls):
         if after is None:
             last = await self.events(stream, limit=1, reverse=True, timeout_s=timeout_s)
             after = last[0].id if last else "0"
+
         while polls is self._polls:
             poll = polls.start(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s), awaited=True)
             try:
@@ -219,6 +229,7 @@ class EventCalls(Calls):
             )
         if start != "$" and after is not None:
             raise InvalidArgument("give either 'start' or 'after'")
+
         body = json.dumps({"group": _text("group", group), "after": _position(after) if start == "$" else "0"}).encode()
         request = Request("POST", _path(stream, "/groups"), "", JSON_BODY, body, write=True)
         try:
@@ -271,9 +282,14 @@ class EventCalls(Calls):
         long, which is how the events of a failed consumer are delivered again. `ids`: take exactly these events
         instead, even acknowledged ones. Raises StreamNotFound.
         """
-        options: dict[str, Any] = {"group": _text("group", group), "consumer": _text("consumer", consumer)}
-        options |= {"limit": limit, "ids": event_ids("ids", ids)}
-        options |= {} if idle_s is None else {"idle_seconds": seconds("idle_s", idle_s)}
+        options: dict[str, Any] = {
+            "group": _text("group", group),
+            "consumer": _text("consumer", consumer),
+            "limit": limit,
+            "ids": event_ids("ids", ids),
+        }
+        if idle_s is not None:
+            options["idle_seconds"] = seconds("idle_s", idle_s)
         path = _path(stream, "/consume")
 
         def request(wait_s: float) -> Request:

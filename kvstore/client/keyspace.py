@@ -166,17 +166,22 @@ class KeyspaceCalls(Calls):
             ("largest", largest),
             ("level", level),
         ]
+
         totals: dict[bytes, PrefixUsage] = {}
-        keys: list[KeyInfo] = []
+        largest_keys: list[KeyInfo] = []
         async for page in self._read_pages("/v1/usage", parameters, timeout_s):
             rows = _parsed(page, "prefixes", _prefix_usage)
             for row in rows:
-                _, _, count, size = totals.get(row.prefix, (b"", 0, 0, 0))
-                totals[row.prefix] = row._replace(keys=row.keys + count, memory_bytes=row.memory_bytes + size)
-            keys = nlargest(largest, keys + _parsed(page, "largest", info_from_json), key=lambda key: key.memory_bytes)
+                total = totals.get(row.prefix) or row._replace(keys=0, memory_bytes=0)
+                totals[row.prefix] = row._replace(
+                    keys=total.keys + row.keys, memory_bytes=total.memory_bytes + row.memory_bytes
+                )
+
+            candidates = largest_keys + _parsed(page, "largest", info_from_json)
+            largest_keys = nlargest(largest, candidates, key=lambda key: key.memory_bytes)
             if progress is not None:
                 progress(sum(row.keys for row in rows), sum(row.memory_bytes for row in rows))
-        return Usage(sorted(totals.values(), key=lambda row: -row.memory_bytes), keys)
+        return Usage(sorted(totals.values(), key=lambda row: -row.memory_bytes), largest_keys)
 
     async def _read_pages(
         self, path: str, parameters: _Parameters, timeout_s: Duration | None
@@ -203,6 +208,7 @@ class KeyspaceCalls(Calls):
 
 @contextmanager
 def _naming_version() -> Iterator[None]:
+    """Rewords RouteNotFound, so that it names the version that is needed."""
     try:
         yield
     except RouteNotFound as error:
@@ -218,7 +224,7 @@ def _range(
 
 
 def _prefix_usage(item: dict[str, Any]) -> PrefixUsage:
-    return PrefixUsage(bytes_field(item, "prefix"), *(int(item[name]) for name in PrefixUsage._fields[1:]))
+    return PrefixUsage(bytes_field(item, "prefix"), int(item["database"]), int(item["keys"]), int(item["memory_bytes"]))
 
 
 def _parsed(document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:

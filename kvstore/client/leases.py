@@ -69,6 +69,7 @@ class KeepAliveBatch:
         self._ids.append(lease_id)
         self._timeout_s = min(self._timeout_s, timeout_s)
         self.open = len(self._ids) < limits.LEASES_KEPT_ALIVE_MAX
+
         self._callers += 1
         try:
             return lease_id in await asyncio.shield(self._task)
@@ -91,11 +92,11 @@ class LeaseGroup:
         self.tasks = Tasks("client leases")
         self.revocations = Cleanups()
         self.kept_alive: dict[int, AsyncLease] = {}
-        self.closings = 0
+        self.closings = 0  # how often the client has been closed; it can be used again afterwards
         self._batch: KeepAliveBatch | None = None
 
     async def close(self, timeout_s: float) -> None:
-        """Rule 6. Waits for the revocations in progress, for at most `timeout_s`."""
+        """Abandons all leases (rule 6), and waits for the revocations in progress, for at most `timeout_s`."""
         self.closings += 1
         for lease in list(self.kept_alive.values()):
             lease._abandon()
@@ -128,13 +129,14 @@ class AsyncLease:
         self._timeout_s = timeout_s
         self._pacing = pacing
         self._group = group or LeaseGroup()
+
         self._id = 0
         self._expires_at = math.inf
         self._lost = asyncio.Event()
-        self._reason = ""
-        self._revoked = False
+        self._reason = ""  # why it was lost
+        self._revoked = False  # a keepalive has found it gone
         self._revoked_by_client = False
-        self._keeping: asyncio.Task[None] | None = None
+        self._keeping: asyncio.Task[None] | None = None  # keeps it alive, between `begin` and `end`
         self._has_key: Callable[[float], Awaitable[bool]] | None = None  # set by a lock; takes a timeout (rule 5)
         self._pid = os.getpid()
 
@@ -203,12 +205,16 @@ class AsyncLease:
         """Requests the lease and starts to keep it alive."""
         if self._keeping is not None:
             raise RuntimeError("this lease is held already; end it before it begins again, or create another one")
+
         closings = self._group.closings
         lease_id, self._expires_at = await self._grant(closings)
         self._id = lease_id
         self._lost.clear()
-        self._reason, self._pid = "", os.getpid()
-        self._revoked = self._revoked_by_client = False
+        self._reason = ""
+        self._pid = os.getpid()
+        self._revoked = False
+        self._revoked_by_client = False
+
         self._keeping = self._group.tasks.start(self._run())
         self._group.kept_alive[lease_id] = self
         self._keeping.add_done_callback(lambda _: self._group.kept_alive.pop(lease_id, None))
@@ -219,17 +225,17 @@ class AsyncLease:
         """The id of a new lease, and when it expires (rule 2). `closings`: of the client so far (rule 6)."""
         started = self._pacing.now()
         lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
-        granted = self._pacing.now()
+        granted_at = self._pacing.now()
         expires_at = started + self.ttl_seconds
 
         # A login, a new session or a failover may have used up the time before the leader even began to count.
         # Nothing relies on the lease yet, so it can still be renewed.
         third_s = self.ttl_seconds / 3
-        timeout_s = min(third_s, started + self._timeout_s - granted)
-        if expires_at - granted < third_s and timeout_s > 0 and self._group.closings == closings:
+        timeout_s = min(third_s, started + self._timeout_s - granted_at)
+        if expires_at - granted_at < third_s and timeout_s > 0 and self._group.closings == closings:
             with suppress(KvError, LocalError):
                 if lease_id not in (await self._client.keep_alive([lease_id], timeout_s=timeout_s)).gone:
-                    expires_at = granted + self.ttl_seconds
+                    expires_at = granted_at + self.ttl_seconds
         return lease_id, expires_at
 
     async def end(self) -> None:
@@ -237,12 +243,16 @@ class AsyncLease:
         await self._end(f"Lease {self._id} was not revoked")
 
     async def _end(self, failure: str, *, strict: bool = False, has_key: bool = False) -> None:
-        """Rule 4. `failure` begins the message of one. If `strict`, a missing permission raises Forbidden. With
+        """Stops the keepalives, and revokes the lease (rule 4).
+
+        `failure`: how the message begins if that fails. If `strict`, a missing permission raises Forbidden. With
         `has_key`, the lease counts as lost unless a key is still attached to it.
         """
-        keeping, self._keeping = self._keeping, None
+        keeping = self._keeping
+        self._keeping = None
         if keeping is None or self._inherited:
             return
+
         if self.lost:
             self._lose(self._expired())
         self._expires_at = math.inf
@@ -252,30 +262,33 @@ class AsyncLease:
     async def _revoke(
         self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool, has_key: bool
     ) -> None:
-        lost, revoked = self.lost, self._revoked or (self._revoked_by_client and not has_key)
+        was_lost = self.lost
+        is_revoked = self._revoked or (self._revoked_by_client and not has_key)
         await asyncio.wait([keeping])
-        if revoked:
+        if is_revoked:
             return
-        loss = ""
+
+        loss_reason = ""
         try:
             deleted = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
             if has_key and not deleted:
-                loss = _key_deleted(lease_id)
+                loss_reason = _key_deleted(lease_id)
         except LeaseNotFound:
-            loss = _gone(lease_id)
+            loss_reason = _gone(lease_id)
         except (KvError, LocalError) as error:
             message = f"{failure}, and expires within {self.ttl_seconds:g} s: {error}"
             if isinstance(error, Forbidden):
                 message += ". The user needs the permissions 'lease', and 'delete' on those keys."
                 if strict:
                     raise Forbidden(message, request_id=error.request_id) from None
-            if not lost:
+            if not was_lost:
                 _log.warning("%s", message)
-        if loss and lease_id == self._id:  # after a cancellation, this object may have begun again meanwhile
-            self._lose(loss)
+
+        if loss_reason and lease_id == self._id:  # after a cancellation, this object may have begun again meanwhile
+            self._lose(loss_reason)
 
     def _abandon(self) -> None:
-        """Rule 6."""
+        """Stops the keepalives without revoking the lease, because its client is closing (rule 6)."""
         if self._keeping is not None:
             self._keeping.cancel()
             self._lose(f"lease {self._id} is no longer kept alive: its client was closed")
@@ -285,26 +298,26 @@ class AsyncLease:
         await asyncio.gather(self._keep_alive(), self._expire())
 
     async def _keep_alive(self) -> None:
-        """Rule 1."""
+        """Sends a keepalive after each third of the time to live, until the lease is lost (rule 1)."""
         third_s = self.ttl_seconds / 3
         await sleep_until(self._expires_at - 2 * third_s, self._pacing)
         while not self.lost:
-            sent = self._pacing.now()
-            due = sent + third_s
+            sent_at = self._pacing.now()
+            next_due_at = sent_at + third_s
             try:
-                timeout_s = max(min(third_s, self._expires_at - sent), 0.001)
+                timeout_s = max(min(third_s, self._expires_at - sent_at), 0.001)
                 if await self._group.is_gone(self._client, self._id, timeout_s):
                     self._revoked = True
                     self._lose(_gone(self._id))
                 elif not self.lost:
-                    self._expires_at = sent + self.ttl_seconds
-                    await self._check_key(due)
+                    self._expires_at = sent_at + self.ttl_seconds
+                    await self._check_key(next_due_at)
             except (KvError, LocalError):
-                due = self._pacing.now() + min(limits.RETRY_BACKOFF_S_MAX, third_s)
-            await sleep_until(due, self._pacing)
+                next_due_at = self._pacing.now() + min(limits.RETRY_BACKOFF_S_MAX, third_s)
+            await sleep_until(next_due_at, self._pacing)
 
     async def _check_key(self, keepalive_due: float) -> None:
-        """Rule 5. It is skipped if it could delay the next keepalive."""
+        """Loses the lease if its lock's key is gone (rule 5). Skipped if it could delay the next keepalive."""
         timeout_s = self.ttl_seconds / 6
         if self._has_key is None or self._pacing.now() + timeout_s > keepalive_due:
             return
@@ -313,7 +326,7 @@ class AsyncLease:
                 self._lose(_key_deleted(self._id))
 
     async def _expire(self) -> None:
-        """Rule 2, independent of a keepalive that is still waiting for its response."""
+        """Loses the lease when its time is over (rule 2), even while a keepalive waits for its response."""
         while not self.lost:
             await sleep_until(self._expires_at, self._pacing)
         self._lose(self._expired())

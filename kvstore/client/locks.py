@@ -144,7 +144,7 @@ class AsyncLock:
         self.key = b""
         self.token = 0
         self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
-        self._local = asyncio.Lock()
+        self._local = asyncio.Lock()  # the other users of this object wait here (rule 6)
         self._held = False
 
     def _another(self) -> Self:
@@ -214,6 +214,7 @@ class AsyncLock:
         except BaseException:
             await self._release(strict=False)
             raise
+
         await self._release(strict=error is None)
         if error is None and lease.lost:
             lease.check()
@@ -252,6 +253,7 @@ class AsyncLock:
         until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         self._client._reopen_if_forked()
         local = self._client._contenders
+
         try:
             async with asyncio.timeout_at(until):
                 await self._local.acquire()
@@ -283,9 +285,12 @@ class AsyncLock:
     async def _contend(self, local: LocalContenders, until: float | None) -> None:
         """Returns once it is the first in the queue. After any failure it leaves the queue."""
         local.check_open()
-        self.key, self.token = b"", 0
-        lease = self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
+        self.key = b""
+        self.token = 0
+        lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
+        self._lease = lease
         local.leases[lease] = None
+
         try:
             self.token = await _unless_stopped(self._queue_up(local, lease, until), local, lease)
             lease._has_key = functools.partial(_has_key, self._client, self.key, self.token)
@@ -313,6 +318,7 @@ class AsyncLock:
                 place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
                 await place.locate()
             await place.wait_until_first(local, until)
+
         if self._done_key is not None:
             await self._check_not_done(self._done_key)
         lease.check()
@@ -337,6 +343,7 @@ async def _unless_stopped(work: Coroutine[Any, Any, T], local: LocalContenders, 
         task.cancel()
         lost.cancel()
         await asyncio.gather(task, lost, return_exceptions=True)
+
     local.check_open()
     if task.cancelled():
         lease.check()
@@ -434,17 +441,20 @@ class AsyncElection:
 
     async def leader(self) -> Leader | None:
         """The current leader, or None."""
-        return _leader((await contenders(self._client, self._lock.name, self._timeout_s))[1])
+        _, queue = await contenders(self._client, self._lock.name, self._timeout_s)
+        return _leader(queue)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """The current leader, and then each change of the leader or its value, until the client is closed."""
-        reported: list[Leader | None] = []
+        reported: list[Leader | None] = []  # the last report, if any; None is a report too
         self._client._reopen_if_forked()
         local = self._client._contenders
+
         while True:
             revision, queue = await contenders(self._client, self._lock.name, self._timeout_s)
             if local.closed:
                 return
+
             candidates = dict(queue)
             try:
                 async with self._client.watch(prefix=self._lock.name + b"/", start=revision + 1) as watch:
@@ -453,6 +463,7 @@ class AsyncElection:
                         if reported != [leader]:
                             reported = [leader]
                             yield leader
+
                         event = await anext(watch, None)
                         if event is None:
                             return
@@ -463,7 +474,7 @@ class AsyncElection:
                         else:
                             candidates[event.key] = event.record
             except Compacted:
-                continue
+                continue  # the watch has missed changes, so the queue is read again
 
 
 async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None:
@@ -473,7 +484,10 @@ async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None
     except (KvError, LocalError):
         return None
     leader = _leader(queue)
-    return None if leader is None else Holder(leader, _written_at(dict(queue)[leader.key]))
+    if leader is None:
+        return None
+    record = dict(queue)[leader.key]
+    return Holder(leader, _written_at(record))
 
 
 async def _has_key(client: LockClient, key: bytes, token: int, timeout_s: float) -> bool:

@@ -121,7 +121,7 @@ class AsyncMirror(MirrorMapping[V]):
         self._prefix = prefix
         self._decode = decode
         self._callbacks: list[Callable[[set[str]], object]] = []
-        self._inherited: dict[str, V] = {}
+        self._inherited: dict[str, V] = {}  # in a forked child, the parent's entries until the first read
         self._level = level
         self._read_at = -math.inf
         self._provisional = False  # rule 5
@@ -147,9 +147,9 @@ class AsyncMirror(MirrorMapping[V]):
         """Seconds since a node last confirmed that no change is missing. Up to 5 is normal; infinite after a start
         without a majority.
         """
-        since_read = self._client._pacing.now() - self._read_at
-        silent = None if self._watch is None else self._watch.silent_s()
-        return since_read if silent is None else min(silent, since_read)
+        since_read_s = self._client._pacing.now() - self._read_at
+        silent_s = None if self._watch is None else self._watch.silent_s()
+        return since_read_s if silent_s is None else min(silent_s, since_read_s)
 
     def on_change(self, callback: C) -> C:
         """Calls `callback(names)` after each change, with the set of names that were written or deleted. It may be a
@@ -164,7 +164,7 @@ class AsyncMirror(MirrorMapping[V]):
         """Returns once the mirror includes every write that was acknowledged at level quorum before the call. If the
         store has changed since the mirror's revision, this reads the prefix again. Raises as a read does.
         """
-        self._current()
+        self._current()  # raises unless the mirror is started
         page = await self._client.range(prefix=self._prefix, count_only=True, timeout_s=timeout_s)
         if page.revision != self.revision or self._provisional:
             await self._load(timeout_s)
@@ -186,6 +186,7 @@ class AsyncMirror(MirrorMapping[V]):
         self._notice_fork()
         if self._follower is not None:
             return
+
         self._client._reopen_if_forked()
         mirrors = self._client._mirrors
         await (self._load_from_any_node() if self._level == "one" else self._load())
@@ -216,7 +217,8 @@ class AsyncMirror(MirrorMapping[V]):
         """Stops following; the contents stay readable. Closing the client does this, too."""
         self._notice_fork()
         self._client._mirrors.pop(id(self), None)
-        follower, self._follower = self._follower, None
+        follower = self._follower
+        self._follower = None
         if follower is not None and not follower.done():
             follower.cancel()
             await asyncio.gather(follower, return_exceptions=True)
@@ -233,40 +235,49 @@ class AsyncMirror(MirrorMapping[V]):
         if self._pid != os.getpid():
             if self._follower is not None:
                 INHERITED.append(vars(self).copy())
-                self._inherited, self._entries = self._entries or self._inherited, None
+                self._inherited = self._entries or self._inherited
+                self._entries = None
             self._reset()
 
     async def _load(self, timeout_s: Duration | None = None, level: LevelName = "quorum") -> None:
         """Reads the whole prefix."""
         async with self._loading:
-            before, started = self.revision, self._client._pacing.now()
+            old_revision = self.revision
+            started = self._client._pacing.now()
             records: list[tuple[bytes, Record]] = []
             revision = 0
             async for page in self._client.pages(prefix=self._prefix, level=level, timeout_s=timeout_s):
                 revision = page.revision
                 records += page.records
+
             self._provisional = level == "one"
             self._read_at = -math.inf if self._provisional else started
-            if before <= revision < self.revision:
+            if old_revision <= revision < self.revision:
                 return  # the watch was faster
-            if revision < before and self._watch is not None:
+            if revision < old_revision and self._watch is not None:
                 self._watch.close()  # the store was restored from a backup: the watch waits for the wrong revision
+
             self.unreadable = set()
             decoded = ((self._name(key), self._decoded(key, record)) for key, record in records)
             entries = {name: value for name, value in decoded if value is not _ABSENT}
-            old = self._inherited if self._entries is None else self._entries
-            self._entries, self.revision, self._inherited = entries, revision, {}
-            self._notify({name for name in {*old, *entries} if old.get(name, _ABSENT) != entries.get(name, _ABSENT)})
+            old_entries = self._inherited if self._entries is None else self._entries
+            self._entries = entries
+            self.revision = revision
+            self._inherited = {}
+
+            names = {*old_entries, *entries}
+            self._notify({name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)})
 
     async def _follow(self) -> None:
         if self._provisional:
             await self._reload()
         while True:
-            self._watch = watch = self._client.watch(prefix=self._prefix, start=self.revision + 1)
+            watch = self._client.watch(prefix=self._prefix, start=self.revision + 1)
+            self._watch = watch
             try:
                 await self._apply_changes(watch)
             except Compacted:
-                pass
+                pass  # the reload below recovers from it (rule 3)
             except (KvError, LocalError) as error:
                 self._warn(f"The mirror of '{printable(self._prefix)}' is not current: {error}")
                 await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
@@ -301,7 +312,9 @@ class AsyncMirror(MirrorMapping[V]):
                 entries.pop(name, None)
             else:
                 entries[name] = value
-        self._entries, self.revision = entries, revision
+
+        self._entries = entries
+        self.revision = revision
         self._notify(set(map(self._name, changes)))
 
     def _name(self, key: bytes) -> str:
@@ -323,7 +336,9 @@ class AsyncMirror(MirrorMapping[V]):
         log.warning("%s", message)
 
     def _notify(self, names: set[str]) -> None:
-        for callback in self._callbacks if names else ():
+        if not names:
+            return
+        for callback in self._callbacks:
             try:
                 result = callback(names)
             except Exception:

@@ -121,7 +121,8 @@ def parse_write(key: bytes, body: bytes) -> WriteResult:
 def write_from_json(key: bytes, document: dict[str, Any]) -> WriteResult:
     """The response to a write of `key`."""
     try:
-        revision, version = document["revision"], document["version"]
+        revision = document["revision"]
+        version = document["version"]
         return WriteResult(
             key,
             None if revision is None else int(revision),
@@ -166,7 +167,7 @@ def parse_kept_alive(body: bytes) -> KeptAlive:
     document = decode_json(body, read=True)
     return _read(
         lambda: KeptAlive(
-            {int(each["id"]): float(each["ttl_seconds"]) for each in document["leases"]}, list(document["gone"])
+            {int(lease["id"]): float(lease["ttl_seconds"]) for lease in document["leases"]}, list(document["gone"])
         ),
         "keepalive",
     )
@@ -180,7 +181,7 @@ def parse_lease(body: bytes) -> LeaseView:
             int(document["id"]),
             float(document["ttl_seconds"]),
             float(document["remaining_seconds"]),
-            [bytes_field(each, "key") for each in document["keys"]],
+            [bytes_field(item, "key") for item in document["keys"]],
         ),
         "lease",
     )
@@ -195,7 +196,7 @@ def parse_number(body: bytes, name: str, *, read: bool) -> int:
 def parse_leases(body: bytes) -> list[int]:
     """The response to GET of all leases."""
     document = decode_json(body, read=True)
-    return _read(lambda: [int(each) for each in document["leases"]], "list of leases")
+    return _read(lambda: [int(lease_id) for lease_id in document["leases"]], "list of leases")
 
 
 def parse_receipt(body: bytes) -> Receipt:
@@ -293,7 +294,7 @@ def key_json(key: Data) -> dict[str, str]:
 
 
 def text_json(name: str, source: Data) -> dict[str, str]:
-    """The member `name` with `given` as text when it is UTF-8, else `name_base64`. Raises TypeError for no Data."""
+    """The member `name` with `source` as text when it is UTF-8, else `name_base64`. Raises TypeError for no Data."""
     data = as_bytes(name, source)
     try:
         return {name: data.decode()}
@@ -305,7 +306,8 @@ def bytes_field(item: dict[str, Any], name: str) -> bytes:
     """The bytes of `name` or `name_base64`, of which exactly one must be present. Raises ValueError with a message for
     users.
     """
-    text, encoded = item.get(name), item.get(f"{name}_base64")
+    text = item.get(name)
+    encoded = item.get(f"{name}_base64")
     if (text is None) == (encoded is None):
         raise ValueError(f'give "{name}" or "{name}_base64", one of them')
     try:
@@ -338,12 +340,15 @@ def _stamp(text: Any) -> Stamp:
     if isinstance(text, list):
         ms, counter, node, sequence = text
         return Stamp(int(ms), int(counter), str(node), int(sequence))
+
+    # MS.COUNTER.NODE.SEQUENCE, where NODE may contain dots.
     head, sequence = str(text).rsplit(".", 1)
     ms, counter, node = head.split(".", 2)
     return Stamp(int(ms), int(counter), node, int(sequence))
 
 
 def _read(parse: Callable[[], T], what: str, *, read: bool = True) -> T:
+    """The result of `parse`. If the response has another shape, raises InternalError, which says "not a `what`"."""
     try:
         return parse()
     except (KeyError, TypeError, ValueError, AttributeError) as error:

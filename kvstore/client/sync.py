@@ -78,10 +78,12 @@ class Watch(Wrapper[AsyncWatch]):
         return self
 
     def __next__(self) -> WatchEvent:
-        watch, thread = self._wrapped, self._thread
+        watch = self._wrapped
+        thread = self._thread
         # Crossing threads costs more than an event does, so those that have already arrived are taken here.
         if watch._ready and not (self._loop_may_read or thread.closed or thread.forked):
             return watch._take_ready()
+
         self._loop_may_read = True
         event = next(thread.iterate(watch, endless=True))
         self._loop_may_read = False
@@ -101,6 +103,7 @@ class Mirror(MirrorMapping[V]):
         client._runner().run(mirror.begin())
 
     def _current(self) -> dict[str, V]:
+        """The entries. In a forked child, this first restarts the mirror."""
         if self._wrapped._entries is None or self._wrapped._pid != os.getpid():
             self._client._runner().run(self._wrapped._resume())
         return self._wrapped._current()
@@ -207,11 +210,14 @@ class _CallbackThread:
     def _run(self) -> None:
         while True:
             with self._lock:
-                names, self._names = self._names, set()
-                flushes, self._flushes = self._flushes, []
+                names = self._names
+                self._names = set()
+                flushes = self._flushes
+                self._flushes = []
                 if not names and not flushes:
                     self._thread = None
                     return
+
             if names:
                 self._call_all(names)
             for flushed in flushes:

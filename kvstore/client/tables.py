@@ -89,14 +89,14 @@ class Table(Generic[Row]):
         once. It may modify its argument, and must return the row. An unchanged row is not written. Returns the new row,
         or None if it does not exist.
         """
-        while (before := await self.get(name)) is not None:
-            old_value = msgspec.json.encode(before.row)  # now, because `change` may modify the row in place
-            row = change(before.row)
+        while (entry := await self.get(name)) is not None:
+            old_value = msgspec.json.encode(entry.row)  # now, because `change` may modify the row in place
+            row = change(entry.row)
             value = self._encode(name, row)
             if value == old_value:
                 return row
             put = txn.Put(self.key(name), value, keep_lease=True)
-            if (await self._client.txn([self.unchanged(before)], [put])).succeeded:
+            if (await self._client.txn([self.unchanged(entry)], [put])).succeeded:
                 return row
         return None
 

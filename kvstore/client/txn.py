@@ -256,17 +256,17 @@ class TxnResult(NamedTuple):
     @property
     def gets(self) -> list[GetDone]:
         """The results of the Get steps, in order. Unlike `results` they need no `isinstance` for a type checker."""
-        return [each for each in self.results if isinstance(each, GetDone)]
+        return [result for result in self.results if isinstance(result, GetDone)]
 
     @property
     def puts(self) -> list[PutDone]:
         """The results of the Put steps, in order."""
-        return [each for each in self.results if isinstance(each, PutDone)]
+        return [result for result in self.results if isinstance(result, PutDone)]
 
     @property
     def ranges(self) -> list[RangeDone]:
         """The results of the Range steps, in order."""
-        return [each for each in self.results if isinstance(each, RangeDone)]
+        return [result for result in self.results if isinstance(result, RangeDone)]
 
 
 _NAMES: Final = {
@@ -299,15 +299,15 @@ def _lists(
     compare: Comparison | Sequence[Comparison], then: Step | Sequence[Step], otherwise: Step | Sequence[Step]
 ) -> dict[str, Any]:
     comparisons = _listed(compare)
-    for each in comparisons:
-        if not isinstance(each, Comparison):
+    for comparison in comparisons:
+        if not isinstance(comparison, Comparison):
             raise InvalidArgument(
-                f"'compare' takes comparisons such as value(key) == \"text\", not {each!r}; steps go into 'then'"
+                f"'compare' takes comparisons such as value(key) == \"text\", not {comparison!r}; steps go into 'then'"
             )
     return {
-        "compare": [each.to_json() for each in comparisons],
-        "then": [step_json(each) for each in _listed(then)],
-        "else": [step_json(each) for each in _listed(otherwise)],
+        "compare": [comparison.to_json() for comparison in comparisons],
+        "then": [step_json(step) for step in _listed(then)],
+        "else": [step_json(step) for step in _listed(otherwise)],
     }
 
 
@@ -315,25 +315,28 @@ def step_json(step: Step) -> dict[str, Any]:
     """The shape of the API."""
     if type(step) not in _NAMES:
         raise InvalidArgument(f"{step!r} is not a step of a transaction; import the steps from kvstore.client.txn")
-    shape: dict[str, Any] = {"op": _NAMES[type(step)]}
+
+    document: dict[str, Any] = {"op": _NAMES[type(step)]}
     if isinstance(step, Txn):
-        return shape | _lists(step.compare, step.then, step.otherwise)
+        return document | _lists(step.compare, step.then, step.otherwise)
     if isinstance(step, (DeleteRange, Range)):
         for name in ("prefix", "start", "end"):
             bound = getattr(step, name)
-            shape |= {} if bound is None else text_json(name, bound)
+            if bound is not None:
+                document |= text_json(name, bound)
         if isinstance(step, Range):
-            shape |= {"limit": step.limit, "reverse": step.reverse}
-        return shape
+            document |= {"limit": step.limit, "reverse": step.reverse}
+        return document
     if isinstance(step, Append):
-        return shape | {"stream": step.stream} | fields_json(step.fields)
+        return document | {"stream": step.stream} | fields_json(step.fields)
     if isinstance(step, Acknowledge):
-        return shape | {"stream": step.stream, "group": step.group, "ids": event_ids("ids", step.ids)}
-    shape |= key_json(step.key)
+        return document | {"stream": step.stream, "group": step.group, "ids": event_ids("ids", step.ids)}
+
+    document |= key_json(step.key)
     if isinstance(step, Put):
-        shape |= text_json("value", step.value)
-        shape |= {"lease": lease_number("lease", step.lease), "keep_lease": step.keep_lease}
-    return shape
+        document |= text_json("value", step.value)
+        document |= {"lease": lease_number("lease", step.lease), "keep_lease": step.keep_lease}
+    return document
 
 
 def parse(document: dict[str, Any], then: Step | Sequence[Step], otherwise: Step | Sequence[Step]) -> TxnResult:
@@ -347,12 +350,13 @@ def parse(document: dict[str, Any], then: Step | Sequence[Step], otherwise: Step
 
 
 def _results(response: list[dict[str, Any]], steps: Step | Sequence[Step]) -> list[StepDone]:
-    return [_result(each, step) for each, step in zip(response, _listed(steps), strict=True)]
+    return [_result(item, step) for item, step in zip(response, _listed(steps), strict=True)]
 
 
 def _result(response: dict[str, Any], step: Step) -> StepDone:
     if response["op"] != _NAMES[type(step)]:
         raise ValueError(f"{response['op']!r} is not the result of {step!r}")
+
     if isinstance(step, Put):
         return PutDone(as_bytes("key", step.key), int(response["version"]))
     if isinstance(step, Get):
@@ -362,7 +366,7 @@ def _result(response: dict[str, Any], step: Step) -> StepDone:
         return DeleteDone(int(response["deleted"]))
     if isinstance(step, Range):
         return RangeDone(
-            int(response["count"]), bool(response["more"]), [record_from_json(each) for each in response["records"]]
+            int(response["count"]), bool(response["more"]), [record_from_json(item) for item in response["records"]]
         )
     if isinstance(step, Append):
         return AppendDone(str(response["id"]))
@@ -374,19 +378,18 @@ def _result(response: dict[str, Any], step: Step) -> StepDone:
 
 def parse_steps(document: Any) -> tuple[list[Comparison], list[Step], list[Step]]:
     """The three lists of a document in the shape of the API. Raises ValueError with a message for users."""
-    if not isinstance(document, dict) or (unknown := document.keys() - {"compare", "then", "else"}):
-        raise ValueError(
-            'a transaction is an object with the lists "compare", "then" and "else"'
-            if not isinstance(document, dict)
-            else f"{sorted(unknown)[0]!r} is unknown; there are compare, then and else"
-        )
+    if not isinstance(document, dict):
+        raise ValueError('a transaction is an object with the lists "compare", "then" and "else"')
+    if unknown := document.keys() - {"compare", "then", "else"}:
+        raise ValueError(f"{min(unknown)!r} is unknown; there are compare, then and else")
     for name in document:
-        if not isinstance(document[name], list) or not all(isinstance(each, dict) for each in document[name]):
+        if not isinstance(document[name], list) or not all(isinstance(item, dict) for item in document[name]):
             raise ValueError(f'"{name}" must be a list of objects')
+
     return (
-        [_comparison(each) for each in document.get("compare", ())],
-        [_step(each) for each in document.get("then", ())],
-        [_step(each) for each in document.get("else", ())],
+        [_comparison(item) for item in document.get("compare", ())],
+        [_step(item) for item in document.get("then", ())],
+        [_step(item) for item in document.get("else", ())],
     )
 
 
@@ -403,8 +406,9 @@ def _step(item: dict[str, Any]) -> Step:
     kind = kinds.get(item.get("op"))
     if kind is None:
         raise ValueError(f'"op" must be one of {", ".join(_NAMES.values())}')
+
     if kind is Txn:
-        return Txn(*parse_steps({name: each for name, each in item.items() if name != "op"}))
+        return Txn(*parse_steps({name: member for name, member in item.items() if name != "op"}))
     if kind in (DeleteRange, Range):
         bounds = {
             name: bytes_field(item, name)
@@ -419,6 +423,7 @@ def _step(item: dict[str, Any]) -> Step:
         return Append(str(item.get("stream", "")), {**item.get("fields", {}), **encoded})
     if kind is Acknowledge:
         return Acknowledge(str(item.get("stream", "")), str(item.get("group", "")), [*map(str, item.get("ids", ()))])
+
     key = bytes_field(item, "key")
     if kind is Put:
         return Put(key, bytes_field(item, "value"), int(item.get("lease", 0)), bool(item.get("keep_lease", False)))

@@ -1,4 +1,18 @@
-"""Watches: server-sent events read, checked and resumed."""
+"""Watches: every change of a key, or of the keys with a prefix, once and in order, also when nodes fail.
+
+1. Every change up to `revision` has been delivered, and none after it. A new connection, to any endpoint, starts at
+   the next revision.
+2. The changes of one revision are delivered together, once the last has arrived (only that one has an id). If the
+   connection closes before that, all are received again. Changes at or below `revision` are dropped.
+3. The events `progress` and `closed` advance `revision`, too, so that a quiet watch does not fall out of the history.
+4. The watch reconnects after `lagged` and `closed`, a broken connection, a timeout, and any error that another
+   endpoint might not return. Compacted, and errors that every node would return, are raised.
+5. Nothing runs in the background. A slow reader holds the node up until it is dropped as lagging, and then resumes
+   from the history. So the buffer is bounded by one revision and one chunk.
+6. A cancelled call loses nothing; the next one continues.
+7. Revisions of different clusters are unrelated. If the store was rebuilt at the same address, the watch raises
+   Compacted instead of resuming.
+"""
 
 import json
 import math
@@ -17,14 +31,12 @@ from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Tra
 from kvstore.errors import Compacted, InternalError, KvError, LocalError
 from kvstore.model.results import Record
 
-# A parser of server-sent events, as the HTML standard defines them. It does no I/O.
-#
-# Lines end with LF, CRLF or CR, wherever the chunks are cut. An empty line ends an event, and a line that begins with a
-# colon is a comment. Only complete lines are parsed.
+_HEADERS = {"Accept": "text/event-stream"}
+_CHANGE_OVERHEAD_BYTES = 128
 
 
 class Event(NamedTuple):
-    """One event. `id` is None where the event has none of its own."""
+    """One server-sent event. `id` is None where the event has none of its own."""
 
     name: str
     data: str
@@ -32,11 +44,15 @@ class Event(NamedTuple):
 
 
 class Parser:
-    """Turns chunks into events. Raises ValueError for invalid UTF-8, and for an event longer than any of a node."""
+    """Turns chunks into server-sent events, as the HTML standard defines them.
+
+    Lines end with LF, CRLF or CR, wherever the chunks are cut. An empty line ends an event, and a line that begins with
+    a colon is a comment. Raises ValueError for invalid UTF-8, and for an event longer than any of a node.
+    """
 
     def __init__(self, bytes_max: int = limits.CLIENT_WATCH_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._rest = b""
+        self._rest = b""  # an incomplete line
         self._after_cr = False
         self._name = ""
         self._data: list[str] = []
@@ -45,17 +61,19 @@ class Parser:
     def feed(self, chunk: bytes) -> list[Event]:
         """The events that end in `chunk`."""
         if self._after_cr and chunk:
-            chunk = chunk.removeprefix(b"\n")
+            chunk = chunk.removeprefix(b"\n")  # a CRLF was cut in two
             self._after_cr = False
         if b"\r" in chunk:
             self._after_cr = chunk.endswith(b"\r")
             chunk = chunk.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+
         *lines, rest = chunk.split(b"\n")
         if lines:
             lines[0] = self._rest + lines[0]
             self._rest = rest
         else:
             self._rest += rest
+
         events = [event for line in lines if (event := self._line(line)) is not None]
         if len(self._rest) + sum(map(len, self._data)) > self._bytes_max:
             raise ValueError("an event is longer than any event of a node")
@@ -76,27 +94,10 @@ class Parser:
 
     def _ended(self) -> Event | None:
         event = Event(self._name or "message", "\n".join(self._data), self._id) if self._data else None
-        self._name, self._data, self._id = "", [], None
+        self._name = ""
+        self._data = []
+        self._id = None
         return event
-
-
-# Watches: every change of a key, or of the keys with a prefix, once and in order, also when nodes fail.
-#
-# 1. Every change up to `revision` has been delivered, and none after it. A new connection, to any endpoint, starts at
-#    the next revision.
-# 2. The changes of one revision are delivered together, once the last has arrived (only that one has an id). If the
-#    connection closes before that, all are received again. Changes at or below `revision` are dropped.
-# 3. The events `progress` and `closed` advance `revision`, too, so that a quiet watch does not fall out of the history.
-# 4. The watch reconnects after `lagged` and `closed`, a broken connection, a timeout, and any error that another
-#    endpoint might not return. Compacted, and errors that every node would return, are raised.
-# 5. Nothing runs in the background. A slow reader holds the node up until it is dropped as lagging, and then resumes
-#    from the history. So the buffer is bounded by one revision and one chunk.
-# 6. A cancelled call loses nothing; the next one continues.
-# 7. Revisions of different clusters are unrelated. If the store was rebuilt at the same address, the watch raises
-#    Compacted instead of resuming.
-
-_HEADERS = {"Accept": "text/event-stream"}
-_CHANGE_OVERHEAD_BYTES = 128
 
 
 class WatchEvent(NamedTuple):
@@ -118,8 +119,8 @@ class WatchEvent(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         """The kind, the revision, and the record in the shape of the API."""
         record = key_json(self.key) if self.record is None else record_json(self.key, self.record)
-        before = {} if self.previous is None else {"previous": record_json(self.key, self.previous)}
-        return {"event": self.kind, "revision": self.revision, **record, **before}
+        previous = {} if self.previous is None else {"previous": record_json(self.key, self.previous)}
+        return {"event": self.kind, "revision": self.revision, **record, **previous}
 
 
 class AsyncWatch:
@@ -153,20 +154,22 @@ class AsyncWatch:
         ]
         self._timeout_s = timeout_s
         self._reconnect_timeout_s = math.inf if patience_s is None else patience_s
-        self._partial: list[WatchEvent] = []
+
+        self._partial: list[WatchEvent] = []  # of a revision whose last change has not arrived (rule 2)
         self._partial_bytes = 0
         self._ready: deque[WatchEvent] = deque()
         self._confirmed = 0  # the node has sent every change up to this revision
-        self._line = _Connection()
+
+        self._connection = _Connection()
         self._endpoint = ""  # of the last connection
         self._cluster_began: str | None = None  # identifies the cluster (rule 7)
         self._empty_connections = 0
         self._closed = False
         self._received_at: float | None = None
-        weakref.finalize(self, self._line.close).atexit = False  # atexit handlers may still read it
+        weakref.finalize(self, self._connection.close).atexit = False  # atexit handlers may still read it
 
     async def __aenter__(self) -> Self:
-        if self._line.stream is None:
+        if self._connection.stream is None:
             await self._connect()
         return self
 
@@ -178,7 +181,7 @@ class AsyncWatch:
     def close(self) -> None:
         """Ends the watch and a loop over it. Can be called repeatedly."""
         self._closed = True
-        self._line.close()
+        self._connection.close()
 
     def silent_s(self) -> float | None:
         """Seconds since a node that can serve last sent a change or confirmed that there is none; later changes may be
@@ -195,23 +198,28 @@ class AsyncWatch:
         """
         while not self._ready:
             if self._confirmed:  # it may have arrived behind events that were still buffered
-                self.revision, self._confirmed = max(self.revision or 0, self._confirmed), 0
+                self.revision = max(self.revision or 0, self._confirmed)
+                self._confirmed = 0
             if self._closed:
                 raise StopAsyncIteration
-            if self._line.stream is None:
+            if self._connection.stream is None:
                 await self._connect()
             await self._read()
         return self._take_ready()
 
     def _take_ready(self) -> WatchEvent:
         event = self._ready.popleft()
-        self.revision = event.revision if not self._ready or self._ready[0].revision > event.revision else self.revision
+        is_last_of_revision = not self._ready or self._ready[0].revision > event.revision
+        if is_last_of_revision:
+            self.revision = event.revision
         return event
 
     async def _read(self) -> None:
-        stream, parser = self._line.stream, self._line.parser
+        stream = self._connection.stream
+        parser = self._connection.parser
         if stream is None:
             return
+
         try:
             chunk = await stream.read()
             if not chunk:
@@ -229,13 +237,14 @@ class AsyncWatch:
             raise
 
     def _on_event(self, event: Event) -> None:
-        if self._line.stream is None:
+        if self._connection.stream is None:
             return
+
         document = _document(event)
         self._empty_connections = 0
         if event.name in ("put", "delete"):
             self._received_at = self._pacing.now()
-            self._change(event, document)
+            self._on_change(event, document)
         elif event.name == "progress":
             # A node that is behind this watch cannot confirm that no change is missing.
             if document["revision"] >= self._buffered_revision():
@@ -249,10 +258,11 @@ class AsyncWatch:
                 self._confirmed = int(document.get("revision", 1)) - 1
             self._drop()
 
-    def _change(self, event: Event, document: dict[str, Any]) -> None:
-        change = _change(event.name, document)
+    def _on_change(self, event: Event, document: dict[str, Any]) -> None:
+        change = _parse_change(event.name, document)
         if change.revision <= self._buffered_revision():
             return
+
         self._partial.append(change)
         # Previous records do not count: a range delete can remove values of any total size.
         self._partial_bytes += _CHANGE_OVERHEAD_BYTES + len(change.key) + len(change.value or b"")
@@ -260,22 +270,25 @@ class AsyncWatch:
             raise foreign("a revision with more changes than one can have", read=True)
         if event.id is not None:
             self._ready.extend(self._partial)
-            self._partial, self._partial_bytes = [], 0
+            self._partial = []
+            self._partial_bytes = 0
 
     def _buffered_revision(self) -> int:
         return self._ready[-1].revision if self._ready else self.revision or 0
 
     def _disconnect(self) -> None:
-        self._line.close()
-        self._partial, self._partial_bytes = [], 0
+        self._connection.close()
+        self._partial = []
+        self._partial_bytes = 0
 
     def _drop(self) -> None:
+        """Disconnects, and counts that against the endpoint."""
         self._disconnect()
         self._empty_connections += 1
         self._failover.stream_failed(self._endpoint)
 
     async def _connect(self) -> None:
-        """Rule 4. Connections that closed before their first event count as failed attempts, too."""
+        """Connects, with retries (rule 4). Connections that closed before their first event count as failures, too."""
         resuming = bool(self._endpoint)
         call = StreamCall(self._connect_once, persistent=resuming, earlier_failures=self._empty_connections)
         try:
@@ -287,17 +300,20 @@ class AsyncWatch:
     async def _connect_once(self, attempt: Attempt) -> None:
         if self._closed:
             return
+
         start = None if self.revision is None else self._buffered_revision() + 1
         request = Request(
             "GET", "/v1/watch", query([*self._parameters, ("from", start)]), _HEADERS, None, write=False, timed=False
         )
         if self._endpoint == attempt.endpoint:
             request = request._replace(fresh=True)  # a node that cannot serve would accept it, and end it again
+
         timeout_s = self._timeout_s if self._endpoint else attempt.remaining_s
         begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
         if len(self._failover.endpoints) == 1:
             begin_s = min(timeout_s, 2 * begin_s)  # half of it may be spent on finding a node that responds
         stream = await attempt.open(request, begin_s=begin_s, idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX)
+
         try:
             self._check(stream)
         except BaseException:
@@ -306,16 +322,18 @@ class AsyncWatch:
         if self._closed:
             stream.close()
             return
-        self._line.begin(stream)
+        self._connection.begin(stream)
         self._endpoint = attempt.endpoint
 
     def _check(self, stream: Stream) -> None:
         if "event-stream" not in stream.headers.get("Content-Type", ""):
             raise foreign("not a watch", read=True)
+
         began = stream.headers.get("KV-Began", self._cluster_began)
         if self._cluster_began not in (None, began):
             raise Compacted.at(1, "the store was rebuilt, and has none of the history that this watch has followed")
         self._cluster_began = began
+
         if self.revision is None:
             try:
                 self.revision = int(stream.headers["KV-Revision"])
@@ -335,7 +353,8 @@ class _Connection:
         self.parser = Parser()
 
     def close(self) -> None:
-        stream, self.stream = self.stream, None
+        stream = self.stream
+        self.stream = None
         if stream is not None:
             stream.close()
 
@@ -350,10 +369,10 @@ def _document(event: Event) -> dict[str, Any]:
         raise foreign(f"not an event of a watch ({error})", read=True) from error
 
 
-def _change(name: str, document: dict[str, Any]) -> WatchEvent:
+def _parse_change(name: str, document: dict[str, Any]) -> WatchEvent:
     try:
-        before = document.get("previous")
-        previous = None if before is None else record_from_json(before)[1]
+        previous_json = document.get("previous")
+        previous = None if previous_json is None else record_from_json(previous_json)[1]
         if name == "delete":
             return WatchEvent("delete", bytes_field(document, "key"), int(document["mod_revision"]), None, previous)
         key, record = record_from_json(document)
