@@ -49,7 +49,7 @@ _PROGRESS_CHECK_S: Final = limits.BUFFER_STALLED_S / 4
 class Answer:
     """A complete response. `headers` are whole lines that end in CR LF, including Content-Type."""
 
-    __slots__ = ("about", "body", "headers", "keep_alive", "level", "outcome", "request_id", "status")
+    __slots__ = ("body", "for_audit", "headers", "keep_alive", "level", "outcome", "request_id", "status")
 
     CACHING: ClassVar[bytes] = b"Cache-Control: no-store\r\n"
     """A value, or the absence of a key, may be outdated a moment later; and a cache would keep secrets."""
@@ -63,7 +63,7 @@ class Answer:
         """For metrics: the outcome of a failed write."""
         self.request_id = b""
         self.keep_alive = False
-        self.about: dict[str, Any] | None = None
+        self.for_audit: dict[str, Any] | None = None
         """For the audit log: the `keys` in the request body, and those that were `refused`."""
 
     def head(self, *, connection_header: bool = True, body: bytes = b"") -> bytes:
@@ -149,20 +149,29 @@ class StreamAnswer(Answer):
 
     async def _send(self, request: "Request", parts: AsyncGenerator[bytes, None]) -> None:
         transport = _transport(request)
-        old = request.version == HttpVersion10
-        chunked = self._length is None and not old
+        is_http10 = request.version == HttpVersion10
+        chunked = self._length is None and not is_http10
         # Without chunks or a length only the end of the connection can mark the end of the body.
         self.keep_alive = self.keep_alive and not self._endless and (chunked or self._length is not None)
-        size = b"Transfer-Encoding: chunked\r\n" if chunked else b""
+
+        framing_line = b"Transfer-Encoding: chunked\r\n" if chunked else b""
         if self._length is not None:
-            size = b"Content-Length: %d\r\n" % self._length
-        connection = b"" if self.keep_alive and not old else _connection(self.keep_alive)
+            framing_line = b"Content-Length: %d\r\n" % self._length
+        connection_line = b"" if self.keep_alive and not is_http10 else _connection(self.keep_alive)
         transport.write(
             b"%b%b%b%bX-Request-Id: %b\r\n%b\r\n"
-            % (_head(self.status, int(_unix_time())), size, self.CACHING, connection, self.request_id, self.headers)
+            % (
+                _head(self.status, int(_unix_time())),
+                framing_line,
+                self.CACHING,
+                connection_line,
+                self.request_id,
+                self.headers,
+            )
         )
         if request.method == "HEAD":
             return
+
         async for part in parts:
             if self.stopped is not None and self.stopped():
                 raise ConnectionAbortedError("the rest of the response is withheld")
@@ -213,13 +222,13 @@ def _transport(request: "Request") -> asyncio.Transport:
 
 def charge_unsent(request: "Request", transport: asyncio.Transport, size: int) -> Account:
     """Charges the memory budget for a write of `size` bytes that the client has not read. Pass it to `drained`."""
-    held: Account = cast(Any, request.protocol).budget.account("responses", lambda _error: transport.abort())
-    held.add(max(size, transport.get_write_buffer_size()))  # the transport keeps all of a write until its last byte
-    return held
+    account: Account = cast(Any, request.protocol).budget.account("responses", lambda _error: transport.abort())
+    account.add(max(size, transport.get_write_buffer_size()))  # the transport keeps all of a write until its last byte
+    return account
 
 
-async def drained(request: "Request", transport: asyncio.Transport, held: Account) -> None:
-    """Waits, for a bounded time, until the client has read most of what was written. Then closes `held`."""
+async def drained(request: "Request", transport: asyncio.Transport, account: Account) -> None:
+    """Waits, for a bounded time, until the client has read most of what was written. Then closes `account`."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -227,7 +236,7 @@ async def drained(request: "Request", transport: asyncio.Transport, held: Accoun
         nonlocal timer
         unsent = transport.get_write_buffer_size()
         if unsent < unsent_before:
-            held.touch()
+            account.touch()
         timer = loop.call_later(_PROGRESS_CHECK_S, check_progress, unsent)
 
     timer = loop.call_later(_PROGRESS_CHECK_S, check_progress, transport.get_write_buffer_size())
@@ -239,7 +248,7 @@ async def drained(request: "Request", transport: asyncio.Transport, held: Accoun
         raise ConnectionResetError("the client is not reading its response") from None
     finally:
         timer.cancel()
-        held.close()
+        account.close()
 
 
 def _connection(keep_alive: bool) -> bytes:
@@ -304,14 +313,17 @@ def problem(error: KvError, *, request_id: str, read: bool, level: str | None, h
         # A copy: one instance may have been raised to many waiters, writes among them.
         error = copy.copy(error)
         error.outcome = None
+
     body = error.to_problem()
     body["request_id"] = request_id
     body["level"] = error.level or level
+
     lines = _CONTENT_TYPE + headers
     if error.retry_after_s is not None and error.status in (429, 503):
         lines += b"Retry-After: %d\r\n" % max(1, math.ceil(error.retry_after_s))
     if error.status == 401:
         lines += b"WWW-Authenticate: Bearer\r\n"
+
     answer = Answer(error.status, lines, msgspec.json.encode(body), body["level"] or "")
     answer.outcome = error.outcome or ""
     return answer
@@ -325,7 +337,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 T = TypeVar("T")
-_ELEMENT_ITEMS: Final = 2  # of `kvstore.util.slices`
+_ELEMENT_ITEMS: Final = 2  # what encoding one element costs, in the items of `kvstore.util.slices`
 
 
 class WriteBody(msgspec.Struct):
@@ -486,24 +498,25 @@ async def encode_elements(
     or `read_only`, and otherwise an error with an unknown outcome.
     """
     memory = min(2 * memory_of(items, size), budget.bytes_max // 2)
-    with budget.account("responses", lambda _error: None) as held:
-        if repeatable and not held.admits(memory):
+    with budget.account("responses", lambda _error: None) as account:
+        if repeatable and not account.admits(memory):
             raise NoRoom(memory)
-        held.add(memory)
+        account.add(memory)
 
         elements: list[Any] = []
         encoded_bytes = 0
         async for part in slices.split(items, weight=_ELEMENT_ITEMS, size=size):
-            if held.closed:
+            if account.closed:  # evicted
                 if repeatable or read_only:
                     raise budget.refusal(read=True)
                 raise DeadlineExceeded(f"the response was dropped: {budget.refusal().detail}")
-            held.touch()
+            account.touch()
+
             encoded = [msgspec.Raw(encode(make(item), media_type)) for item in part]
             elements += encoded
             encoded_bytes += sum(map(len, encoded))
             if encoded_bytes > memory:  # in JSON text, a control character takes six bytes
-                held.set(min(encoded_bytes, budget.bytes_max // 2))
+                account.set(min(encoded_bytes, budget.bytes_max // 2))
         await slices.take(1, encoded_bytes)  # for the copy into the body
         return elements
 

@@ -41,10 +41,12 @@ def kind_of(route: Route) -> str | None:
 
 def audit(service: Service, route: Route, request: Request, answer: Answer, caller: Caller | None) -> None:
     """Writes the entry of a request that has been answered, or whose stream begins, if the audit log takes it."""
-    about, kind = answer.about or {}, kind_of(route)
-    refused = answer.status in (401, 403) or "outdated" in about or bool(about.get("refused"))
+    for_audit = answer.for_audit or {}
+    kind = kind_of(route)
+    refused = answer.status in (401, 403) or "outdated" in for_audit or bool(for_audit.get("refused"))
     if not service.audits(kind, refused=refused):
         return
+
     details: dict[str, Any] = {
         "level": answer.level or None,
         "status": answer.status,
@@ -55,6 +57,7 @@ def audit(service: Service, route: Route, request: Request, answer: Answer, call
     }
     if parent := traceparent(request.headers.get(TRACEPARENT)):
         details["traceparent"] = parent
+
     if answer.status >= 400:
         with suppress(msgspec.DecodeError):
             problem = msgspec.json.decode(answer.body, type=_Problem)
@@ -63,12 +66,13 @@ def audit(service: Service, route: Route, request: Request, answer: Answer, call
                 details["detail"] = problem.detail
     elif not route.read:
         details["outcome"] = "pending" if answer.status == 202 else "committed"
-    if about.get("refused"):
-        details["refused"] = len(about["refused"])
+    if for_audit.get("refused"):
+        details["refused"] = len(for_audit["refused"])
+
     if route.path == ITEM_PATH:
         keys = _key_in_path(route, request)
     else:
-        keys = list(about.get("keys", ()))
+        keys = list(for_audit.get("keys", ()))
         details |= _arguments(route, request)
     service.audit(caller, client_address(request.transport), kind, f"{request.method} {route.path}", keys, details)
 
@@ -78,7 +82,8 @@ def _key_in_path(route: Route, request: Request) -> list[bytes]:
     try:
         if isinstance(request, KeyCall):
             return [request.key_bytes()]
-        return [parse.key_of(route.argument_in(parse.split_target(request.raw_path)[0]))]
+        path, _ = parse.split_target(request.raw_path)
+        return [parse.key_of(route.argument_in(path))]
     except KvError:
         return []
 

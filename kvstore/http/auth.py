@@ -130,20 +130,22 @@ _CHANGE_ERRORS: Final = (*BODY_ERRORS, AuthRefused, AuthNotFound, UpgradeIncompl
 _CHANGED: Final = {200: stamped(AuthChangedBody, "Done, and in effect on the responding node.")}
 
 
-def _name(about: str) -> Parameter:
-    form = {"type": "string", "minLength": 1, "maxLength": limits.AUTH_NAME_CHARS_MAX, "pattern": f"^{NAME.pattern}$"}
-    return Parameter("name", about, form | {"examples": ["app"]})
+def _name(description: str) -> Parameter:
+    schema = {"type": "string", "minLength": 1, "maxLength": limits.AUTH_NAME_CHARS_MAX, "pattern": f"^{NAME.pattern}$"}
+    return Parameter("name", description, schema | {"examples": ["app"]})
 
 
 _USER: Final = _name("The user.")
 _ROLE: Final = _name("The role.")
 
 
-def _change(body: type[msgspec.Struct] | None = None, given: Parameter | None = None) -> Operation:
+def _change(body: type[msgspec.Struct] | None = None, path_parameter: Parameter | None = None) -> Operation:
     """The description of a route whose handler ends with `changed`."""
     content = None if body is None else structured(body)
     errors = (*IDEMPOTENT_WRITE_ERRORS, *_CHANGE_ERRORS)
-    return Operation(parse.TIMEOUT, _CHANGED, errors, given=given, headers=IDEMPOTENCY_HEADERS, body=content)
+    return Operation(
+        parse.TIMEOUT, _CHANGED, errors, path_parameter=path_parameter, headers=IDEMPOTENCY_HEADERS, body=content
+    )
 
 
 GET_AUTH: Final = Operation(parse.NOTHING, {200: stamped(AuthBody, "The state on the responding node.")})
@@ -154,10 +156,11 @@ async def get_auth(services: Services, request: Request, raw_key: str, query: st
     parse.no_options(query)
     auth = services.gate.store.auth
     user = None if services.caller is None else services.caller.user
-    known = None if user is None else auth.users.get(user)
-    body = AuthBody(auth.enabled, auth.revision, user, [] if known is None else list(known.roles))
+    account = None if user is None else auth.users.get(user)
+
+    body = AuthBody(auth.enabled, auth.revision, user, [] if account is None else list(account.roles))
     if user not in (None, ROOT):
-        body.permissions = [_granted(each) for role in body.roles for each in auth.permissions(role)]
+        body.permissions = [_granted(permission) for role in body.roles for permission in auth.permissions(role)]
     return structured_answer(services, request, 200, body)
 
 
@@ -169,8 +172,8 @@ async def enable_auth(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, EnableBody, timeout_s=timeout_s)
     record = await new_record(services, request, ROOT, body.password)
-    new = _NewPassword(ROOT, body.password)
-    return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s, new)
+    new_password = _NewPassword(ROOT, body.password)
+    return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s, new_password)
 
 
 DISABLE_AUTH: Final = _change()
@@ -220,19 +223,19 @@ def _applied_change(services: Services, user: str, result: OpResult) -> Password
     if result.detail:
         return msgspec.msgpack.decode(result.detail, type=PasswordChange)
     # Below feature level 12, the password is known only until it is replaced.
-    known = services.gate.store.auth.users.get(user)
-    return PasswordChange(known.password) if known is not None and known.since == result.revision else None
+    account = services.gate.store.auth.users.get(user)
+    return PasswordChange(account.password) if account is not None and account.since == result.revision else None
 
 
 async def _check_same_password(
-    services: Services, op: commands.ChangeAuth, new: _NewPassword, result: OpResult
+    services: Services, op: commands.ChangeAuth, new_password: _NewPassword, result: OpResult
 ) -> None:
     """Raises IdempotencyConflict if `result` belongs to an earlier request with another password or grace period.
 
     The state machine cannot compare passwords, because each attempt has its own salt.
     """
     requested = password_change(op.parsed)
-    applied = _applied_change(services, new.user, result)
+    applied = _applied_change(services, new_password.user, result)
     if requested is None or applied is None:
         return
 
@@ -240,7 +243,9 @@ async def _check_same_password(
         raise IdempotencyConflict("this idempotency key was already used with a different keep_old_seconds")
     if applied.record == requested.record:
         return
-    if new.password is None or not await services.gate.passwords.verify_password(applied.record, new.password):
+    if new_password.password is None or not await services.gate.passwords.verify_password(
+        applied.record, new_password.password
+    ):
         raise IdempotencyConflict("this idempotency key was already used with a different password")
 
 
@@ -320,11 +325,13 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
 
     def permission(self) -> Permission:
         """As a tuple of `kvstore.model.auth`. Raises BadRequest, KeyTooLong."""
-        key = self._given("key")
-        prefix = self._given("prefix")
-        start, end = self._given("start"), self._given("end")
+        key = self._bytes_of("key")
+        prefix = self._bytes_of("prefix")
+        start = self._bytes_of("start")
+        end = self._bytes_of("end")
         if sum((key is not None, prefix is not None, start is not None or end is not None)) != 1:
             raise BadRequest("give a key, a prefix (empty for all keys), or start and end")
+
         span: tuple[bytes, bytes | None]
         if key is not None:
             if not key:
@@ -335,13 +342,17 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         else:
             span = start or b"", end or None
             check_range(*span)
-        for each in (key, prefix, start, end):
-            if each is not None and len(each) > limits.KEY_BYTES_MAX:
-                raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
-        return sum({VERBS[verb] for verb in self.verbs}), *span
 
-    def _given(self, name: str) -> bytes | None:
-        plain, encoded = getattr(self, name), getattr(self, f"{name}_base64")
+        for bound in (key, prefix, start, end):
+            if bound is not None and len(bound) > limits.KEY_BYTES_MAX:
+                raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
+        verb_bits = sum({VERBS[verb] for verb in self.verbs})
+        return verb_bits, *span
+
+    def _bytes_of(self, name: str) -> bytes | None:
+        """The member `name` or `name_base64`; None if both are absent."""
+        plain = getattr(self, name)
+        encoded = getattr(self, f"{name}_base64")
         return None if plain is UNSET and encoded is UNSET else plain_bytes(name, plain, encoded)
 
 
@@ -404,7 +415,7 @@ async def get_users(services: Services, request: Request, raw_key: str, query: s
 
 
 GET_USER: Final = Operation(
-    parse.TIMEOUT, {200: stamped(UserBody, "The user.")}, (*READ_ERRORS, AuthNotFound), given=_USER
+    parse.TIMEOUT, {200: stamped(UserBody, "The user.")}, (*READ_ERRORS, AuthNotFound), path_parameter=_USER
 )
 
 
@@ -426,11 +437,11 @@ async def add_user(services: Services, request: Request, raw_key: str, query: st
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewUserBody, timeout_s=timeout_s)
     record = await new_record(services, request, check_name(body.name, "user"), body.password)
-    new = _NewPassword(body.name, body.password)
-    return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s, new)
+    new_password = _NewPassword(body.name, body.password)
+    return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s, new_password)
 
 
-DELETE_USER: Final = _change(given=_USER)
+DELETE_USER: Final = _change(path_parameter=_USER)
 
 
 async def delete_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -448,12 +459,14 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, PasswordBody, timeout_s=timeout_s)
     record = await new_record(services, request, name, body.password)
-    new = _NewPassword(name, body.password)
+    new_password = _NewPassword(name, body.password)
     if not body.keep_old_seconds:
-        return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s, new)
+        return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s, new_password)
+
     if body.password is not None:  # a repeated request must not make the new password the old one
         record = await services.gate.current_record(name, body.password) or record
-    now_s, user = services.gate.now_s(), services.gate.store.auth.users.get(name)
+    now_s = services.gate.now_s()
+    user = services.gate.store.auth.users.get(name)
     until_ms = int((now_s + body.keep_old_seconds) * 1000)
     if user and user.password == record and user.old and not user.old_password_at(now_s):
         until_ms = user.old.until_ms  # a repeated request must not revive an expired password
@@ -461,7 +474,7 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     arguments: tuple[object, ...] = (name, record, until_ms)
     if await services.store.has_feature_level(STORED_PASSWORD_CHANGES, timeout_s=timeout_s - took_s):
         arguments += (math.ceil(body.keep_old_seconds * 1000),)
-    return await changed(services, request, USER_ROTATE, arguments, timeout_s - took_s, new)
+    return await changed(services, request, USER_ROTATE, arguments, timeout_s - took_s, new_password)
 
 
 GRANT_ROLE_TO_USER: Final = _change(RoleNameBody, _USER)
@@ -499,7 +512,7 @@ async def get_roles(services: Services, request: Request, raw_key: str, query: s
 
 
 GET_ROLE: Final = Operation(
-    parse.TIMEOUT, {200: stamped(RoleBody, "The role.")}, (*READ_ERRORS, AuthNotFound), given=_ROLE
+    parse.TIMEOUT, {200: stamped(RoleBody, "The role.")}, (*READ_ERRORS, AuthNotFound), path_parameter=_ROLE
 )
 
 
@@ -523,7 +536,7 @@ async def add_role(services: Services, request: Request, raw_key: str, query: st
     return await changed(services, request, ROLE_ADD, (check_name(body.name, "role"),), timeout_s - took_s)
 
 
-DELETE_ROLE: Final = _change(given=_ROLE)
+DELETE_ROLE: Final = _change(path_parameter=_ROLE)
 
 
 async def delete_role(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -556,7 +569,7 @@ async def _permission(services: Services, request: Request, raw_key: str, query:
 
 
 def _role(name: str, permissions: list[Permission]) -> RoleBody:
-    return RoleBody(name, [_granted(each) for each in permissions])
+    return RoleBody(name, [_granted(permission) for permission in permissions])
 
 
 def _granted(permission: Permission) -> GrantedBody:

@@ -48,9 +48,9 @@ _PLAIN: Final = content_type("text/plain; charset=utf-8")
 _PAGE: Final = content_type("text/html; charset=utf-8")
 
 
-def _object_of(name: str, view: type, **instead: Any) -> type[msgspec.Struct]:
-    """A struct with the fields of a named tuple."""
-    return msgspec.defstruct(name, [*(get_type_hints(view) | instead).items()])
+def _object_of(name: str, view: type, **field_types: Any) -> type[msgspec.Struct]:
+    """A struct with the fields of the named tuple `view`. `field_types` replace the types of some."""
+    return msgspec.defstruct(name, [*(get_type_hints(view) | field_types).items()])
 
 
 MemberBody: Final = _object_of("MemberBody", MemberView)
@@ -97,7 +97,7 @@ REMOVE_MEMBER: Final = Operation(
     parse.REMOVAL,
     {200: Response("The cluster after the removal.", structured(RemovedBody))},
     (*WRITE_ERRORS, MembershipRefused),
-    given=Opaque("name", limits.KEY_BYTES_MAX, "The member."),
+    path_parameter=Opaque("name", limits.KEY_BYTES_MAX, "The member."),
 )
 
 
@@ -127,9 +127,9 @@ async def transfer_leader(services: Services, request: Request, raw_key: str, qu
     return _view(request, await services.store.transfer_leader(body.name, timeout_s=timeout_s))
 
 
-def _view(request: Request, view: ClusterView, **more: int | None) -> Answer:
+def _view(request: Request, view: ClusterView, **extra_fields: int | None) -> Answer:
     offer = structured_offer(request)
-    return Answer(200, content_type(offer), encode(cluster_body(view) | more, offer))
+    return Answer(200, content_type(offer), encode(cluster_body(view) | extra_fields, offer))
 
 
 _OK: Final = Response("The word ok.", {"text/plain": TEXT})
@@ -152,6 +152,7 @@ async def readyz(services: Services, request: Request, raw_key: str, query: str)
     reason = services.gate.not_ready()
     if reason is not None:
         raise Unavailable(reason, read=True)
+
     headers = _PLAIN
     if (unhealthy := services.gate.store.why_unhealthy()) is not None:
         headers += b"KV-Unhealthy: %b\r\n" % unhealthy.encode()
@@ -193,8 +194,8 @@ METRICS: Final = Operation(
 async def metrics(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """All metrics, as Prometheus reads them."""
     parse.no_options(query)
-    body, kind = await services.metrics.scrape(request.headers.get(hdrs.ACCEPT, ""))
-    return Answer(200, content_type(kind), body)
+    body, media_type = await services.metrics.scrape(request.headers.get(hdrs.ACCEPT, ""))
+    return Answer(200, content_type(media_type), body)
 
 
 class MetricsSample(msgspec.Struct):
@@ -221,7 +222,8 @@ async def recent_metrics(services: Services, request: Request, raw_key: str, que
     offer = structured_offer(request)
 
     async def render() -> bytes:
-        return encode(RecentMetrics([MetricsSample(*each) for each in await services.metrics.recent_samples()]), offer)
+        samples = [MetricsSample(*sample) for sample in await services.metrics.recent_samples()]
+        return encode(RecentMetrics(samples), offer)
 
     return Answer(200, content_type(offer), await services.metrics.pages.get((RecentMetrics, offer), render))
 
@@ -266,7 +268,7 @@ PUT_SETTING: Final = Operation(
     _SETTINGS,
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete),
     headers=IDEMPOTENCY_HEADERS,
-    given=Parameter("name", "The setting.", {"type": "string", "enum": list(ALL_SETTING_BOUNDS)}),
+    path_parameter=Parameter("name", "The setting.", {"type": "string", "enum": list(ALL_SETTING_BOUNDS)}),
     body=structured(NewValue),
 )
 
@@ -276,6 +278,7 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     name = parse.key_of(raw_key).decode(errors="replace")
     body, _ = await read_body_as(services, request, NewValue)
+
     bounds = ALL_SETTING_BOUNDS.get(name)
     if bounds is None:
         raise BadRequest(
@@ -283,6 +286,7 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
         )
     if not bounds.allow(body.value):
         raise BadRequest(f"{name} must be between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
+
     op = commands.SetSetting(name, body.value, await supported_token_of(services, request, timeout_s))
     await services.store.write_and_catch_up(op, timeout_s=timeout_s)
     return await _settings_answer(services, request, timeout_s)

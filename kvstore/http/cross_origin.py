@@ -75,33 +75,39 @@ class CrossOrigin:
     def __init__(self, listen: Address, allowed_hosts: Collection[str], allowed_origins: Collection[str]) -> None:
         self._origins = frozenset(allowed_origins)
         # An allowed origin may be this node's own page behind a proxy that passes the name on.
-        self._hosts = frozenset(allowed_hosts) | {_name_of(each.partition("://")[2]) for each in allowed_origins}
+        self._hosts = frozenset(allowed_hosts) | {_name_of(origin.partition("://")[2]) for origin in allowed_origins}
         # The names of other listeners are unknown, unless the operator lists them.
         self._by_name = listen.is_loopback or bool(allowed_hosts)
 
     def check(self, route: RouteInfo, request: Request) -> None:
         """Raises Forbidden for a request from a page of another site."""
         headers = request.headers
-        site, origin = headers.get(_SITE), headers.get(hdrs.ORIGIN)
+        site = headers.get(_SITE)
+        origin = headers.get(hdrs.ORIGIN)
         if site is None and origin is None and hdrs.ACCEPT_LANGUAGE not in headers:
-            return
+            return  # not a browser (rule 5)
         if site in _OWN or (route.read and route.permission.of in ("open", "metrics")):
             return
         if origin is not None:
             origin = origin.lower()
             if origin in self._origins:
-                return
+                return  # rule 4
+
+        # Rule 1.
         if site is not None:
             if route.read and headers.get("Sec-Fetch-User") == "?1":
-                return
+                return  # the user has followed a link
             raise _refused(origin, "the request comes from a page of another site")
+
+        # Rules 2 and 3.
         host = (headers.get(hdrs.HOST) or "").lower()
         if origin is not None:
-            scheme, colon, place = origin.partition("://")
-            if not place or place != host.removesuffix(USUAL_PORT.get(scheme + colon, "")):
+            scheme, separator, origin_host = origin.partition("://")
+            if not origin_host or origin_host != host.removesuffix(USUAL_PORT.get(scheme + separator, "")):
                 raise _refused(origin, "the request comes from a page whose Origin differs from its Host")
         elif "Sec-Fetch-Mode" in headers:  # Node.js sends it without Sec-Fetch-Site
             return
+
         name = _name_of(host)
         if self._by_name and not self._is_own_host(name):
             raise Forbidden(
@@ -126,13 +132,15 @@ class CrossOrigin:
         is_preflight = request.method == hdrs.METH_OPTIONS and hdrs.ACCESS_CONTROL_REQUEST_METHOD in headers
         if not is_preflight or not methods or (headers.get(hdrs.ORIGIN) or "").lower() not in self._origins:
             return None
-        wanted = headers.get(hdrs.ACCESS_CONTROL_REQUEST_HEADERS) or ""
-        allowed = b"Access-Control-Allow-Methods: %b\r\n" % ", ".join(sorted(methods)).encode()
-        if _NAMES.fullmatch(wanted):
-            allowed += b"Access-Control-Allow-Headers: %b\r\n" % wanted.encode()
-        return Answer(200, allowed + b"Access-Control-Max-Age: 600\r\n", b"")
+
+        requested_headers = headers.get(hdrs.ACCESS_CONTROL_REQUEST_HEADERS) or ""
+        lines = b"Access-Control-Allow-Methods: %b\r\n" % ", ".join(sorted(methods)).encode()
+        if _NAMES.fullmatch(requested_headers):
+            lines += b"Access-Control-Allow-Headers: %b\r\n" % requested_headers.encode()
+        return Answer(200, lines + b"Access-Control-Max-Age: 600\r\n", b"")
 
     def _is_own_host(self, host: str) -> bool:
+        """Whether `host` is allowed, or cannot be pointed at this node by another site."""
         if host in self._hosts or host == "localhost" or host.endswith(".localhost"):
             return True
         try:
@@ -148,5 +156,5 @@ def _name_of(host: str) -> str:
 
 
 def _refused(origin: str | None, why: str) -> Forbidden:
-    named = origin if origin is not None and ORIGIN.fullmatch(origin) else "ORIGIN"
-    return Forbidden(f"{why}; to allow it, start the node with --allowed-origins {named}")
+    suggestion = origin if origin is not None and ORIGIN.fullmatch(origin) else "ORIGIN"
+    return Forbidden(f"{why}; to allow it, start the node with --allowed-origins {suggestion}")

@@ -42,9 +42,9 @@ GET_JOBS: Final = Operation(_QUERY, {200: stamped(JobQueuesBody, "The queues.")}
 
 async def get_jobs(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The queues of Celery, RQ and other job libraries, and their sizes."""
-    given = _QUERY.parse(query)
-    read = job_queues(_DATABASE.of(given), services.store.host_clock.wall_ms())
-    listing = await services.store.view(read, timeout_s=parse.timeout_s(given))
+    params = _QUERY.parse(query)
+    read = job_queues(_DATABASE.of(params), services.store.host_clock.wall_ms())
+    listing = await services.store.view(read, timeout_s=parse.timeout_s(params))
     queues = [
         JobQueueBody(database, library, sizes.queue.decode("utf-8", "backslashreplace"), *sizes[1:])
         for database, library, sizes in listing.queues

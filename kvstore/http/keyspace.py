@@ -28,7 +28,7 @@ from kvstore.http.operations import (
     stamped,
     structured,
 )
-from kvstore.http.parse import Flag, Given, Key, Levels, Number, Query
+from kvstore.http.parse import Flag, Key, Levels, Number, Params, Query
 from kvstore.http.request import Request, Services, idempotency_token_of, read_body_as, structured_answer
 from kvstore.model import commands, restore, steps
 from kvstore.model.dumps import (
@@ -137,16 +137,20 @@ GET_KEYS: Final = Operation(
 
 async def get_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The keys of all types in a range: type, size and time to live, without their contents."""
-    given = GET_KEYS.query.parse(query)
-    start, end = _range_of(given)
-    limit = _KEYS_LIMIT.of(given)
+    params = GET_KEYS.query.parse(query)
+    start, end = _range_of(params)
+    limit = _KEYS_LIMIT.of(params)
     limit = limits.RANGE_LIMIT_DEFAULT if limit is None else limit
-    first = _cursor_of(given, start, end).position
-    read = keys.listing(start, end, first, limit, skip_protected=_SKIP_PROTECTED.of(given))
-    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
-    page, following, counts = await _view(services, read, 2 if _KEY.name in given else limit + 1, level, deadline)
+    first = _cursor_of(params, start, end).position
+    read = keys.listing(start, end, first, limit, skip_protected=_SKIP_PROTECTED.of(params))
+
+    level = parse.READ_LEVEL.of(params)
+    deadline = _deadline(params)
+    cost_items = 2 if _KEY.name in params else limit + 1
+    page, next_start, counts = await _view(services, read, cost_items, level, deadline)
     bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, deadline)]
-    return _answer(services, request, KeyListBody(*counts, bodies, _encoded(following and Cursor(following))), level)
+    cursor = None if next_start is None else Cursor(next_start)
+    return _answer(services, request, KeyListBody(*counts, bodies, _encoded(cursor)), level)
 
 
 class DumpBody(msgspec.Struct):
@@ -166,14 +170,16 @@ GET_DUMP: Final = Operation(
 
 async def get_dump(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The contents of the keys of all types in a range. Each key is as it was at one moment."""
-    given = GET_DUMP.query.parse(query)
-    start, end = _range_of(given)
-    limit = _DUMP_LIMIT.of(given) or limits.DUMP_ELEMENTS_MAX
-    read = keys.dump(start, end, _cursor_of(given, start, end), limit, services.dump_copies)
-    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
-    parts, following = await _view(services, read, limit, level, deadline)
+    params = GET_DUMP.query.parse(query)
+    start, end = _range_of(params)
+    limit = _DUMP_LIMIT.of(params) or limits.DUMP_ELEMENTS_MAX
+    read = keys.dump(start, end, _cursor_of(params, start, end), limit, services.dump_copies)
+
+    level = parse.READ_LEVEL.of(params)
+    deadline = _deadline(params)
+    parts, next_start = await _view(services, read, limit, level, deadline)
     bodies = [KeyPartBody(**part_json(part)) for part in await _with_remaining_time(services, parts, level, deadline)]
-    return _answer(services, request, DumpBody(bodies, _encoded(following)), level)
+    return _answer(services, request, DumpBody(bodies, _encoded(next_start)), level)
 
 
 class RestoreBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -199,24 +205,33 @@ POST_RESTORE: Final = Operation(
 
 async def post_restore(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Writes dumped keys. Part 0 replaces what a key holds; later parts append to it."""
-    given = POST_RESTORE.query.parse(query)
-    level, deadline, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(request)
+    params = POST_RESTORE.query.parse(query)
+    level = _WRITE_LEVEL.of(params)
+    deadline = _deadline(params)
+    idempotency_token = idempotency_token_of(request)
     body, _ = await read_body_as(
         services, request, RestoreBody, timeout_s=_left_s(deadline), bytes_max=limits.RESTORE_BODY_BYTES_MAX
     )
     await slices.take(limits.DUMP_ELEMENTS_MAX)
     parts = _checked_parts(body)
-    of_parts = [restore.restore_steps(part) for part in parts]
-    pins = restore.pin_steps(parts)
-    if pins and (await services.store.view(queries.settings(), timeout_s=_left_s(deadline)))[0] < EVICTION_BY_USE:
-        pins = []
-    op = commands.atomic_batch((), [step for each in (*of_parts, pins) for step in each], idempotency_token)
+
+    steps_by_part = [restore.restore_steps(part) for part in parts]
+    all_steps = [step for part_steps in steps_by_part for step in part_steps]
+    if pins := restore.pin_steps(parts):
+        feature_level, _ = await services.store.view(queries.settings(), timeout_s=_left_s(deadline))
+        if feature_level >= EVICTION_BY_USE:
+            all_steps += pins
+    op = commands.atomic_batch((), all_steps, idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
+
     results = iter(steps.unpack_results(written.result.detail))
-    errors = [restore.first_error_message(each, [next(results) for _ in each]) for each in of_parts]
+    errors = []
+    for part_steps in steps_by_part:
+        part_results = [next(results) for _ in part_steps]
+        errors.append(restore.first_error_message(part_steps, part_results))
     answer = _answer(services, request, RestoredBody(errors), level)
     if services.audited:
-        answer.about = {"keys": [part.key for part in parts]}
+        answer.for_audit = {"keys": [part.key for part in parts]}
     return answer
 
 
@@ -224,11 +239,12 @@ def _checked_parts(body: RestoreBody) -> list[KeyPart]:
     elements = sum(len(part.value) for part in body.parts)
     if elements > limits.DUMP_ELEMENTS_MAX:
         raise TooLarge(f"{elements:,} elements; at most {limits.DUMP_ELEMENTS_MAX:,} are allowed in one request")
+
     try:
-        members = map(msgspec.structs.asdict, body.parts)
-        parts = [part_from_json({name: each for name, each in item.items() if each is not UNSET}) for item in members]
+        parts = [part_from_json(_present_members(part)) for part in body.parts]
     except ValueError as error:
         raise BadRequest(f"{error}; nothing was written") from None
+
     for part in parts:
         if not part.key:
             raise BadRequest("the key is empty; a key has at least one byte")
@@ -236,8 +252,13 @@ def _checked_parts(body: RestoreBody) -> list[KeyPart]:
             raise KeyTooLong(f"the key has {len(part.key)} bytes; at most {limits.KEY_BYTES_MAX} are allowed")
         if problem := size_problem(part):
             raise TooLarge(problem)
+
     # A leader older than 0.11 refuses a shorter time to live.
     return [part._replace(ttl_ms=max(part.ttl_ms, limits.LEASE_TTL_MS_MIN)) if part.ttl_ms else part for part in parts]
+
+
+def _present_members(part: KeyPartBody) -> dict[str, Any]:
+    return {name: value for name, value in msgspec.structs.asdict(part).items() if value is not UNSET}
 
 
 class KeysDeletedBody(msgspec.Struct):
@@ -257,12 +278,15 @@ DELETE_KEYS: Final = Operation(
 
 async def delete_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Deletes the first keys of a range, of all types. Repeat it until none is left."""
-    given = DELETE_KEYS.query.parse(query)
-    if not given.keys() & {each.name for each in _RANGE}:
+    params = DELETE_KEYS.query.parse(query)
+    if not params.keys() & {parameter.name for parameter in _RANGE}:
         raise BadRequest("no keys are named: give key, prefix, or start and end; an empty prefix means all keys")
-    level, deadline = _WRITE_LEVEL.of(given), _deadline(given)
+
+    level = _WRITE_LEVEL.of(params)
+    deadline = _deadline(params)
     part_bounds = limits.DELETE_PART_KEYS_MAX, keys.DELETE_PART_BYTES_MAX
-    op = commands.DeleteKeys(*_range_of(given), *part_bounds, idempotency_token_of(request))
+    op = commands.DeleteKeys(*_range_of(params), *part_bounds, idempotency_token_of(request))
+
     if await services.store.has_feature_level(NAMED_ADMINISTRATION, timeout_s=_left_s(deadline)):
         result = (await services.store.write(op, level=level, timeout_s=_left_s(deadline))).result
         body = KeysDeletedBody(result.keys_deleted, int(result.detail))
@@ -319,18 +343,22 @@ GET_USAGE: Final = Operation(
 
 async def get_usage(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Keys and memory by prefix and database, and the largest keys."""
-    given = GET_USAGE.query.parse(query)
-    database, depth = _DATABASE.of(given), _DEPTH.of(given)
-    prefix = database_prefix(database or 0) + (_USAGE_PREFIX.of(given) or b"")
-    first = _cursor_of(given, prefix, prefix_end(prefix)).position
-    read = keys.usage(prefix, database, first, 1 if depth is None else depth, _LARGEST.of(given) or 0)
-    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
+    params = GET_USAGE.query.parse(query)
+    database = _DATABASE.of(params)
+    depth = _DEPTH.of(params)
+    prefix = database_prefix(database or 0) + (_USAGE_PREFIX.of(params) or b"")
+    first = _cursor_of(params, prefix, prefix_end(prefix)).position
+    read = keys.usage(prefix, database, first, 1 if depth is None else depth, _LARGEST.of(params) or 0)
+
+    level = parse.READ_LEVEL.of(params)
+    deadline = _deadline(params)
     usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
-    prefixes, largest, following = usage
+    prefixes, largest, next_start = usage
+
     body = UsageBody(
         [_prefix_body(name, *totals) for name, totals in prefixes.items()],
         [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, largest, level, deadline)],
-        _encoded(following and Cursor(following)),
+        None if next_start is None else _encoded(Cursor(next_start)),
     )
     return _answer(services, request, body, level)
 
@@ -350,19 +378,19 @@ async def _view(services: Services, read: queries.Query[T], items: int, level: L
 
 
 async def _with_remaining_time(services: Services, page: list[_Timed], level: Level, deadline: float) -> list[_Timed]:
-    """Only the leader knows the remaining time of a lease. At level ONE an upper bound stands in for it."""
-    leases = list({each.lease for each in page if each.lease})
+    """`page`, with the remaining time of each lease, which only the leader knows. Level ONE keeps the upper bound."""
+    leases = list({item.lease for item in page if item.lease})
     if not leases or level is Level.ONE:
         return page
     left_ms = dict(zip(leases, await services.store.remaining_ms(leases, timeout_s=_left_s(deadline)), strict=True))
-    return [each._replace(ttl_ms=max(left_ms[each.lease], 1)) if each.lease else each for each in page]
+    return [item._replace(ttl_ms=max(left_ms[item.lease], 1)) if item.lease else item for item in page]
 
 
-def _range_of(given: Given) -> tuple[bytes, bytes | None]:
-    key = _KEY.of(given)
+def _range_of(params: Params) -> tuple[bytes, bytes | None]:
+    key = _KEY.of(params)
     if key is None:
-        return parse.bounds(given)
-    if given.keys() & {"prefix", "start", "end"}:
+        return parse.bounds(params)
+    if params.keys() & {"prefix", "start", "end"}:
         raise BadRequest("give key or a range, not both")
     return key, successor(key)
 
@@ -374,11 +402,12 @@ def _encoded(cursor: Cursor | None) -> str | None:
     return base64.urlsafe_b64encode(_CURSOR.pack(table, *cursor[1:]) + name).rstrip(b"=").decode()
 
 
-def _cursor_of(given: Given, start: bytes, end: bytes | None) -> Cursor:
+def _cursor_of(params: Params, start: bytes, end: bytes | None) -> Cursor:
     """The start of the requested page. The permission covers the range, so the cursor must lie within it."""
-    raw = given.get(parse.CURSOR.name)
+    raw = params.get(parse.CURSOR.name)
     if raw is None:
         return Cursor(Position(start))
+
     try:
         packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
     except ValueError:
@@ -386,12 +415,13 @@ def _cursor_of(given: Given, start: bytes, end: bytes | None) -> Cursor:
     name = packed[_CURSOR.size :]
     if not name or name < start or (end is not None and name >= end):
         raise BadRequest("the cursor is not from an earlier page of this range")
-    table, *within = _CURSOR.unpack_from(packed)
-    return Cursor(Position(name, table), *within)
+
+    table, *position_in_key = _CURSOR.unpack_from(packed)
+    return Cursor(Position(name, table), *position_in_key)
 
 
-def _deadline(given: Given) -> float:
-    return asyncio.get_running_loop().time() + parse.timeout_s(given)
+def _deadline(params: Params) -> float:
+    return asyncio.get_running_loop().time() + parse.timeout_s(params)
 
 
 def _left_s(deadline: float) -> float:

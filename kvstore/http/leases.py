@@ -126,7 +126,7 @@ KEEP_ALIVE: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(LeaseBody, "The lease is renewed for its whole time to live.")},
     (*WRITE_ERRORS, LeaseNotFound),
-    given=_LEASE,
+    path_parameter=_LEASE,
 )
 
 
@@ -141,7 +141,7 @@ async def keep_alive(services: Services, request: Request, raw_key: str, query: 
 
 
 GET_LEASE: Final = Operation(
-    parse.TIMEOUT, {200: stamped(LeaseViewBody, "The lease.")}, (*READ_ERRORS, LeaseNotFound), given=_LEASE
+    parse.TIMEOUT, {200: stamped(LeaseViewBody, "The lease.")}, (*READ_ERRORS, LeaseNotFound), path_parameter=_LEASE
 )
 
 
@@ -177,7 +177,7 @@ REVOKE: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(RevokedBody, "The lease is revoked, and its keys are deleted.")},
     (*IDEMPOTENT_WRITE_ERRORS, LeaseNotFound),
-    given=_LEASE,
+    path_parameter=_LEASE,
     headers=IDEMPOTENCY_HEADERS,
 )
 
@@ -235,8 +235,9 @@ async def keep_many_alive(services: Services, request: Request, raw_key: str, qu
     if media_type(request) == NDJSON:
         headers = content_type(NDJSON) + NO_PROXY_BUFFERING + stamp_header(services)
         stop = partial(services.waiting.lost, request.protocol)
-        allowed = GuardedLines(services.gate, services.caller, permissions.lease, stop)
-        return StreamAnswer(200, headers, _answers(services, request, timeout_s, allowed), close=allowed.close)
+        guard = GuardedLines(services.gate, services.caller, permissions.lease, stop)
+        return StreamAnswer(200, headers, _answers(services, request, timeout_s, guard), close=guard.close)
+
     body, took_s = await read_body_as(
         services, request, KeepAliveBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
@@ -251,22 +252,23 @@ async def _kept_alive(services: Services, bodies: list[KeepAliveBody], timeout_s
 
     answers = []
     for body in bodies:
-        kept = [LeaseBody(lease, ttls_ms[lease] / 1000) for lease in body.ids if ttls_ms[lease]]
+        renewed = [LeaseBody(lease, ttls_ms[lease] / 1000) for lease in body.ids if ttls_ms[lease]]
         gone = [lease for lease in body.ids if not ttls_ms[lease]]
-        answers.append(KeptAliveBody(kept, gone))
+        answers.append(KeptAliveBody(renewed, gone))
     return answers
 
 
 async def _answers(
-    services: Services, request: Request, timeout_s: float, allowed: GuardedLines
+    services: Services, request: Request, timeout_s: float, guard: GuardedLines
 ) -> AsyncGenerator[bytes, None]:
+    """The response lines of a keepalive stream."""
     lines = _Lines(request)
     while True:
-        with services.budget.account("requests") as held:
+        with services.budget.account("requests") as account:
             try:
-                allowed.check()
-                line = await services.waiting.client(request, lines.next(held))
-                allowed.check()
+                guard.check()
+                line = await services.waiting.client(request, lines.next(account))
+                guard.check()
                 if line is None:
                     return
                 body = msgspec.json.decode(line, type=KeepAliveBody)
@@ -312,9 +314,9 @@ class _Lines:
         self._rest = self._rest[taken_bytes:]
         return bodies
 
-    async def next(self, held: Account) -> bytes | None:
+    async def next(self, account: Account) -> bytes | None:
         """The next line that is not empty; None at the end, where an incomplete line is dropped. Its memory is counted
-        in `held`. Raises KvError for a line that is too long or too slow.
+        in `account`. Raises KvError for a line that is too long or too slow.
         """
         while True:
             line, newline, rest = self._rest.partition(b"\n")
@@ -323,6 +325,7 @@ class _Lines:
                 if line.strip():
                     return line
                 continue
+
             if len(line) > limits.LEASES_BODY_BYTES_MAX:
                 raise BadRequest(f"a line is longer than {limits.LEASES_BODY_BYTES_MAX} bytes")
             try:
@@ -338,5 +341,5 @@ class _Lines:
                 return None
             if not part:
                 return None
-            held.reserve(len(part))
+            account.reserve(len(part))
             self._rest += part

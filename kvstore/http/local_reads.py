@@ -34,7 +34,8 @@ class LocalReads:
             self._execute(call, now + timeout_s)
 
     def _execute_deferred(self) -> None:
-        reads, self._deferred = self._deferred, []
+        reads = self._deferred
+        self._deferred = []
         for call, deadline in reads:
             self._execute(call, deadline)
 

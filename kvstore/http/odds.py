@@ -18,7 +18,7 @@ from kvstore import limits
 from kvstore.errors import BadRequest
 from kvstore.http.answer import JSON, Answer, content_type
 from kvstore.http.operations import Operation, Response
-from kvstore.http.parse import Given, Parameter, Query
+from kvstore.http.parse import Parameter, Params, Query
 from kvstore.http.request import Request, Services
 
 NODES_DEFAULT: Final = "1-9"
@@ -62,33 +62,36 @@ class OddsBody(msgspec.Struct):
 
 class _Nodes(Parameter):
     def __init__(self) -> None:
-        about = f"Numbers of nodes: 3, or 1-9, or 3,5,7; at most {limits.ODDS_ASKED_ROWS_MAX} of them."
-        form = {"type": "string", "pattern": f"^{_NODES.pattern}$", "examples": [NODES_DEFAULT]}
-        super().__init__("nodes", about, form | {"default": NODES_DEFAULT, "maxLength": limits.ODDS_ASKED_CHARS_MAX})
+        description = f"Numbers of nodes: 3, or 1-9, or 3,5,7; at most {limits.ODDS_ASKED_ROWS_MAX} of them."
+        schema = {"type": "string", "pattern": f"^{_NODES.pattern}$", "examples": [NODES_DEFAULT]}
+        super().__init__(
+            "nodes", description, schema | {"default": NODES_DEFAULT, "maxLength": limits.ODDS_ASKED_CHARS_MAX}
+        )
 
-    def of(self, given: Given) -> tuple[int, ...]:
+    def of(self, params: Params) -> tuple[int, ...]:
         """Its values, ascending. Raises BadRequest."""
-        text = given.get(self.name, NODES_DEFAULT.encode()).decode("ascii", "replace")
+        text = params.get(self.name, NODES_DEFAULT.encode()).decode("ascii", "replace")
         if len(text) > limits.ODDS_ASKED_CHARS_MAX or not _NODES.fullmatch(text):
             raise BadRequest(f"nodes must be like 3, 1-9 or 3,5,7, within 1-{limits.ODDS_ASKED_NODES_MAX}")
-        chosen: set[int] = set()
+
+        node_counts: set[int] = set()
         for low, high in _RANGE.findall(text):
             if int(high or low) < int(low):
                 raise BadRequest(f"nodes: {low}-{high} is not a valid range")
-            chosen.update(range(int(low), int(high or low) + 1))
-        if len(chosen) > limits.ODDS_ASKED_ROWS_MAX:
+            node_counts.update(range(int(low), int(high or low) + 1))
+        if len(node_counts) > limits.ODDS_ASKED_ROWS_MAX:
             raise BadRequest(f"at most {limits.ODDS_ASKED_ROWS_MAX} numbers of nodes are computed at once")
-        return tuple(sorted(chosen))
+        return tuple(sorted(node_counts))
 
 
 class _Share(Parameter):
     def __init__(self) -> None:
-        form = {"type": "string", "pattern": f"^(?:{_SHARE.pattern})$", "default": P_DEFAULT}
-        super().__init__("p", "The chance that a node is down, from 0 to 1.", form)
+        schema = {"type": "string", "pattern": f"^(?:{_SHARE.pattern})$", "default": P_DEFAULT}
+        super().__init__("p", "The chance that a node is down, from 0 to 1.", schema)
 
-    def of(self, given: Given) -> float:
+    def of(self, params: Params) -> float:
         """Its value. Raises BadRequest."""
-        text = given.get(self.name, P_DEFAULT.encode()).decode("ascii", "replace")
+        text = params.get(self.name, P_DEFAULT.encode()).decode("ascii", "replace")
         if not _SHARE.fullmatch(text):
             raise BadRequest("p must be a number from 0 to 1, like 0.01")
         return float(text)
@@ -104,9 +107,11 @@ GET_ODDS: Final = Operation(ODDS, {200: Response("A row for each number of nodes
 
 async def get_odds(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """How likely clusters serve each level while nodes are down with some chance, beside the documented formula."""
-    given = ODDS.parse(query)
-    nodes, p = NODES.of(given), P.of(given)
+    params = ODDS.parse(query)
+    nodes = NODES.of(params)
+    p = P.of(params)
     await asyncio.to_thread(importlib.import_module, "kvstore.availability")
+
     rows: list[msgspec.Raw] = []
     for n in nodes:
         rows.append(_row(n, p))

@@ -37,7 +37,7 @@ from kvstore.http.watch import DeletedBody, PutBody
 
 VERSION: Final = "3.1.0"
 
-_ABOUT: Final = (
+_DESCRIPTION: Final = (
     "Raw bytes in, raw bytes out; JSON where there is structure, application/msgpack where Accept asks for it. Any "
     "node takes any request. An unknown parameter is refused. docs/reference/http-api.md says what the levels "
     "promise, and what an error's outcome means."
@@ -52,7 +52,7 @@ class _Tag(NamedTuple):
     """A group of operations. A route belongs to the first tag that has a prefix of its path."""
 
     name: str
-    about: str
+    description: str
     paths: tuple[str, ...]
 
 
@@ -82,8 +82,8 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
     routes = [route for methods in table.values() for route in methods.values()]
     return {
         "openapi": VERSION,
-        "info": {"title": "kvstore", "version": kvstore.__version__, "description": _ABOUT},
-        "tags": [{"name": tag.name, "description": tag.about} for tag in _TAGS],
+        "info": {"title": "kvstore", "version": kvstore.__version__, "description": _DESCRIPTION},
+        "tags": [{"name": tag.name, "description": tag.description} for tag in _TAGS],
         "paths": {
             path: {method.lower(): _operation(route) for method, route in methods.items()}
             for path, methods in table.items()
@@ -93,7 +93,11 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
             "schemas": schemas_of(_structs(routes)),
             "responses": {name: result for route in routes for name, result in _problems(route).values()},
             "headers": {
-                _header_name(header): {"description": header.about, "required": header.always, "schema": header.schema}
+                _header_name(header): {
+                    "description": header.description,
+                    "required": header.always,
+                    "schema": header.schema,
+                }
                 for header in _response_headers(routes)
             },
         },
@@ -104,29 +108,34 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
 
 
 def _operation(route: Route) -> dict[str, Any]:
-    about, head = route.operation, route.method == "HEAD"
-    summary, _, more = (inspect.getdoc(route.handler) or "").replace("\n", " ").partition(". ")
+    operation = route.operation
+    is_head = route.method == "HEAD"
+    summary, _, description = (inspect.getdoc(route.handler) or "").replace("\n", " ").partition(". ")
+
+    parameters = [_parameter(operation.path_parameter, "path")] if operation.path_parameter else []
+    parameters += [_parameter(parameter, "query") for parameter in operation.query.parameters]
+    parameters += [_request_header(header) for header in (*operation.headers, REQUEST_ID)]
+
+    responses = {str(status): _answer(spec, head=is_head) for status, spec in operation.answers.items()}
+    for status, (name, _) in _problems(route).items():
+        responses[str(status)] = {"$ref": f"#/components/responses/{name}"}
+
     result: dict[str, Any] = {
-        "operationId": f"head_{route.handler.__name__}" if head else route.handler.__name__,
+        "operationId": f"head_{route.handler.__name__}" if is_head else route.handler.__name__,
         "tags": [next(tag.name for tag in _TAGS if route.path.startswith(tag.paths))],
-        "summary": summary.rstrip(".") + (": headers only" if head else ""),
-        "parameters": [
-            *([_parameter(about.given, "path")] if about.given else ()),
-            *(_parameter(each, "query") for each in about.query.parameters),
-            *(_request_header(each) for each in (*about.headers, REQUEST_ID)),
-        ],
-        "responses": {str(status): _answer(spec, head=head) for status, spec in about.answers.items()}
-        | {str(status): {"$ref": f"#/components/responses/{name}"} for status, (name, _) in _problems(route).items()},
-        "x-permission": route.permission.about,
+        "summary": summary.rstrip(".") + (": headers only" if is_head else ""),
+        "parameters": parameters,
+        "responses": responses,
+        "x-permission": route.permission.description,
         # While auth is disabled no credentials are needed, so "none" is always an alternative.
         "security": [] if route.permission.of == "open" else [{"token": []}, {}],
     }
-    if more:
-        result["description"] = more
-    if about.body is not None:
+    if description:
+        result["description"] = description
+    if operation.body is not None:
         result["requestBody"] = {
-            "content": _content(about.body),
-            "required": any(map(_is_body_required, about.body.values())),
+            "content": _content(operation.body),
+            "required": any(map(_is_body_required, operation.body.values())),
         }
     return result
 
@@ -135,14 +144,14 @@ def _parameter(parameter: Parameter, place: str) -> dict[str, Any]:
     return {
         "name": parameter.name,
         "in": place,
-        "description": parameter.about,
+        "description": parameter.description,
         "required": place == "path",
         "schema": for_generators(parameter.schema),
     }
 
 
 def _request_header(header: Header) -> dict[str, Any]:
-    return {"name": header.name, "in": "header", "description": header.about, "schema": header.schema}
+    return {"name": header.name, "in": "header", "description": header.description, "schema": header.schema}
 
 
 def _header_name(header: Header) -> str:
@@ -175,30 +184,42 @@ def _schema(shape: Shape) -> dict[str, Any]:
 
 
 def _answer(spec: Response, *, head: bool) -> dict[str, Any]:
-    result = {"description": spec.about, "headers": _headers((*spec.headers, REQUEST_ID))}
+    result = {"description": spec.description, "headers": _headers((*spec.headers, REQUEST_ID))}
     return result if head else result | {"content": _content(spec.content)}
 
 
 def _problems(route: Route) -> dict[int, tuple[str, dict[str, Any]]]:
     """For each error status, a response that lists its codes, and a name that equal responses share."""
     codes: dict[int, set[str]] = {}
-    closed = CLOSED_ERRORS if route.permission.of != "open" else ()
-    for error in (*ANY_ERRORS, *closed, *route.operation.errors):
+    auth_errors = CLOSED_ERRORS if route.permission.of != "open" else ()
+    for error in (*ANY_ERRORS, *auth_errors, *route.operation.errors):
         codes.setdefault(error.status, set()).add(error.code)
     return {status: _problem(status, sorted(codes[status]), route) for status in sorted(codes)}
 
 
 def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str, Any]]:
-    headers = [REQUEST_ID, *([STAMP] if route.takes_level else ()), *([RETRY_AFTER] if status in (429, 503) else ())]
-    headers += [WWW_AUTHENTICATE] if status == 401 else []
+    """The name and the description of an error response. A name looks like "404.not_found.levelled.read"."""
+    headers = [REQUEST_ID]
+    if route.takes_level:
+        headers.append(STAMP)
+    if status in (429, 503):
+        headers.append(RETRY_AFTER)
+    if status == 401:
+        headers.append(WWW_AUTHENTICATE)
     result = {"description": f"{HTTPStatus(status).phrase}: {', '.join(codes)}", "headers": _headers(headers)}
-    read, head = route.read and status not in _BEFORE_ROUTING, route.method == "HEAD"
-    if not head:
+
+    is_read = route.read and status not in _BEFORE_ROUTING
+    is_head = route.method == "HEAD"
+    if not is_head:
         # Client generators need one plain type for all errors, so the narrower schema is in an extension.
-        only = {"status": {"const": status}, "code": {"enum": codes}} | ({"outcome": {"type": "null"}} if read else {})
-        result["content"] = {PROBLEM: {"schema": ref(ProblemBody), "x-properties": only}}
-    kinds = {"levelled": route.takes_level, "read": read, "head": head}
-    return ".".join([str(status), *codes, *(kind for kind, so in kinds.items() if so)]), result
+        properties: dict[str, Any] = {"status": {"const": status}, "code": {"enum": codes}}
+        if is_read:
+            properties["outcome"] = {"type": "null"}
+        result["content"] = {PROBLEM: {"schema": ref(ProblemBody), "x-properties": properties}}
+
+    traits = {"levelled": route.takes_level, "read": is_read, "head": is_head}
+    suffixes = [trait for trait, applies in traits.items() if applies]
+    return ".".join([str(status), *codes, *suffixes]), result
 
 
 # -- schemas
@@ -208,8 +229,8 @@ def _structs(routes: Iterable[Route]) -> list[type[msgspec.Struct]]:
     """The structs that the routes name, each once."""
     result: dict[type[msgspec.Struct], None] = dict.fromkeys((ProblemBody, *_IN_STREAMS))
     for route in routes:
-        about = route.operation
-        for content in (about.body or {}, *(spec.content for spec in about.answers.values())):
+        operation = route.operation
+        for content in (operation.body or {}, *(spec.content for spec in operation.answers.values())):
             result |= {shape: None for shape in content.values() if not isinstance(shape, dict)}
     return list(result)
 
@@ -278,8 +299,8 @@ def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: M
     parts = [f"<p>{escape(spec['description'])}</p>"] if "description" in spec else []
     if spec["parameters"]:
         rows = [
-            (_code(each["name"]), escape(each["in"]), _type(each["schema"]), escape(each["description"]))
-            for each in spec["parameters"]
+            (_code(param["name"]), escape(param["in"]), _type(param["schema"]), escape(param["description"]))
+            for param in spec["parameters"]
         ]
         parts.append(_table(("parameter", "in", "values", ""), rows))
     if "requestBody" in spec:
@@ -287,6 +308,7 @@ def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: M
         parts.append(_table(("body", "shape"), [(_code(media), _type(body["schema"])) for media, body in bodies]))
     answers = [_answer_html(document, status, answer) for status, answer in spec["responses"].items()]
     parts.append(_table(("answer", "", "body"), answers))
+
     return (
         f'<details id="{escape(spec["operationId"])}"><summary><span class="method {method}">{method.upper()}</span>'
         f'<span class="path">{escape(path)}</span> <span class="faint">{escape(spec["summary"])}</span></summary>'
@@ -316,10 +338,10 @@ def _code(text: object) -> str:
 def _shape(name: str, schema: Mapping[str, Any]) -> str:
     parts = [f"<p>{escape(schema.get('description', ''))}</p>"]
     if "properties" in schema:
-        needed = schema.get("required", ())
+        required = schema.get("required", ())
         rows = [
-            (_code(each), _type(of), "" if each in needed else "may be left out")
-            for each, of in schema["properties"].items()
+            (_code(member), _type(member_schema), "" if member in required else "may be left out")
+            for member, member_schema in schema["properties"].items()
         ]
         parts.append(_table(("member", "values", ""), rows))
     else:
@@ -332,7 +354,7 @@ def _shape(name: str, schema: Mapping[str, Any]) -> str:
 
 def _table(heads: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     """A table of cells that are markup already."""
-    head = "".join(f"<th>{each}</th>" for each in heads)
+    head = "".join(f"<th>{title}</th>" for title in heads)
     body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<div class="scroll"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
@@ -343,18 +365,20 @@ def _type(schema: Mapping[str, Any]) -> str:
         case {"$ref": str(ref)}:
             name = escape(ref.removeprefix(_REF))
             return f'<a href="#shape-{name}">{name}</a>'
-        case {"anyOf": [*some]} | {"oneOf": [*some]}:
-            return " or ".join(map(_type, some))
+        case {"anyOf": [*alternatives]} | {"oneOf": [*alternatives]}:
+            return " or ".join(map(_type, alternatives))
         case {"enum": [*values]}:
             return " or ".join(map(_code, values)) + _default(schema)
         case {"const": value}:
             return _code(value)
         case {"type": "array"}:
             return f"a list of {_type(schema['items'])}" if schema.get("items") else "a list"
-        case {"contentSchema": within}:
-            return f"lines, each {_type(within)}"
+        case {"contentSchema": line_schema}:
+            return f"lines, each {_type(line_schema)}"
+
     words = [_KINDS.get(schema.get("type", ""), escape(schema.get("type", "anything")))]
-    low, high = schema.get("minimum"), schema.get("maximum")
+    low = schema.get("minimum")
+    high = schema.get("maximum")
     if low is not None and high is not None:
         words.append(f"{low:,} to {high:,}")
     if "maxLength" in schema:
@@ -405,18 +429,19 @@ def with_current_table(page: str) -> str:
 
 
 def _row(route: Route) -> tuple[str, str, str, str]:
-    about = inspect.getdoc(route.handler) or ""
+    description = inspect.getdoc(route.handler) or ""
     return (
         f"`{route.method} {route.path}`",
-        about.replace("\n", " ").rstrip("."),
+        description.replace("\n", " ").rstrip("."),
         ", ".join(_taken(route.operation)),
-        route.permission.about,
+        route.permission.description,
     )
 
 
 def _taken(operation: Operation) -> list[str]:
-    query = [f"`{each.name}`" for each in operation.query.parameters]
-    headers = [f"`{each.name}`" for each in operation.headers]
+    """What a route takes: its query parameters, headers and body."""
+    query = [f"`{parameter.name}`" for parameter in operation.query.parameters]
+    headers = [f"`{header.name}`" for header in operation.headers]
     bodies = (body for shape in (operation.body or {}).values() for body in _body(shape))
     return [*query, *headers, *dict.fromkeys(bodies)]
 

@@ -27,7 +27,7 @@ class Header(NamedTuple):
     """A header. `always`: every response has it. No request header is required."""
 
     name: str
-    about: str
+    description: str
     schema: Schema
     always: bool = False
 
@@ -35,18 +35,18 @@ class Header(NamedTuple):
 class Response(NamedTuple):
     """A successful response."""
 
-    about: str
+    description: str
     content: Mapping[str, Shape]
     headers: tuple[Header, ...] = ()
 
 
 class Operation(NamedTuple):
-    """What a route takes and returns. `given`: the parameter in its path. `errors`: in addition to ANY_ERRORS."""
+    """What a route takes and returns. `errors`: in addition to ANY_ERRORS."""
 
     query: Query
     answers: Mapping[int, Response]
     errors: tuple[type[KvError], ...] = ()
-    given: Parameter | None = None
+    path_parameter: Parameter | None = None
     headers: tuple[Header, ...] = ()
     body: Mapping[str, Shape] | None = None
 
@@ -83,9 +83,9 @@ def structured(shape: Shape) -> Mapping[str, Shape]:
     return {JSON: shape, MSGPACK: shape}
 
 
-def stamped(shape: Shape, about: str) -> Response:
+def stamped(shape: Shape, description: str) -> Response:
     """A response made by `kvstore.http.request.structured_answer`."""
-    return Response(about, structured(shape), (STAMPED,))
+    return Response(description, structured(shape), (STAMPED,))
 
 
 # -- headers

@@ -22,65 +22,65 @@ _BROKEN_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 DIGITS: Final = re.compile(rb"[0-9]{1,19}")
 _DECIMAL: Final = re.compile(rb"[0-9]{1,19}(\.[0-9]{1,19})?")
 
-Given = Mapping[str, bytes]
+Params = Mapping[str, bytes]
 """Parameters by name, decoded."""
 
 
 class Parameter:
     """One parameter, with its JSON Schema."""
 
-    def __init__(self, name: str, about: str, schema: dict[str, Any]) -> None:
+    def __init__(self, name: str, description: str, schema: dict[str, Any]) -> None:
         self.name = name
-        self.about = about
+        self.description = description
         self.schema = schema
 
 
 class Number(Parameter):
     """An integer within bounds. `default` applies if it is left out."""
 
-    def __init__(self, name: str, least: int, most: int, about: str, *, default: int | None = None) -> None:
-        bounds = {"type": "integer", "minimum": least, "maximum": most}
-        super().__init__(name, about, bounds if default is None else bounds | {"default": default})
-        self._least = least
-        self._most = most
+    def __init__(self, name: str, minimum: int, maximum: int, description: str, *, default: int | None = None) -> None:
+        bounds = {"type": "integer", "minimum": minimum, "maximum": maximum}
+        super().__init__(name, description, bounds if default is None else bounds | {"default": default})
+        self._minimum = minimum
+        self._maximum = maximum
 
-    def of(self, given: Given) -> int | None:
+    def of(self, params: Params) -> int | None:
         """Its value. Raises BadRequest."""
-        raw = given.get(self.name)
+        raw = params.get(self.name)
         if raw is None:
             return None
-        if DIGITS.fullmatch(raw) is None or not self._least <= int(raw) <= self._most:
-            raise BadRequest(f"{self.name} must be a whole number from {self._least} to {self._most}")
+        if DIGITS.fullmatch(raw) is None or not self._minimum <= int(raw) <= self._maximum:
+            raise BadRequest(f"{self.name} must be a whole number from {self._minimum} to {self._maximum}")
         return int(raw)
 
 
 class Seconds(Parameter):
     """A duration in seconds, with an optional fraction. Its bounds and its value are in milliseconds."""
 
-    def __init__(self, name: str, least_ms: int, most_ms: int, about: str) -> None:
-        self._bounds = least_ms / 1000, most_ms / 1000
-        super().__init__(name, about, {"type": "number", "minimum": self._bounds[0], "maximum": self._bounds[1]})
+    def __init__(self, name: str, min_ms: int, max_ms: int, description: str) -> None:
+        self._min_s = min_ms / 1000
+        self._max_s = max_ms / 1000
+        super().__init__(name, description, {"type": "number", "minimum": self._min_s, "maximum": self._max_s})
 
-    def of(self, given: Given) -> int | None:
+    def of(self, params: Params) -> int | None:
         """Its value in milliseconds. Raises BadRequest."""
-        raw = given.get(self.name)
+        raw = params.get(self.name)
         if raw is None:
             return None
-        least, most = self._bounds
-        if _DECIMAL.fullmatch(raw) is None or not least <= float(raw) <= most:
-            raise BadRequest(f"{self.name} must be a number from {least:g} to {most:.0f}")
+        if _DECIMAL.fullmatch(raw) is None or not self._min_s <= float(raw) <= self._max_s:
+            raise BadRequest(f"{self.name} must be a number from {self._min_s:g} to {self._max_s:.0f}")
         return round(float(raw) * 1000)
 
 
 class Flag(Parameter):
     """True or false, in any letter case; false if it is left out."""
 
-    def __init__(self, name: str, about: str) -> None:
-        super().__init__(name, about, {"type": "boolean", "default": False})
+    def __init__(self, name: str, description: str) -> None:
+        super().__init__(name, description, {"type": "boolean", "default": False})
 
-    def of(self, given: Given) -> bool:
+    def of(self, params: Params) -> bool:
         """Its value. Raises BadRequest."""
-        raw = given.get(self.name, b"false").lower()
+        raw = params.get(self.name, b"false").lower()
         if raw not in (b"true", b"false"):
             raise BadRequest(f"{self.name} must be true or false")
         return raw == b"true"
@@ -89,13 +89,15 @@ class Flag(Parameter):
 class Key(Parameter):
     """A key, or a bound between keys: any bytes, percent-encoded."""
 
-    def __init__(self, name: str, about: str, *, bytes_min: int = 0) -> None:
-        super().__init__(name, about, {"type": "string", "minLength": bytes_min, "maxLength": limits.KEY_BYTES_MAX})
+    def __init__(self, name: str, description: str, *, bytes_min: int = 0) -> None:
+        super().__init__(
+            name, description, {"type": "string", "minLength": bytes_min, "maxLength": limits.KEY_BYTES_MAX}
+        )
         self._bytes_min = bytes_min
 
-    def of(self, given: Given) -> bytes | None:
+    def of(self, params: Params) -> bytes | None:
         """Its value. Raises BadRequest if it is too short, KeyTooLong."""
-        raw = given.get(self.name)
+        raw = params.get(self.name)
         if raw is None:
             return None
         if len(raw) > limits.KEY_BYTES_MAX:
@@ -108,30 +110,30 @@ class Key(Parameter):
 class Opaque(Parameter):
     """Text from an earlier response, to be sent back unchanged. `pattern` describes it, with an example."""
 
-    def __init__(self, name: str, chars_max: int, about: str, pattern: str = "", example: str = "") -> None:
+    def __init__(self, name: str, chars_max: int, description: str, pattern: str = "", example: str = "") -> None:
         form = {"pattern": pattern, "examples": [example]} if pattern else {}
-        super().__init__(name, about, {"type": "string", "minLength": 1, "maxLength": chars_max} | form)
+        super().__init__(name, description, {"type": "string", "minLength": 1, "maxLength": chars_max} | form)
 
 
 class Levels(Parameter):
     """One of `levels`. `why` explains why the others are refused."""
 
-    def __init__(self, levels: tuple[Level, ...], about: str, why: str = "") -> None:
+    def __init__(self, levels: tuple[Level, ...], description: str, why: str = "") -> None:
         names = [level.value for level in levels]
         schema = {"type": "string", "enum": names, "default": Level.QUORUM.value}
-        super().__init__("level", f"{about} Any letter case is accepted.", schema)
+        super().__init__("level", f"{description} Any letter case is accepted.", schema)
         self._levels = {level.value.encode(): level for level in levels}
         self._why = why
 
-    def of(self, given: Given) -> Level:
+    def of(self, params: Params) -> Level:
         """Its value. Raises BadRequest."""
-        raw = given.get(self.name)
+        raw = params.get(self.name)
         if raw is None:
             return Level.QUORUM
         level = self._levels.get(raw.lower())
         if level is not None:
             return level
-        if self._why and raw.lower() in (each.value.encode() for each in Level):
+        if self._why and raw.lower() in (any_level.value.encode() for any_level in Level):
             raise BadRequest(self._why)
         raise BadRequest(f"level must be one of {b', '.join(self._levels).decode()}")
 
@@ -141,25 +143,25 @@ class Query:
 
     def __init__(self, *parameters: Parameter) -> None:
         self.parameters = parameters
-        self._names = frozenset(each.name for each in parameters)
+        self._names = frozenset(parameter.name for parameter in parameters)
 
     def parse(self, query: str) -> dict[str, bytes]:
         """The decoded parameters of `query`. Raises BadRequest for one that is unknown or repeated."""
-        given: dict[str, bytes] = {}
-        for part in query.split("&") if query else ():
+        params: dict[str, bytes] = {}
+        for part in query.split("&"):
             if not part:
                 continue
             name, _, raw = part.partition("=")
             if name not in self._names:
-                known = (
+                advice = (
                     f"this route takes: {', '.join(sorted(self._names))}" if self._names else "this route takes none"
                 )
-                raise BadRequest(f"unknown parameter {name[:64]!a}; {known}")
-            if name in given:
+                raise BadRequest(f"unknown parameter {name[:64]!a}; {advice}")
+            if name in params:
                 raise BadRequest(f"the parameter {name} is given twice")
             # In a query a plus sign is a space, as common client libraries write it. In a path it is literal.
-            given[name] = decoded(raw.replace("+", " "))
-        return given
+            params[name] = decoded(raw.replace("+", " "))
+        return params
 
 
 def decoded(raw: str) -> bytes:
@@ -376,66 +378,70 @@ def key_of(raw: str) -> bytes:
 @lru_cache(maxsize=1_024)
 def write_options(query: str) -> WriteOptions:
     """Options of a DELETE. Raises BadRequest."""
-    given = WRITE.parse(query)
-    return WriteOptions(LEVEL.of(given), timeout_s(given))
+    params = WRITE.parse(query)
+    return WriteOptions(LEVEL.of(params), timeout_s(params))
 
 
 @lru_cache(maxsize=1_024)
 def batch_options(query: str) -> ReadWriteOptions:
     """Options of a batch. Raises BadRequest."""
-    given = BATCH.parse(query)
-    return ReadWriteOptions(LEVEL.of(given), timeout_s(given), AS_TEXT.of(given))
+    params = BATCH.parse(query)
+    return ReadWriteOptions(LEVEL.of(params), timeout_s(params), AS_TEXT.of(params))
 
 
 @lru_cache(maxsize=1_024)
 def transaction_options(query: str) -> ReadWriteOptions:
     """Options of a transaction, which is never at level ONE. Raises BadRequest."""
-    given = TXN.parse(query)
-    return ReadWriteOptions(TXN_LEVEL.of(given), timeout_s(given), AS_TEXT.of(given))
+    params = TXN.parse(query)
+    return ReadWriteOptions(TXN_LEVEL.of(params), timeout_s(params), AS_TEXT.of(params))
 
 
 @lru_cache(maxsize=1_024)
 def stream_write_options(query: str) -> WriteOptions:
     """Options of a change to a stream, which is never at level ONE. Raises BadRequest."""
-    given = STREAM_WRITE.parse(query)
-    return WriteOptions(TXN_LEVEL.of(given), timeout_s(given))
+    params = STREAM_WRITE.parse(query)
+    return WriteOptions(TXN_LEVEL.of(params), timeout_s(params))
 
 
 @lru_cache(maxsize=1_024)
 def put_options(query: str) -> PutOptions:
     """Options of a PUT. Raises BadRequest."""
-    given = PUT.parse(query)
-    level = LEVEL.of(given)
-    lease, ttl_ms = LEASE.of(given) or 0, TTL_SECONDS.of(given) or 0
+    params = PUT.parse(query)
+    level = LEVEL.of(params)
+    lease = LEASE.of(params) or 0
+    ttl_ms = TTL_SECONDS.of(params) or 0
     if lease and ttl_ms:
         raise BadRequest("give lease, or ttl_seconds for a new one, not both")
     if (lease or ttl_ms) and level is Level.ONE:
         raise BadRequest("a write at level one takes no lease: its node may not know whether the lease exists")
-    return PutOptions(level, timeout_s(given), lease, ttl_ms)
+    return PutOptions(level, timeout_s(params), lease, ttl_ms)
 
 
 def range_delete_options(query: str) -> RangeDeleteOptions:
     """Options of a range DELETE. Raises BadRequest, also without any bound: an omission must not delete everything."""
-    given = RANGE_DELETE.parse(query)
-    if not given.keys() & {"prefix", "start", "end"}:
+    params = RANGE_DELETE.parse(query)
+    if not params.keys() & {"prefix", "start", "end"}:
         raise BadRequest("no keys are named: give prefix, or start and end; an empty prefix means all keys")
-    level, dry_run = DELETE_LEVEL.of(given), DRY_RUN.of(given)
-    return RangeDeleteOptions(level, timeout_s(given), *bounds(given), dry_run)
+    level = DELETE_LEVEL.of(params)
+    dry_run = DRY_RUN.of(params)
+    return RangeDeleteOptions(level, timeout_s(params), *bounds(params), dry_run)
 
 
 def watch_options(query: str, last_event_id: str | None) -> WatchOptions:
     """Options of a watch. Raises BadRequest, or KeyTooLong."""
-    given = WATCH.parse(query)
-    key, prefix = WATCHED_KEY.of(given), WATCHED_PREFIX.of(given)
+    params = WATCH.parse(query)
+    key = WATCHED_KEY.of(params)
+    prefix = WATCHED_PREFIX.of(params)
     if (key is None) == (prefix is None):
         raise BadRequest("watch one key, or all keys with a prefix: give key or prefix")
-    start = FROM.of(given)
+
+    start = FROM.of(params)
     if last_event_id:
         if DIGITS.fullmatch(last_event_id.encode("utf-8", "surrogateescape")) is None:
             raise BadRequest("Last-Event-ID must be a revision that a watch has sent")
         start = min(int(last_event_id) + 1, limits.REVISION_MAX)
     return WatchOptions(
-        key or prefix or b"", key is None, start, PREVIOUS.of(given), timeout_s(given), AS_TEXT.of(given)
+        key or prefix or b"", key is None, start, PREVIOUS.of(params), timeout_s(params), AS_TEXT.of(params)
     )
 
 
@@ -446,11 +452,11 @@ def timeout_option(query: str) -> float:
 
 def revision_at_options(query: str) -> tuple[int, float]:
     """(milliseconds since 1970, seconds). Raises BadRequest."""
-    given = REVISION_AT.parse(query)
-    at_ms = AT_MS.of(given)
+    params = REVISION_AT.parse(query)
+    at_ms = AT_MS.of(params)
     if at_ms is None:
         raise BadRequest("give at_ms, the time in milliseconds since 1970")
-    return at_ms, timeout_s(given)
+    return at_ms, timeout_s(params)
 
 
 def no_options(query: str) -> None:
@@ -460,14 +466,14 @@ def no_options(query: str) -> None:
 
 def trace_options(query: str) -> tuple[int, int]:
     """(number of the first event, how many). Raises BadRequest."""
-    given = TRACE.parse(query)
-    return TRACE_FROM.of(given) or 1, TRACE_LIMIT.of(given) or limits.TRACE_EVENTS_MAX
+    params = TRACE.parse(query)
+    return TRACE_FROM.of(params) or 1, TRACE_LIMIT.of(params) or limits.TRACE_EVENTS_MAX
 
 
 def removal_options(query: str) -> tuple[bool, float]:
     """(force, seconds) of the removal of a member. Raises BadRequest."""
-    given = REMOVAL.parse(query)
-    return FORCE.of(given), timeout_s(given)
+    params = REMOVAL.parse(query)
+    return FORCE.of(params), timeout_s(params)
 
 
 def resume_index(header: str | None) -> int | None:
@@ -481,59 +487,63 @@ def resume_index(header: str | None) -> int | None:
 
 def snapshot_options(query: str) -> WriteOptions:
     """Options of a backup, whose level is `one` or `quorum`. Raises BadRequest."""
-    given = SNAPSHOT.parse(query)
-    return WriteOptions(SNAPSHOT_LEVEL.of(given), timeout_s(given))
+    params = SNAPSHOT.parse(query)
+    return WriteOptions(SNAPSHOT_LEVEL.of(params), timeout_s(params))
 
 
 @lru_cache(maxsize=1_024)
 def read_options(query: str) -> ReadOptions:
     """Options of a GET of one key. Raises BadRequest."""
-    given = READ.parse(query)
-    level = LEVEL.of(given)
-    min_revision, staleness_ms = MIN_REVISION.of(given), MAX_STALENESS_MS.of(given)
+    params = READ.parse(query)
+    level = LEVEL.of(params)
+    min_revision = MIN_REVISION.of(params)
+    staleness_ms = MAX_STALENESS_MS.of(params)
     if staleness_ms is not None and level is not Level.ONE:
         raise BadRequest("max_staleness_ms requires level one; the other levels are never stale")
-    revision = REVISION.of(given)
+
+    revision = REVISION.of(params)
     if revision is not None and (level is Level.ALL or min_revision is not None or staleness_ms is not None):
         raise BadRequest(
             "a read at a revision cannot be combined with min_revision, max_staleness_ms or level all: its result "
             "never changes"
         )
+
     staleness_s = None if staleness_ms is None else staleness_ms / 1_000
-    return ReadOptions(level, timeout_s(given), min_revision, staleness_s, revision, AS_TEXT.of(given))
+    return ReadOptions(level, timeout_s(params), min_revision, staleness_s, revision, AS_TEXT.of(params))
 
 
 def range_options(query: str) -> RangeOptions:
     """Options of a range GET. Raises BadRequest, or KeyTooLong for a bound above the length of a key."""
-    given = RANGE.parse(query)
-    start, end = bounds(given)
-    reverse = REVERSE.of(given)
+    params = RANGE.parse(query)
+    start, end = bounds(params)
+    reverse = REVERSE.of(params)
     options = RangeOptions(
-        level=READ_LEVEL.of(given),
-        timeout_s=timeout_s(given),
+        level=READ_LEVEL.of(params),
+        timeout_s=timeout_s(params),
         start=start,
         end=end,
-        limit=LIMIT.of(given),
-        cursor=cursor_of(given["cursor"], reverse=reverse) if "cursor" in given else None,
+        limit=LIMIT.of(params),
+        cursor=cursor_of(params["cursor"], reverse=reverse) if "cursor" in params else None,
         reverse=reverse,
-        keys_only=KEYS_ONLY.of(given),
-        count_only=COUNT_ONLY.of(given),
-        revision=REVISION.of(given),
-        text=AS_TEXT.of(given),
+        keys_only=KEYS_ONLY.of(params),
+        count_only=COUNT_ONLY.of(params),
+        revision=REVISION.of(params),
+        text=AS_TEXT.of(params),
     )
-    at = options.cursor
-    if at is not None and (at.after < start or (end is not None and at.after >= end)):
+
+    page_start = options.cursor
+    if page_start is not None and (page_start.after < start or (end is not None and page_start.after >= end)):
         raise BadRequest("the cursor belongs to another range")
-    if at is not None and options.revision not in (None, at.revision):
+    if page_start is not None and options.revision not in (None, page_start.revision):
         raise BadRequest("the cursor belongs to another revision; send it without the revision parameter")
-    if options.count_only and (at is not None or options.limit is not None):
+    if options.count_only and (page_start is not None or options.limit is not None):
         raise BadRequest("count_only counts the whole range: give it neither limit nor cursor")
     return options
 
 
 def level_of(query: str) -> str | None:
     """The level that `query` names, the default if none, or None if it names no level at all. Never raises."""
-    named = [part[6:].lower() for part in query.split("&") if part.startswith("level=")]
+    named = [part.removeprefix("level=").lower() for part in query.split("&") if part.startswith("level=")]
     if not named:
         return Level.QUORUM.value
     return named[0] if len(named) == 1 and named[0] in _LEVEL_NAMES else None
@@ -548,12 +558,14 @@ def write_condition(if_match: Sequence[str], if_none_match: Sequence[str], *, de
         return None
     if len(if_match) + len(if_none_match) > 1:
         raise BadRequest("give only one If-Match or If-None-Match header")
+
     if if_none_match:
         if deleting:
             raise BadRequest("If-None-Match has no meaning for a delete")
         if if_none_match[0].strip() != "*":
             raise BadRequest("If-None-Match must be *")
         return MUST_BE_ABSENT
+
     text = if_match[0].strip()
     if text == "*":
         return MUST_EXIST
@@ -573,7 +585,7 @@ def matches_etag(conditions: Sequence[str], tag: str, *, strong: bool = False) -
     tags = _ENTITY_TAGS.findall(text)
     if not tags or _ENTITY_TAGS.sub("", text).strip(", \t"):
         raise BadRequest('If-Match and If-None-Match take * or entity tags in double quotes, for example "42"')
-    return tag in (tags if strong else [each.removeprefix("W/") for each in tags])
+    return tag in (tags if strong else [listed_tag.removeprefix("W/") for listed_tag in tags])
 
 
 def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> IdempotencyToken | None:
@@ -589,13 +601,12 @@ def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> Idempoten
         return key
     if not sessions:
         return None
-    match = SESSION.fullmatch(sessions[0].strip())
-    numbers = tuple(map(int, match.groups())) if match else ()
-    if not numbers or max(numbers) > limits.REVISION_MAX or numbers[2] > numbers[1]:
-        raise BadRequest(
-            "KV-Session must be SESSION/SEQUENCE/FLOOR: three whole numbers, the floor not above the sequence"
-        )
-    return numbers[0], numbers[1], numbers[2]
+
+    if match := SESSION.fullmatch(sessions[0].strip()):
+        session, sequence, floor = map(int, match.groups())
+        if session <= limits.REVISION_MAX and floor <= sequence <= limits.REVISION_MAX:
+            return session, sequence, floor
+    raise BadRequest("KV-Session must be SESSION/SEQUENCE/FLOOR: three whole numbers, the floor not above the sequence")
 
 
 def stamp(text: str) -> Stamp:
@@ -616,7 +627,7 @@ def check_pending_stamps(text: str) -> None:
 def pending_stamps(text: str) -> list[Stamp]:
     """The stamps in a header KV-Pending. Raises BadRequest."""
     check_pending_stamps(text)
-    return [] if text == NO_STAMPS else [stamp(each) for each in text.split(",")]
+    return [] if text == NO_STAMPS else [stamp(part) for part in text.split(",")]
 
 
 def number_of(raw: str, what: str) -> int:
@@ -631,9 +642,9 @@ def request_id(text: str | None) -> str | None:
     return text if text is not None and REQUEST_ID.fullmatch(text) else None
 
 
-def cursor(at: Cursor, *, reverse: bool) -> str:
+def cursor(page_start: Cursor, *, reverse: bool) -> str:
     """Encodes a cursor, with letters, digits, - and _ only."""
-    packed = (b"<" if reverse else b">") + _CURSOR.pack(at.revision, at.total) + at.after
+    packed = (b"<" if reverse else b">") + _CURSOR.pack(page_start.revision, page_start.total) + page_start.after
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
@@ -642,15 +653,17 @@ def cursor_of(raw: bytes, *, reverse: bool) -> Cursor:
     if len(raw) > limits.CURSOR_CHARS_MAX:
         raise BadRequest("the cursor is too long to be valid")
     try:
-        decoded = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
+        packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
-        decoded = b""
-    after = decoded[1 + _CURSOR.size :]
-    if decoded[:1] not in (b"<", b">") or not 0 < len(after) <= limits.KEY_BYTES_MAX:
+        packed = b""
+
+    after = packed[1 + _CURSOR.size :]
+    if packed[:1] not in (b"<", b">") or not 0 < len(after) <= limits.KEY_BYTES_MAX:
         raise BadRequest("the cursor was not issued by this API")
-    if (decoded[:1] == b"<") != reverse:
+    if (packed[:1] == b"<") != reverse:
         raise BadRequest("the cursor was issued for the opposite direction")
-    revision, total = _CURSOR.unpack_from(decoded, 1)
+
+    revision, total = _CURSOR.unpack_from(packed, 1)
     if max(revision, total) > limits.REVISION_MAX:
         raise BadRequest("the cursor was not issued by this API")
     return Cursor(after, revision, total)
@@ -664,17 +677,20 @@ def preferred(accept: str, offers: tuple[str, ...]) -> str:
     `application/json, */*` gives JSON. Nothing is refused for its Accept header.
     """
     ranges = [parsed for part in accept.split(",") if (parsed := _media_range(part)) is not None]
-    best, best_rank = offers[0], (0.0, 0)
+    best = offers[0]
+    best_rank = (0.0, 0)
     for offer in offers:
         kind, _, subtype = offer.partition("/")
+        # The most specific range that matches decides: text/plain (2) before text/* (1) before */* (0).
         matches = [
-            ((r_subtype != "*") + (r_kind != "*"), quality)
-            for r_kind, r_subtype, quality in ranges
-            if r_kind in (kind, "*") and r_subtype in (subtype, "*")
+            ((range_subtype != "*") + (range_kind != "*"), quality)
+            for range_kind, range_subtype, quality in ranges
+            if range_kind in (kind, "*") and range_subtype in (subtype, "*")
         ]
         specificity, quality = max(matches, default=(0, 0.0))
         if quality > 0 and (quality, specificity) > best_rank:
-            best, best_rank = offer, (quality, specificity)
+            best = offer
+            best_rank = (quality, specificity)
     return best
 
 
@@ -690,15 +706,17 @@ def _media_range(text: str) -> tuple[str, str, float] | None:
     return match[1].lower(), match[2].lower(), quality
 
 
-def timeout_s(given: Given) -> float:
+def timeout_s(params: Params) -> float:
     """The timeout of the request, in seconds."""
-    timeout_ms = TIMEOUT_MS.of(given)
+    timeout_ms = TIMEOUT_MS.of(params)
     return (limits.TIMEOUT_MS_DEFAULT if timeout_ms is None else timeout_ms) / 1_000
 
 
-def bounds(given: Given) -> tuple[bytes, bytes | None]:
+def bounds(params: Params) -> tuple[bytes, bytes | None]:
     """Start and end of the range that `prefix`, or `start` and `end`, name. Raises BadRequest."""
-    prefix, start, end = PREFIX.of(given), START.of(given), END.of(given)
+    prefix = PREFIX.of(params)
+    start = START.of(params)
+    end = END.of(params)
     if prefix is not None:
         if start is not None or end is not None:
             raise BadRequest("give prefix, or start and end, not both")

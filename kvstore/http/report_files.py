@@ -29,6 +29,7 @@ TYPES: Final = {
     "jsonl": "text/plain; charset=utf-8",
     "txt": "text/plain; charset=utf-8",
 }
+# By the page of a report: its kind, and the file with its results.
 _PAGES: Final = {"report.html": ("chaos", "results.json"), "odds.html": ("odds", "odds.json")}
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
@@ -57,7 +58,7 @@ class Reports:
         self._reading = 0
 
     async def all(self) -> list[ReportBody]:
-        """The list. Raises Overloaded, RouteNotFound."""
+        """All reports, newest first. Raises Overloaded, RouteNotFound."""
         return await self._in_thread(lambda: reports(self.directory)) if self.directory else []
 
     async def file(self, path: str) -> bytes:
@@ -90,47 +91,63 @@ class _Results(msgspec.Struct):
 
 
 def reports(directory: str) -> list[ReportBody]:
-    """The newest first, bounded in number. Raises OSError if the directory cannot be read."""
-    collected: list[ReportBody] = []
-    left = [limits.UI_REPORT_FOLDERS_MAX]
+    """The reports in `directory`, newest first and bounded in number. Raises OSError if it cannot be read."""
+    search = _Search()
     top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        _collect(top, "", 0, collected, left)
+        search.visit(top, "", 0)
     finally:
         os.close(top)
-    collected.sort(key=lambda each: (-each.time_ms, each.folder))
-    return collected[: limits.UI_REPORTS_MAX]
+
+    search.reports.sort(key=lambda report: (-report.time_ms, report.folder))
+    return search.reports[: limits.UI_REPORTS_MAX]
 
 
-def _collect(folder: int, path: str, depth: int, collected: list[ReportBody], left: list[int]) -> None:
-    with os.scandir(folder) as entries:
-        names = sorted(entry.name for entry in entries if _NAME.fullmatch(entry.name))
-    for page, (kind, results) in _PAGES.items():
-        if page in names:
-            with suppress(OSError, NoSuchReport):
-                collected.append(_report(folder, path, page, kind, results))
-    for name in names if depth < limits.UI_REPORT_DEPTH_FOLDERS_MAX else ():
-        if left[0] <= 0:
+class _Search:
+    """Collects the reports in a bounded number of folders."""
+
+    def __init__(self) -> None:
+        self.reports: list[ReportBody] = []
+        self._folders_left = limits.UI_REPORT_FOLDERS_MAX
+
+    def visit(self, folder: int, path: str, depth: int) -> None:
+        """Searches the folder with the descriptor `folder`, and those below it."""
+        with os.scandir(folder) as entries:
+            names = sorted(entry.name for entry in entries if _NAME.fullmatch(entry.name))
+        for page, (kind, results) in _PAGES.items():
+            if page in names:
+                with suppress(OSError, NoSuchReport):
+                    self.reports.append(_report(folder, path, page, kind, results))
+        if depth >= limits.UI_REPORT_DEPTH_FOLDERS_MAX:
             return
-        with suppress(OSError):
-            inner = os.open(name, _READ | os.O_DIRECTORY, dir_fd=folder)
-            left[0] -= 1
-            try:
-                _collect(inner, f"{path}{name}/", depth + 1, collected, left)
-            finally:
-                os.close(inner)
+
+        for name in names:
+            if self._folders_left <= 0:
+                return
+            with suppress(OSError):  # a file, a link, or a folder that cannot be read
+                inner = os.open(name, _READ | os.O_DIRECTORY, dir_fd=folder)
+                self._folders_left -= 1
+                try:
+                    self.visit(inner, f"{path}{name}/", depth + 1)
+                finally:
+                    os.close(inner)
 
 
 def _report(folder: int, path: str, page: str, kind: str, results: str) -> ReportBody:
-    with _open_regular_file(folder, page) as (_, about):
-        size, time_ms = about.st_size, about.st_mtime_ns // 1_000_000
+    with _open_regular_file(folder, page) as (_, status):
+        size = status.st_size
+        time_ms = status.st_mtime_ns // 1_000_000
+
     summary = _Results()
     with suppress(OSError, NoSuchReport, msgspec.MsgspecError, RecursionError):
         summary = msgspec.json.decode(_read(folder, results, limits.UI_REPORT_RESULTS_BYTES_MAX), type=_Results)
+
     scenario = summary.scenario if isinstance(summary.scenario, str) else None
     title = summary.title or scenario or summary.command or path.rstrip("/").rpartition("/")[2] or page
-    most = limits.UI_REPORT_TEXT_CHARS_MAX
-    return ReportBody(path.rstrip("/"), kind, page, summary.verdict[:most] or None, title[:most], time_ms, size)
+    chars_max = limits.UI_REPORT_TEXT_CHARS_MAX
+    return ReportBody(
+        path.rstrip("/"), kind, page, summary.verdict[:chars_max] or None, title[:chars_max], time_ms, size
+    )
 
 
 def read(directory: str, path: str) -> bytes:
@@ -138,25 +155,26 @@ def read(directory: str, path: str) -> bytes:
     *folders, name = path.split("/")
     if len(folders) > limits.UI_REPORT_DEPTH_FOLDERS_MAX or name.rpartition(".")[2] not in TYPES:
         raise NoSuchReport
-    if not all(_NAME.fullmatch(each) for each in (*folders, name)):
+    if not all(_NAME.fullmatch(segment) for segment in (*folders, name)):
         raise NoSuchReport
+
     try:
-        at = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            for each in folders:
-                inner = os.open(each, _READ | os.O_DIRECTORY, dir_fd=at)
-                os.close(at)
-                at = inner
-            return _read(at, name, limits.UI_REPORT_BYTES_MAX)
+            for segment in folders:
+                inner = os.open(segment, _READ | os.O_DIRECTORY, dir_fd=folder)
+                os.close(folder)
+                folder = inner
+            return _read(folder, name, limits.UI_REPORT_BYTES_MAX)
         finally:
-            os.close(at)
+            os.close(folder)
     except OSError:
         raise NoSuchReport from None
 
 
 def _read(folder: int, name: str, bytes_max: int) -> bytes:
-    with _open_regular_file(folder, name) as (file, about):
-        if about.st_size > bytes_max:
+    with _open_regular_file(folder, name) as (file, status):
+        if status.st_size > bytes_max:
             raise NoSuchReport
         parts: list[bytes] = []
         room = bytes_max
@@ -171,9 +189,9 @@ def _open_regular_file(folder: int, name: str) -> Iterator[tuple[int, os.stat_re
     """Opens a regular file, and nothing that blocks or has side effects when it is read."""
     file = os.open(name, _READ, dir_fd=folder)
     try:
-        about = os.fstat(file)
-        if not stat.S_ISREG(about.st_mode):
+        status = os.fstat(file)
+        if not stat.S_ISREG(status.st_mode):
             raise NoSuchReport
-        yield file, about
+        yield file, status
     finally:
         os.close(file)

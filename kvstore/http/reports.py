@@ -35,8 +35,8 @@ GET_REPORTS: Final = Operation(parse.NOTHING, {200: Response("The reports.", {JS
 async def get_reports(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The reports of the harness that this node can show."""
     parse.no_options(query)
-    loaded = await services.reports.all()
-    body = ReportsBody(bool(services.reports.directory), loaded)
+    reports = await services.reports.all()
+    body = ReportsBody(bool(services.reports.directory), reports)
     return Answer(200, content_type(JSON), msgspec.json.encode(body))
 
 
@@ -50,7 +50,7 @@ GET_REPORT: Final = Operation(
         )
     },
     (RouteNotFound,),
-    given=Opaque(
+    path_parameter=Opaque(
         "path",
         limits.UI_REPORT_PATH_CHARS_MAX,
         "A path from the list of reports: folder and page, or another file of that folder.",

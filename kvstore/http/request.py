@@ -109,7 +109,9 @@ class LongWaits:
         if self._ending or request.transport is None:
             work.close()
             return None
-        task = self._tasks[request.protocol] = self._waits.start(work, awaited=True)
+
+        task = self._waits.start(work, awaited=True)
+        self._tasks[request.protocol] = task
         try:
             await asyncio.wait([task])
         finally:
@@ -142,7 +144,7 @@ TRACEPARENT: Final = "traceparent"
 class Services:
     """What a handler may use. `described`, `explained`: the API as a document and as a page. `caller`: the
     authenticated user, if auth is enabled and the route is not open; `store` has that user's permissions. `audited`:
-    whether handlers must fill in `Answer.about`.
+    whether handlers must fill in `Answer.for_audit`.
     """
 
     store: Store
@@ -159,7 +161,7 @@ class Services:
 
 
 async def read_body(
-    request: Request, bytes_max: int, held: Account, timeout_s: float = limits.HTTP_BODY_READ_S_MAX
+    request: Request, bytes_max: int, account: Account, timeout_s: float = limits.HTTP_BODY_READ_S_MAX
 ) -> tuple[bytes, float]:
     """The whole body, and the seconds that reading it took. Raises TooLarge above `bytes_max`; BadRequest if it breaks
     off or is too slow; Overloaded if the memory budget has no room for it, or after `timeout_s`. The timeout of a
@@ -173,13 +175,15 @@ async def read_body(
         if len(body) > bytes_max:
             raise too_large(bytes_max)
         return body, 0.0
+
     declared = request.content_length
     if declared is not None and declared > bytes_max:
         raise too_large(bytes_max)
-    held.reserve(declared or 0)
+    account.reserve(declared or 0)
     transport = request.transport
     if transport is not None and request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
     parts: list[bytes] = []
     evictions: list[Overloaded] = []
     size = 0
@@ -190,27 +194,22 @@ async def read_body(
             def evict(error: Overloaded) -> None:
                 evictions.append(error)
                 if not timeout.expired():
-                    timeout.reschedule(0)
+                    timeout.reschedule(0)  # interrupts the read
 
-            held.evict = evict
+            account.evict = evict
             while not content.at_eof():
                 part = await content.readany()
                 size += len(part)
                 if size > bytes_max:
                     raise too_large(bytes_max)
                 if declared is None:
-                    held.reserve(len(part))
-                held.touch()
+                    account.reserve(len(part))
+                account.touch()
                 parts.append(part)
     except TimeoutError:
         if evictions:
             raise evictions[0] from None
-        arrived = f"{size:,} bytes" if declared is None else f"{size:,} of {declared:,} bytes"
-        cause = f"the upload was too slow: {arrived} arrived within"
-        if timeout_s < limits.HTTP_BODY_READ_S_MAX:
-            # Clients retry this status with more time, and at a node that may read faster.
-            raise Overloaded(f"{cause} the {timeout_s:g} s of the request; timeout_ms allows more") from None
-        raise BadRequest(f"{cause} {limits.HTTP_BODY_READ_S_MAX:g} s") from None
+        raise _too_slow(size, declared, timeout_s) from None
     except (web.RequestPayloadError, OSError) as exc:
         raise BadRequest("the body broke off or is malformed") from exc
     except RuntimeError as closed:
@@ -219,8 +218,18 @@ async def read_body(
             raise
         raise BadRequest("the body broke off: the client has disconnected") from closed
     finally:
-        held.evict = None  # a request that is being executed cannot be dropped
+        account.evict = None  # a request that is being executed cannot be dropped
     return b"".join(parts), asyncio.get_running_loop().time() - began
+
+
+def _too_slow(size: int, declared: int | None, timeout_s: float) -> Overloaded | BadRequest:
+    """The error for a body of which only `size` bytes have arrived in time."""
+    arrived = f"{size:,} bytes" if declared is None else f"{size:,} of {declared:,} bytes"
+    cause = f"the upload was too slow: {arrived} arrived within"
+    if timeout_s < limits.HTTP_BODY_READ_S_MAX:
+        # Clients retry this status with more time, and at a node that may read faster.
+        return Overloaded(f"{cause} the {timeout_s:g} s of the request; timeout_ms allows more")
+    return BadRequest(f"{cause} {limits.HTTP_BODY_READ_S_MAX:g} s")
 
 
 def too_large(bytes_max: int) -> TooLarge:
@@ -238,9 +247,9 @@ def idempotency_token_of(request: Request) -> IdempotencyToken | None:
 
 async def supported_token_of(services: Services, request: Request, timeout_s: float) -> IdempotencyToken | None:
     """Like `idempotency_token_of`, for a write whose name is ignored below the feature level NAMED_ADMINISTRATION."""
-    token = idempotency_token_of(request)
-    if token is None or await services.store.has_feature_level(NAMED_ADMINISTRATION, timeout_s=timeout_s):
-        return token
+    name = idempotency_token_of(request)
+    if name is None or await services.store.has_feature_level(NAMED_ADMINISTRATION, timeout_s=timeout_s):
+        return name
     return None
 
 
@@ -257,7 +266,8 @@ def observe_stamp(services: Services, headers: MultiMapping[str]) -> bool:
     if _PENDING in headers:  # checked here, because a request at level ONE never reads its stamps
         parse.check_pending_stamps(",".join(headers.getall(_PENDING)))
     if _STAMP in headers:
-        services.store.observe_stamp(stamp := parse.stamp(headers[_STAMP]))
+        stamp = parse.stamp(headers[_STAMP])
+        services.store.observe_stamp(stamp)
         if stamp.hint_number:
             return True
     return _PENDING in headers
@@ -273,7 +283,8 @@ def pending_stamps_of(headers: MultiMapping[str]) -> list[Stamp]:
 
 def stamp_header(services: Services) -> bytes:
     """The header line with the highest stamp of this node; empty for a caller without a right on any key."""
-    gate, caller = services.gate, services.caller
+    gate = services.gate
+    caller = services.caller
     if caller is not None and gate.enabled and not may_read_any_key(gate.store.auth.rights(caller.user)):
         return b""
     return stamp_line(services.store.stamp())
@@ -297,7 +308,8 @@ class _Content:
         return not self._data
 
     def read_nowait(self, _size: int) -> bytes:
-        data, self._data = self._data, b""
+        data = self._data
+        self._data = b""
         return data
 
     async def readany(self) -> bytes:
@@ -416,7 +428,8 @@ class KeyCall(Pending, _PlainRequestBase):
     @property
     def raw_path(self) -> str:
         """The target of the request."""
-        return f"{KEYS_PATH}{self.raw_key.decode('utf-8', 'surrogateescape')}{self.query and '?'}{self.query}"
+        path = KEYS_PATH + self.raw_key.decode("utf-8", "surrogateescape")
+        return f"{path}?{self.query}" if self.query else path
 
     def key_bytes(self) -> bytes:
         """The decoded key. Raises KvError for an invalid one."""
@@ -453,19 +466,25 @@ async def awaited(call: KeyCall, services: Services, request: Request, raw_key: 
         if not future.done():
             future.set_result(answer)
 
-    known = REQUEST.get()
+    request_id, _ = REQUEST.get() or ("", None)
     call.routine = False
     call.protocol = request.protocol
-    call.services, call.headers, call.query, call.reply = services, request.headers, query, reply
+    call.services = services
+    call.headers = request.headers
+    call.query = query
+    call.reply = reply
     call.raw_key = raw_key.encode("utf-8", "surrogateescape")
-    call.request_id = b"" if known is None else known[0].encode()
+    call.request_id = request_id.encode()
     timeout_s = call.parse()
-    with services.budget.account("requests") as held:
-        body, took_s = b"", 0.0
+
+    with services.budget.account("requests") as account:
+        body = b""
+        took_s = 0.0
         if call.BODY_BYTES_MAX:
-            body, took_s = await read_body(request, call.BODY_BYTES_MAX, held, timeout_s)
+            body, took_s = await read_body(request, call.BODY_BYTES_MAX, account, timeout_s)
         call.execute(body, loop.time() + timeout_s - took_s)
         answer = await future
+
     if isinstance(answer, Exception):
         raise answer
     return answer
@@ -501,8 +520,8 @@ async def read_body_as(
     bytes_max: int = limits.ADMIN_BODY_BYTES_MAX,
 ) -> tuple[_Body, float]:
     """The body of `request`, `{}` if it is empty, and the seconds that it took. Raises KvError."""
-    with services.budget.account("requests") as held:
-        body, took_s = await read_body(request, bytes_max, held, timeout_s)
+    with services.budget.account("requests") as account:
+        body, took_s = await read_body(request, bytes_max, account, timeout_s)
     try:
         if media_type(request) == MSGPACK:
             return msgspec.convert(msgspec.msgpack.decode(body) if body else {}, shape, builtin_types=(bytes,)), took_s

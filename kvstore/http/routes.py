@@ -19,11 +19,17 @@ class Permission(NamedTuple):
     """The permission that a route needs while auth is enabled. The server checks what it can from this alone; the store
     checks every operation and query (`kvstore.service`).
 
-    `verb` is one of `kvstore.model.auth`, or None. `of` is its scope. open: no credentials. metrics: none either,
-    unless a setting requires them. known: any user. own: any user for their own account, admin for others. any: the
-    verb, on no particular key. key, range: the verb on the key, or on all keys of the range. each: for every key or
-    range in the body, the verb of its operation. consumer, group: the permission to use, or to manage,
-    consumer groups. revoke: see `permissions.revoke`. `note` adds what depends on the request.
+    `verb` is one of `kvstore.model.auth`, or None. `note` adds what depends on the request. `of` is the scope:
+
+        open             no credentials
+        metrics          none either, unless a setting requires them
+        known            any user
+        own              any user for their own account, admin for others
+        any              the verb, on no particular key
+        key, range       the verb on the key, or on all keys of the range
+        each             for every key or range in the body, the verb of its operation
+        consumer, group  the permission to use, or to manage, consumer groups
+        revoke           see `permissions.revoke`
     """
 
     verb: int | None
@@ -31,9 +37,9 @@ class Permission(NamedTuple):
     note: str = ""
 
     @property
-    def about(self) -> str:
+    def description(self) -> str:
         """The permission in words."""
-        words = _ABOUT[self.of] if self.verb is None else f"{NAMES[self.verb]}{_ON[self.of]}"
+        words = _SCOPE_WORDS[self.of] if self.verb is None else f"{NAMES[self.verb]}{_WORDS_AFTER_VERB[self.of]}"
         return f"{words}; {self.note}" if self.note else words
 
     @property
@@ -42,7 +48,7 @@ class Permission(NamedTuple):
         return permissions.anywhere(self.verb) if self.verb is not None and self.of == "any" else permissions.any_user
 
 
-_ABOUT: Final = {
+_SCOPE_WORDS: Final = {
     "open": "open to all",
     "metrics": "open to all, unless metrics_private is set: then to every user",
     "known": "every user",
@@ -51,7 +57,7 @@ _ABOUT: Final = {
     "group": "read and watch on the stream",
     "each": "for each operation: read, write or delete on its key or range",
 }
-_ON: Final = {
+_WORDS_AFTER_VERB: Final = {
     "any": "",
     "key": " on the key",
     "range": " on the whole range",
@@ -109,13 +115,14 @@ class Route(NamedTuple):
 
     @property
     def takes_level(self) -> bool:
-        """Whether it takes a level."""
-        return any(each.name == LEVEL.name for each in self.operation.query.parameters)
+        """Whether the route has the query parameter `level`."""
+        return any(parameter.name == LEVEL.name for parameter in self.operation.query.parameters)
 
     def argument_in(self, path: str) -> str:
         """The part of `path` that matches this route's parameter in braces."""
         prefix, brace, rest = self.path.partition("{")
-        return path[len(prefix) : len(path) - len(rest.partition("}")[2])] if brace else ""
+        _, _, suffix = rest.partition("}")
+        return path[len(prefix) : len(path) - len(suffix)] if brace else ""
 
 
 ITEM_PATH: Final = "/v1/kv/{key}"
@@ -210,17 +217,23 @@ def by_path() -> dict[str, dict[str, Route]]:
     return table
 
 
-def _templates() -> tuple[tuple[str, str, str], ...]:
+class _Template(NamedTuple):
+    """A `path` with a parameter, and its parts before and after the braces."""
+
+    prefix: str
+    suffix: str
+    path: str
+
+
+def _templates() -> tuple[_Template, ...]:
+    """The templates in the order of the table, except that among equal prefixes the one without a suffix is last."""
     paths = [path for path in by_path() if "{" in path]
-    templates = [(path[: path.index("{")], path[path.index("}") + 1 :], path) for path in paths]
-    prefixes = [prefix for prefix, _, _ in templates]
-    return tuple(sorted(templates, key=lambda each: (prefixes.index(each[0]), not each[1])))
+    templates = [_Template(path[: path.index("{")], path[path.index("}") + 1 :], path) for path in paths]
+    prefixes = [template.prefix for template in templates]
+    return tuple(sorted(templates, key=lambda template: (prefixes.index(template.prefix), not template.suffix)))
 
 
 _TEMPLATES: Final = _templates()
-"""(prefix, suffix, path) of the paths with a parameter, in the order in which they are tried: that of the table, except
-that among equal prefixes the one without a suffix is last.
-"""
 _FIXED_PATHS: Final = frozenset(route.path for route in ROUTES if "{" not in route.path)
 
 

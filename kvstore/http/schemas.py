@@ -39,9 +39,9 @@ def for_generators(schema: Schema) -> Schema:
             result[keyword] = for_generators(result[keyword])
     for keyword in ("anyOf", "oneOf"):
         if keyword in result:
-            result[keyword] = [for_generators(each) for each in result[keyword]]
+            result[keyword] = [for_generators(alternative) for alternative in result[keyword]]
     if "properties" in result:
-        result["properties"] = {name: for_generators(each) for name, each in result["properties"].items()}
+        result["properties"] = {name: for_generators(member) for name, member in result["properties"].items()}
     return result
 
 
@@ -54,6 +54,7 @@ def _nested_structs(structs: Iterable[type[msgspec.Struct]]) -> list[type[msgspe
             result[shape.cls] = None
             for field in shape.fields:
                 walk(field.type)
+        # The alternatives of a union, the items of a list, and the type behind an annotation.
         for inner in (*getattr(shape, "types", ()), getattr(shape, "item_type", None), getattr(shape, "type", None)):
             if inner is not None:
                 walk(inner)
@@ -68,9 +69,10 @@ def _complete_schema(schema: dict[str, Any], struct: type[msgspec.Struct]) -> No
     exclusive.
     """
     hints = get_type_hints(struct)
-    left_out = {name for name, hint in hints.items() if UnsetType in get_args(hint)}
+    optional = {name for name, hint in hints.items() if UnsetType in get_args(hint)}
     if "required" in schema:
-        schema["required"] = [name for name in schema["required"] if name not in left_out]
+        schema["required"] = [name for name in schema["required"] if name not in optional]
+
     pairs = [
         {"oneOf": [{"required": [name]}, {"required": [f"{name}_base64"]}]} for name in getattr(struct, "EITHER", ())
     ]

@@ -120,14 +120,15 @@ class EventBody(msgspec.Struct, omit_defaults=True):
     @classmethod
     def of(cls, event: Event, deliveries: int | UnsetType = UNSET) -> "EventBody":
         """The body for `event`."""
-        plain, encoded = {}, {}
+        plain = {}
+        encoded = {}
         for name, value in zip(event.fields[::2], event.fields[1::2], strict=True):
             text, _ = text_or_bytes(value)
-            shown = name.decode("utf-8", "backslashreplace")
+            text_name = name.decode("utf-8", "backslashreplace")
             if isinstance(text, str):
-                plain[shown] = text
+                plain[text_name] = text
             else:
-                encoded[shown] = base64.b64encode(value).decode()
+                encoded[text_name] = base64.b64encode(value).decode()
         return cls(show_id(event.id), event.revision, plain, encoded or UNSET, deliveries)
 
 
@@ -260,17 +261,17 @@ def event_id_of(text: str | bytes) -> EventId:
 
 def fields_of(fields: dict[str, str], encoded: dict[str, str]) -> bytes:
     """The fields of a new event, packed. Raises BadRequest, TooLarge."""
-    packed_fields: list[bytes] = []
+    names_and_values: list[bytes] = []
     for name, value in fields.items():
-        packed_fields += [name.encode(), value.encode()]
+        names_and_values += [name.encode(), value.encode()]
     for name, value in encoded.items():
         try:
-            packed_fields += [name.encode(), base64.b64decode(value, validate=True)]
+            names_and_values += [name.encode(), base64.b64decode(value, validate=True)]
         except ValueError:
             raise BadRequest(f"the field {name[:64]!r} is not valid base64") from None
-    if not packed_fields:
+    if not names_and_values:
         raise BadRequest("an event must have at least one field")
-    return _packed(packed_fields)
+    return _packed(names_and_values)
 
 
 def _packed(fields: list[bytes]) -> bytes:
@@ -293,7 +294,7 @@ APPEND: Final = Operation(
     parse.STREAM_WRITE,
     {201: stamped(AppendedBody, "The event was appended.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, EventIdLow, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body={**structured(NewEventBody), STRUCTURED: _CLOUD_EVENT},
 )
@@ -304,8 +305,9 @@ async def _cloud_event(services: Services, request: Request, timeout_s: float) -
     binary = media_type(request) != STRUCTURED  # a structured event may repeat its attributes as headers
     if binary and not is_binary(request.headers):
         return None
-    with services.budget.account("requests") as held:
-        body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, held, timeout_s)
+
+    with services.budget.account("requests") as account:
+        body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, account, timeout_s)
     try:
         event = from_binary(request.headers, body) if binary else from_structured(body)
     except NoCloudEvent as error:
@@ -316,36 +318,41 @@ async def _cloud_event(services: Services, request: Request, timeout_s: float) -
 
 async def append(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Appends an event: {"fields"}, or a CloudEvent in either mode."""
-    name, (level, timeout_s), idempotency_token = (
-        parse.key_of(raw_key),
-        parse.stream_write_options(query),
-        idempotency_token_of(request),
-    )
-    wanted, cloud_event = b"", await _cloud_event(services, request, timeout_s)
+    name = parse.key_of(raw_key)
+    level, timeout_s = parse.stream_write_options(query)
+    idempotency_token = idempotency_token_of(request)
+
+    event_id = b""  # the stream chooses one
+    cloud_event = await _cloud_event(services, request, timeout_s)
     if cloud_event is not None:
         packed, took_s = cloud_event
     else:
         body, took_s = await read_body_as(
             services, request, NewEventBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
         )
-        wanted = b"" if body.id is None else event_id_of(body.id)
-        if wanted == FIRST_ID:
+        event_id = b"" if body.id is None else event_id_of(body.id)
+        if event_id == FIRST_ID:
             raise BadRequest("an event's id must be above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
-    op = commands.stream(name, stream_actions.Add(wanted, packed, None, 0), idempotency_token=idempotency_token)
+
+    op = commands.stream(name, stream_actions.Add(event_id, packed, None, 0), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s, level)
     return structured_answer(services, request, 201, AppendedBody(show_id(result.detail)))
 
 
-GET_EVENTS: Final = Operation(READ, {200: stamped(EventsBody, "The events.")}, READ_ERRORS, given=_STREAM)
+GET_EVENTS: Final = Operation(READ, {200: stamped(EventsBody, "The events.")}, READ_ERRORS, path_parameter=_STREAM)
 
 
 async def get_events(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Events after an id or a time, in order; `wait_ms` waits for the next one."""
-    name, given = parse.key_of(raw_key), READ.parse(query)
-    limit, reverse, level = _LIMIT.of(given) or 100, _REVERSE.of(given), parse.READ_LEVEL.of(given)
-    timeout_s = parse.timeout_s(given)
-    after = event_id_of(given["after"]) if "after" in given else None
+    name = parse.key_of(raw_key)
+    params = READ.parse(query)
+    limit = _LIMIT.of(params) or 100
+    reverse = _REVERSE.of(params)
+    level = parse.READ_LEVEL.of(params)
+    timeout_s = parse.timeout_s(params)
+
+    after = event_id_of(params["after"]) if "after" in params else None
     start = FIRST_ID if after is None or reverse else id_after(after)
     end = LAST_ID if after is None or not reverse else id_before(after)
 
@@ -356,13 +363,16 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
         slices.spend(len(records))
         return records, stream.last_id
 
-    page = queries.stream(name, read)
-    records, last_id = await services.store.view(page, level=level, timeout_s=timeout_s)
-    wait_ms = _WAIT_MS.of(given)
+    page_query = queries.stream(name, read)
+    records, last_id = await services.store.view(page_query, level=level, timeout_s=timeout_s)
+    wait_ms = _WAIT_MS.of(params)
     if not records and wait_ms and not reverse:
-        event = services.store.wait_for_events({name: after or FIRST_ID}, level=level, timeout_s=wait_ms / 1_000)
-        woken = await services.waiting.client(request, event)
-        records, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
+        arrival = services.store.wait_for_events({name: after or FIRST_ID}, level=level, timeout_s=wait_ms / 1_000)
+        woken = await services.waiting.client(request, arrival)
+        records, last_id = await services.store.view(
+            page_query, level=Level.ONE if woken else level, timeout_s=timeout_s
+        )
+
     events = await slices.each(event_of, records, size=lambda record: _DECODING_COST * len(record))
     bodies = await encode_elements(
         services.budget, EventBody.of, events, structured_offer(request), _event_bytes, repeatable=True
@@ -380,9 +390,9 @@ GET_STREAMS: Final = Operation(LIST, {200: stamped(StreamsBody, "The streams.")}
 
 async def get_streams(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The names and sizes of the streams."""
-    given = LIST.parse(query)
-    timeout_s = parse.timeout_s(given)
-    rows = await services.store.view(queries.streams(_PREFIX.of(given) or b""), timeout_s=timeout_s)
+    params = LIST.parse(query)
+    timeout_s = parse.timeout_s(params)
+    rows = await services.store.view(queries.streams(_PREFIX.of(params) or b""), timeout_s=timeout_s)
     bodies = await encode_elements(
         services.budget,
         lambda row: ListedBody(_text(row[0]), *row[1:]),
@@ -398,13 +408,15 @@ def _text(name: bytes) -> str:
 
 
 GET_STREAM: Final = Operation(
-    parse.TIMEOUT, {200: stamped(StreamBody, "The stream.")}, (*READ_ERRORS, StreamNotFound), given=_STREAM
+    parse.TIMEOUT, {200: stamped(StreamBody, "The stream.")}, (*READ_ERRORS, StreamNotFound), path_parameter=_STREAM
 )
 
 
 async def get_stream(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A stream: its size, its bounds and its groups."""
-    name, timeout_s, now_ms = parse.key_of(raw_key), parse.timeout_option(query), services.store.host_clock.wall_ms()
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
+    now_ms = services.store.host_clock.wall_ms()
 
     def read(stream: Stream | None) -> StreamBody:
         if stream is None:
@@ -417,7 +429,7 @@ async def get_stream(services: Services, request: Request, raw_key: str, query: 
             show_id(stream.first_id) if len(stream) else None,
             show_id(stream.last_id),
             BoundsBody(bounds.events, bounds.bytes, bounds.ms / 1_000, bool(bounds.discard)),
-            [_group(stream, group, each, now_ms) for group, each in sorted(stream.groups.items())],
+            [_group(stream, group_name, group, now_ms) for group_name, group in sorted(stream.groups.items())],
         )
 
     body = await services.store.view(queries.stream(name, read), timeout_s=timeout_s)
@@ -426,8 +438,8 @@ async def get_stream(services: Services, request: Request, raw_key: str, query: 
 
 def _group(stream: Stream, name: bytes, group: Group, now_ms: int) -> GroupBody:
     consumers = [
-        ConsumerBody(_text(consumer), len(one.pending), max(now_ms - one.seen_ms, 0) / 1_000)
-        for consumer, one in sorted(group.consumers.items())
+        ConsumerBody(_text(consumer_name), len(consumer.pending), max(now_ms - consumer.seen_ms, 0) / 1_000)
+        for consumer_name, consumer in sorted(group.consumers.items())
     ]
     return GroupBody(
         _text(name), show_id(group.last_id), len(group.pending), stream.lag(group), group.missed, consumers
@@ -438,14 +450,15 @@ REMOVE: Final = Operation(
     parse.STREAM_WRITE,
     {200: stamped(CountBody, "The stream is removed, with its events and groups.")},
     (*IDEMPOTENT_WRITE_ERRORS, StreamNotFound, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
 )
 
 
 async def remove(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a stream with its events and groups."""
-    (level, timeout_s), idempotency_token = parse.stream_write_options(query), idempotency_token_of(request)
+    level, timeout_s = parse.stream_write_options(query)
+    idempotency_token = idempotency_token_of(request)
     op = commands.stream(parse.key_of(raw_key), stream_actions.Remove(), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s, level)
     if result.status == NOT_FOUND:
@@ -457,7 +470,7 @@ PUT_BOUNDS: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(BoundsBody, "The bounds apply from the next event on.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body=structured(BoundsBody),
 )
@@ -465,8 +478,10 @@ PUT_BOUNDS: Final = Operation(
 
 async def put_bounds(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Bounds a stream by number, bytes and age of its events."""
-    name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, BoundsBody, timeout_s=timeout_s)
+
     bounds = body.events, body.bytes, round(body.seconds * 1_000), int(body.discard)
     op = commands.stream(name, stream_actions.SetBounds(*bounds), idempotency_token_of(request))
     await _change(services, op, timeout_s - took_s)
@@ -477,7 +492,7 @@ ADD_GROUP: Final = Operation(
     parse.TIMEOUT,
     {201: stamped(NewGroupBody, "The group is created.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, GroupExists, StreamFull, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body=structured(NewGroupBody),
 )
@@ -485,12 +500,11 @@ ADD_GROUP: Final = Operation(
 
 async def add_group(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Creates a consumer group, and the stream if it is absent. Body: {"group"}."""
-    name, timeout_s, idempotency_token = (
-        parse.key_of(raw_key),
-        parse.timeout_option(query),
-        idempotency_token_of(request),
-    )
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
+    idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
+
     after = b"" if body.after is None else event_id_of(body.after)
     await create_group(
         services.store,
@@ -505,7 +519,7 @@ MOVE_GROUP: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(NewGroupBody, "The group continues after that id.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body=structured(NewGroupBody),
 )
@@ -513,8 +527,10 @@ MOVE_GROUP: Final = Operation(
 
 async def move_group(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Moves a group, so that it receives events again or skips some. Body: {"group", "after"}."""
-    name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
+
     after = b"" if body.after is None else event_id_of(body.after)
     move = stream_actions.SetGroupId(body.group.encode(), after, UNKNOWN)
     await _change(services, commands.stream(name, move, idempotency_token_of(request)), timeout_s - took_s)
@@ -525,18 +541,20 @@ DELETE_GROUP: Final = Operation(
     REMOVE_GROUP,
     {200: stamped(CountBody, "The group is removed; 1 if it existed.")},
     (*IDEMPOTENT_WRITE_ERRORS, StreamNotFound, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
 )
 
 
 async def delete_group(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a group with its pending events."""
-    name, given = parse.key_of(raw_key), REMOVE_GROUP.parse(query)
-    group = _GROUP.of(given)
+    name = parse.key_of(raw_key)
+    params = REMOVE_GROUP.parse(query)
+    group = _GROUP.of(params)
     if group is None:
         raise BadRequest("the parameter 'group' is missing")
-    timeout_s = parse.timeout_s(given)
+    timeout_s = parse.timeout_s(params)
+
     op = commands.stream(name, stream_actions.DestroyGroup(group), idempotency_token=idempotency_token_of(request))
     result = await _change(services, op, timeout_s)
     return structured_answer(services, request, 200, CountBody(result.amount))
@@ -546,7 +564,7 @@ CONSUME: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(ConsumedBody, "The events.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, StreamFull, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body=structured(ConsumeBody),
 )
@@ -558,21 +576,54 @@ class _Disconnected(Exception):
 
 async def consume(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The next events for one consumer of a group. Body: {"group", "consumer"}."""
-    name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, ConsumeBody, timeout_s=timeout_s)
-    group, consumer = body.group.encode(), body.consumer.encode()
     timeout_s = max(timeout_s - took_s, 0.001)
-    given: Delivered | None = None
+
     if body.ids:
-        ids, size = tuple(await slices.each(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
-        claim = stream_actions.Claim(group, consumer, 0, ids, stream_actions.DEFAULT_CLAIM._replace(force=1), size)
-        op = commands.with_token(commands.consume(name, claim), await supported_token_of(services, request, timeout_s))
-        given = unpack_delivered((await _change(services, op, timeout_s)).detail)
-    elif body.idle_seconds is not None:
+        delivered = await _claim_by_ids(services, request, name, body, timeout_s)
+    else:
+        delivered = await _idle_or_next_events(services, request, name, body, timeout_s)
+
+    deliveries = delivered.times or (1,) * len(delivered.events)
+    pairs = zip(delivered.events, deliveries, strict=True)
+    events = await encode_elements(
+        services.budget,
+        lambda pair: EventBody.of(*pair),
+        [(event, count) for event, count in pairs if isinstance(event, Event)],
+        structured_offer(request),
+        lambda pair: _event_bytes(pair[0]),
+    )
+    return structured_answer(services, request, 200, ConsumedBody(events))
+
+
+async def _claim_by_ids(
+    services: Services, request: Request, name: bytes, body: ConsumeBody, timeout_s: float
+) -> Delivered:
+    """Gives the consumer the events with `body.ids`, whether or not they are pending."""
+    ids = tuple(await slices.each(event_id_of, body.ids))
+    options = stream_actions.DEFAULT_CLAIM._replace(force=1)
+    claim = stream_actions.Claim(
+        body.group.encode(), body.consumer.encode(), 0, ids, options, limits.EVENTS_BYTES_AT_ONCE_MAX
+    )
+    op = commands.with_token(commands.consume(name, claim), await supported_token_of(services, request, timeout_s))
+    return unpack_delivered((await _change(services, op, timeout_s)).detail)
+
+
+async def _idle_or_next_events(
+    services: Services, request: Request, name: bytes, body: ConsumeBody, timeout_s: float
+) -> Delivered:
+    """Gives the consumer the events that were left pending for `body.idle_seconds`, or else the group's next ones."""
+    group = body.group.encode()
+    consumer = body.consumer.encode()
+    if body.idle_seconds is not None:
         idle_ms = round(body.idle_seconds * 1_000)
-        given = await claim_idle_events(
+        claimed = await claim_idle_events(
             services.store, name, group, consumer, idle_ms=idle_ms, count=body.limit, timeout_s=timeout_s
         )
+        if claimed is not None and claimed.events:
+            return claimed
 
     async def while_connected(wait: Coroutine[Any, Any, T]) -> T:
         result = await services.waiting.client(request, wait)
@@ -580,39 +631,27 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
             raise _Disconnected
         return result
 
-    if not body.ids and (given is None or not given.events):
-        try:
-            delivered = await deliver_next_events(
-                services.store,
-                [name],
-                group,
-                consumer,
-                count=body.limit,
-                wait_s=body.wait_seconds or None,
-                timeout_s=timeout_s,
-                interruptible=while_connected,
-            )
-        except _Disconnected:
-            delivered = {}
-        given = delivered.get(name, Delivered(()))
-    assert given is not None
-    times = given.times or (1,) * len(given.events)
-    rows = [(each, often) for each, often in zip(given.events, times, strict=True) if isinstance(each, Event)]
-    events = await encode_elements(
-        services.budget,
-        lambda row: EventBody.of(*row),
-        rows,
-        structured_offer(request),
-        lambda row: _event_bytes(row[0]),
-    )
-    return structured_answer(services, request, 200, ConsumedBody(events))
+    try:
+        by_stream = await deliver_next_events(
+            services.store,
+            [name],
+            group,
+            consumer,
+            count=body.limit,
+            wait_s=body.wait_seconds or None,
+            timeout_s=timeout_s,
+            interruptible=while_connected,
+        )
+    except _Disconnected:
+        return Delivered(())
+    return by_stream.get(name, Delivered(()))
 
 
 ACKNOWLEDGE: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(CountBody, "The number of these events that were pending.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete, WrongType),
-    given=_STREAM,
+    path_parameter=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
     body=structured(AcknowledgeBody),
 )
@@ -620,14 +659,13 @@ ACKNOWLEDGE: Final = Operation(
 
 async def acknowledge(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Acknowledges events for a group. Body: {"group", "ids"}."""
-    name, timeout_s, idempotency_token = (
-        parse.key_of(raw_key),
-        parse.timeout_option(query),
-        idempotency_token_of(request),
-    )
+    name = parse.key_of(raw_key)
+    timeout_s = parse.timeout_option(query)
+    idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(
         services, request, AcknowledgeBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
+
     ids = await slices.each(event_id_of, body.ids)
     op = commands.stream(name, stream_actions.Ack(body.group.encode(), tuple(ids)), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s)

@@ -107,20 +107,19 @@ class _Bounds(msgspec.Struct, forbid_unknown_fields=True):
 
     def span(self) -> tuple[bytes, bytes | None]:
         """The range: from the first key up to the second, exclusive. Raises BadRequest."""
-        given = [each for each in (self.start, self.start_base64, self.end, self.end_base64) if each is not UNSET]
+        has_start = self.start is not UNSET or self.start_base64 is not UNSET
+        has_end = self.end is not UNSET or self.end_base64 is not UNSET
         if self.prefix is not UNSET or self.prefix_base64 is not UNSET:
-            if given:
+            if has_start or has_end:
                 raise BadRequest("give prefix, or start and end, not both")
             prefix = plain_bytes("prefix", self.prefix, self.prefix_base64)
             return prefix, prefix_end(prefix)
-        if not given:
+
+        if not has_start and not has_end:
             raise BadRequest("no keys are named: give prefix, or start and end; an empty prefix means all keys")
-        start = end = None
-        if self.start is not UNSET or self.start_base64 is not UNSET:
-            start = plain_bytes("start", self.start, self.start_base64)
-        if self.end is not UNSET or self.end_base64 is not UNSET:
-            end = plain_bytes("end", self.end, self.end_base64)
-        return start or b"", end
+        start = plain_bytes("start", self.start, self.start_base64) if has_start else b""
+        end = plain_bytes("end", self.end, self.end_base64) if has_end else None
+        return start, end
 
 
 class DeleteRangeStep(_Bounds, forbid_unknown_fields=True, tag_field="op", tag="delete_range"):
@@ -222,31 +221,36 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     body, took_s = await read_body_as(
         services, request, TxnBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
     )
+
     comparisons, then, otherwise = _lists(body)
     try:
         transactions.check(comparisons, then, otherwise)
     except transactions.BadTransaction as error:
         raise BadRequest(str(error)) from error
+
     op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
     answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
-    taken = then if answer.succeeded else otherwise
-    changed = _changed(taken)
+
+    executed_steps = then if answer.succeeded else otherwise
+    changed_keys = _changed(executed_steps)
+    # A row of a range is its key, followed by the fields of its record, of which the value is the first.
     encode_rows = partial(
         encode_elements,
         services.budget,
         lambda row: _record(row[0], row[1:], text),
         media_type=structured_offer(request),
         size=lambda row: len(row[0]) + len(row[1]),
-        read_only=not changed,
+        read_only=not changed_keys,
     )
-    results = await _results(answer.answers, taken, encode_rows, text)
+    results = await _results(answer.answers, executed_steps, encode_rows, text)
+
     answer_body = TxnAnswerBody(
         answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
     )
-    answered = structured_answer(services, request, 200, answer_body)
+    response = structured_answer(services, request, 200, answer_body)
     if services.audited:
-        answered.about = {"keys": changed}
-    return answered
+        response.for_audit = {"keys": changed_keys}
+    return response
 
 
 DELETE_RANGE: Final = Operation(
@@ -263,10 +267,11 @@ async def delete_range(services: Services, request: Request, raw_key: str, query
     idempotency_token = idempotency_token_of(request)
     if options.dry_run:
         key_range = options.start, options.end
-        count = queries.key_range(*key_range, limit=1)._replace(key=first_key(key_range))
+        count_query = queries.key_range(*key_range, limit=1)._replace(key=first_key(key_range))
         level = Level.ALL if options.level is Level.ALL else Level.QUORUM
-        page = await services.store.view(count, level=level, timeout_s=options.timeout_s)
+        page = await services.store.view(count_query, level=level, timeout_s=options.timeout_s)
         return structured_answer(services, request, 200, RangeDeleteBody(page.count, page.revision, True))
+
     op = commands.delete_range(options.start, options.end, idempotency_token)
     result = (await services.store.write(op, level=options.level, timeout_s=options.timeout_s)).result
     return structured_answer(services, request, 200, RangeDeleteBody(result.keys_deleted, result.revision, False))
@@ -333,9 +338,9 @@ def _changed(steps: tuple[Step, ...]) -> list[bytes]:
 
 def _lists(body: TxnBody | InnerTxnStep) -> tuple[tuple[Comparison, ...], tuple[Step, ...], tuple[Step, ...]]:
     return (
-        tuple(_comparison(each) for each in body.compare),
-        tuple(_step(each) for each in body.then),
-        tuple(_step(each) for each in body.otherwise),
+        tuple(_comparison(comparison) for comparison in body.compare),
+        tuple(_step(step) for step in body.then),
+        tuple(_step(step) for step in body.otherwise),
     )
 
 
@@ -368,6 +373,7 @@ def _step(body: _Step) -> Step:
     if isinstance(body, AcknowledgeStep):
         ids = tuple(map(event_id_of, body.ids))
         return txn_steps.change_stream(body.stream.encode(), stream_actions.Ack(body.group.encode(), ids))
+
     key = plain_bytes("key", body.key, body.key_base64)
     if isinstance(body, GetStep):
         return txn_steps.Get(key)
@@ -401,19 +407,18 @@ async def _result(answer: Any, step: Step, encode_rows: _EncodeRows, text: bool)
     if isinstance(step, txn_steps.Get):
         return {"op": "get", "record": None if answer is None else _record(step.key, answer, text)}
     if isinstance(step, txn_steps.ChangeStream):
-        return (
-            {"op": "append", "id": show_id(answer)}
-            if isinstance(step.action, stream_actions.Add)
-            else {"op": "acknowledge", "events": answer}
-        )
+        if isinstance(step.action, stream_actions.Add):
+            return {"op": "append", "id": show_id(answer)}
+        return {"op": "acknowledge", "events": answer}
     if isinstance(step, txn_steps.Range):
         count, rows, more = answer
         return {"op": "range", "count": count, "more": more, "records": await encode_rows(rows)}
+
     succeeded, inner = answer
     results = await _results(inner, step.then if succeeded else step.otherwise, encode_rows, text)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 
 def _record(key: bytes, raw: Any, text: bool) -> RecordBody:
-    *plain, stamp = raw
-    return RecordBody.of(key, Record._make([*plain, Stamp._make(stamp)]), text=text)
+    *fields, stamp = raw
+    return RecordBody.of(key, Record._make([*fields, Stamp._make(stamp)]), text=text)

@@ -62,26 +62,28 @@ class _FileAnswer(Answer):
 
 @cache
 def files() -> dict[str, File]:
-    """By path below `/ui/`. Raises RuntimeError for a file that does not belong there."""
+    """The files of the web page, by path below `/ui/`. Raises RuntimeError for one that does not belong there."""
     loaded: dict[str, File] = {}
     _read(resources.files("kvstore") / "ui", "", loaded)
     return loaded
 
 
 def _read(folder: Traversable, prefix: str, loaded: dict[str, File]) -> None:
-    for each in sorted(folder.iterdir(), key=lambda one: one.name):
-        if each.is_dir():
-            _read(each, f"{prefix}{each.name}/", loaded)
+    for entry in sorted(folder.iterdir(), key=lambda entry: entry.name):
+        if entry.is_dir():
+            _read(entry, f"{prefix}{entry.name}/", loaded)
             continue
-        kind = _TYPES.get(each.name.rpartition(".")[2])
-        body = each.read_bytes()
-        if kind is None or len(body) > limits.UI_FILE_BYTES_MAX:
-            raise RuntimeError(f"kvstore/ui/{prefix}{each.name} is not a file of the web page")
-        name = prefix + each.name
+
+        media_type = _TYPES.get(entry.name.rpartition(".")[2])
+        body = entry.read_bytes()
+        if media_type is None or len(body) > limits.UI_FILE_BYTES_MAX:
+            raise RuntimeError(f"kvstore/ui/{prefix}{entry.name} is not a file of the web page")
+
+        name = prefix + entry.name
         tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
         policy = FRAME_POLICY if name == FRAME else PAGE_POLICY
         headers = b"%bETag: %b\r\nContent-Security-Policy: %b\r\n%b" % (
-            content_type(kind),
+            content_type(media_type),
             tag.encode(),
             policy.encode(),
             _COMMON,
@@ -122,7 +124,7 @@ GET_PAGE_FILE: Final = Operation(
         304: _UNCHANGED,
     },
     (RouteNotFound,),
-    given=Parameter("file", "Its name.", {"type": "string", "enum": sorted(files())}),
+    path_parameter=Parameter("file", "Its name.", {"type": "string", "enum": sorted(files())}),
     headers=(_KNOWN_TAGS,),
 )
 

@@ -122,47 +122,52 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
         options.key, prefix=options.prefix, start=options.start, timeout_s=options.timeout_s
     )
     services.waiting.on_lost(request, watch.close)  # or it would count against the limit until its next write
-    begins = b"KV-Revision: %d\r\n" % watch.revision
-    headers = _HEADERS + begins + stamp_line(services.store.stamp())
+
+    revision_line = b"KV-Revision: %d\r\n" % watch.revision
+    headers = _HEADERS + revision_line + stamp_line(services.store.stamp())
     machine = services.gate.store.machine
-    began = began_ms(machine.settings)
-    if began or machine.revision:  # an empty node does not know yet when its cluster began
-        headers += b"KV-Began: %d\r\n" % began
-    events = _events(services, watch, began, _encoder(with_previous=options.previous, text=options.text))
+    cluster_began_ms = began_ms(machine.settings)
+    if cluster_began_ms or machine.revision:  # an empty node does not know yet when its cluster began
+        headers += b"KV-Began: %d\r\n" % cluster_began_ms
+
+    events = _events(services, watch, cluster_began_ms, _encoder(with_previous=options.previous, text=options.text))
     return StreamAnswer(200, headers, events, close=watch.close, endless=True)
 
 
 async def _events(
-    services: Services, watch: Watch, began: int, encode_event: Callable[[Change], bytes]
+    services: Services, watch: Watch, cluster_began_ms: int, encode_event: Callable[[Change], bytes]
 ) -> AsyncGenerator[bytes, None]:
     loop = asyncio.get_running_loop()
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
-    sent = watch.revision
+    sent_revision = watch.revision
+
     # A node that receives no more entries would report for ever that nothing changes.
     with services.store.on_unavailable(lambda _reason: watch.close()):
+        # Instead of a list, a watch that has ended returns why, and where a new one can start.
         while isinstance(changes := await watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
             machine = services.gate.store.machine
-            if began_ms(machine.settings) != began:  # the client must reconnect to see the new header
-                yield _ended("closed", sent + 1)
+            if began_ms(machine.settings) != cluster_began_ms:  # the client must reconnect to see the new header
+                yield _ended("closed", sent_revision + 1)
                 return
-            sent = watch.revision
+
+            sent_revision = watch.revision
             if changes:
                 async for part in _encoded(changes, encode_event):
                     yield part
             elif services.store.ready() is None:
                 # A watch may start at a revision that the store has not reached.
-                yield _control("progress", min(sent, machine.revision), sent)
+                yield _control("progress", min(sent_revision, machine.revision), sent_revision)
     yield _ended(changes.why, changes.revision)
 
 
 async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes]) -> AsyncIterator[bytes]:
     """Whole revisions, in slices. The last event of each revision carries its id."""
-    done = 0
+    next_index = 0
     async for part in slices.split(events, weight=ENCODING_COST_ITEMS, size=Event.size_of):
         pieces = []
         for event in part:
-            done += 1
-            if done == len(events) or events[done].revision != event.revision:
+            next_index += 1
+            if next_index == len(events) or events[next_index].revision != event.revision:
                 pieces.append(b"id: %d\n" % event.revision)
             pieces.append(event.encoded(encode_event))
         async for chunk in slices.chunks(pieces, limits.SEND_CHUNK_BYTES):

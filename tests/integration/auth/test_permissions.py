@@ -114,7 +114,7 @@ def requests_of_kind(kind: type) -> list[Any]:
 
 def test_every_http_route_is_in_the_table() -> None:
     for route in ROUTES:
-        assert route.permission.about
+        assert route.permission.description
         assert (route.permission.of in ("open", "metrics")) == (route.path in OPEN_ROUTES)
     listed = {(request.method, request.route.path) for request in requests_of_kind(Http)}
     missing = {route.path for route in ROUTES if (route.method, route.path) not in listed} - OPEN_ROUTES
