@@ -23,6 +23,7 @@ async def listen_at(host: str, port: int, backlog: int) -> list[socket.socket]:
     except socket.gaierror:  # only a name needs the resolver, and a thread for it
         loop = asyncio.get_running_loop()
         resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+
     sockets: list[socket.socket] = []
     unavailable = OSError(f"{host!r} has no address")
     with ExitStack() as opened:
@@ -35,7 +36,7 @@ async def listen_at(host: str, port: int, backlog: int) -> list[socket.socket]:
                 unavailable = error  # "localhost" may resolve to ::1 although IPv6 is off
         if not sockets:
             raise unavailable
-        opened.pop_all()
+        opened.pop_all()  # they are closed only after an error
     return sockets
 
 
@@ -66,6 +67,7 @@ class Acceptor:
                 self._loop.remove_reader(self._socket.fileno())
                 self._retry = self._loop.call_later(_RETRY_S, self._start)
                 return
+
             client.setblocking(False)
             # On macOS, a connection that was reset already takes no option, and may have no address.
             with suppress(OSError):

@@ -58,16 +58,19 @@ class Listener:
         self._refusals = refusals
         self._listen = listen
         self._tls = tls
+
         self._handshakes: TlsListener | None = None
         self._acceptors: list[Acceptor] = []
         self._accept: Callable[[], asyncio.BaseProtocol] | None = None
         self._address: tuple[str, int] | None = None
+
         self._passed = 0
         """Connections that workers serve."""
         self._adopting = Tasks("listener")
         self._adopted: dict[object, tuple[asyncio.BaseTransport, Callable[[], None]]] = {}
         """The socket's transport and `on_closed`, by the transport that `admit` gets."""
         self._sweep_timer: asyncio.TimerHandle | None = None
+
         self._open: dict[asyncio.Transport, str] = {}
         self._of_address: Counter[str] = Counter()
         self._rejected: set[asyncio.Transport] = set()
@@ -101,9 +104,10 @@ class Listener:
         """
         if (tls := self._tls) is not None:
             context = tls.http2 if self._protocol == "etcd" else tls.clients
-            accept = self._handshakes = TlsListener(
+            self._handshakes = TlsListener(
                 self._protocol, context, accept, tls.counts, self._refusals.not_tls, descriptors.may_hold
             )
+            accept = self._handshakes
         if self._address is None:
             await self._open_socket(listening)
         self._accept = accept
@@ -112,7 +116,7 @@ class Listener:
         backlog = limits.REDIS_BACKLOG_CONNECTIONS if self._protocol == "redis" else limits.HTTP_BACKLOG_CONNECTIONS
         sockets = await listen_at(*self._listen, backlog) if listening is None else [listening]
         self._address = sockets[0].getsockname()[:2]
-        self._acceptors = [Acceptor(each, self._on_accepted) for each in sockets]
+        self._acceptors = [Acceptor(sock, self._on_accepted) for sock in sockets]
 
     def _on_accepted(self, client: socket.socket, address: str) -> None:
         if not descriptors.may_accept(client):
@@ -142,19 +146,24 @@ class Listener:
         except OSError:
             client.close()
             transport = None
+
         if on_closed is None:
             return
         if transport is None or transport.is_closing():
             on_closed()
             return
+
+        # With TLS, the protocol of the socket is the transport that `admit` gets.
         self._adopted[transport if self._tls is None else protocol] = transport, on_closed
         if self._sweep_timer is None:
             self._sweep_timer = loop.call_later(_SWEEP_S, self._sweep)
 
     def _sweep(self) -> None:
         """Finds the adopted connections that have ended without being admitted, as after a failed handshake."""
-        for key in [key for key, (transport, _) in self._adopted.items() if transport.is_closing()]:
-            self._adopted.pop(key)[1]()
+        ended = [key for key, (transport, _) in self._adopted.items() if transport.is_closing()]
+        for key in ended:
+            _, on_closed = self._adopted.pop(key)
+            on_closed()
         self._sweep_timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep) if self._adopted else None
 
     def _limit(self) -> int:
@@ -189,6 +198,7 @@ class Listener:
             self._open[transport] = address
             self._count(address, 1)
             return True
+
         rejected = _Rejected(self._refusals.too_many_connections(detail), self._rejected)
         transport.set_protocol(rejected)
         rejected.connection_made(transport)
@@ -208,8 +218,9 @@ class Listener:
     def release(self, transport: asyncio.Transport) -> None:
         """An admitted connection has ended."""
         self._count(self._open.pop(transport), -1)
-        if (adopted := self._adopted.pop(transport, None)) is not None:
-            adopted[1]()
+        if transport in self._adopted:
+            _, on_closed = self._adopted.pop(transport)
+            on_closed()
         if not self._open:
             self._none_open.set()
 
@@ -260,6 +271,7 @@ class _Rejected(asyncio.Protocol):
         if len(self._lingering) >= limits.HTTP_REFUSALS_MAX or not descriptors.may_hold(transport):
             self._transport.close()
             return
+
         self._lingering.add(self._transport)
         self._transport.write_eof()
         self._timer = asyncio.get_running_loop().call_later(limits.HTTP_REFUSAL_S_MAX, self._transport.abort)

@@ -8,7 +8,7 @@ pings in a row. By then it has read every cancellation from the stall.
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Container, Mapping
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import structlog
 
@@ -39,8 +39,16 @@ _OPENING: Final = f.settings(
         f.MAX_HEADER_LIST_SIZE: limits.HTTP2_HEADERS_BYTES_MAX,
     }
 ) + f.window_update(0, limits.HTTP2_WINDOW_BYTES - f.WINDOW_BYTES)
-_TOGETHER_BYTES: Final = 4 * f.FRAME_BYTES
-_BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+_FLUSH_BYTES: Final = 4 * f.FRAME_BYTES  # more output than this does not wait for the end of the turn
+_BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))  # the payload of a ping of gRPC for Go
+
+
+class _PartialBlock(NamedTuple):
+    """A header block that awaits CONTINUATION frames."""
+
+    stream_id: int
+    ends_stream: bool
+    parts: list[bytes]
 
 
 class _Rates:
@@ -76,37 +84,44 @@ class Connection(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.address = ""
         self.certificate: Mapping[str, Any] | None = None
+
         self.writable = True
         self.send_window = f.WINDOW_BYTES
         self.queue: dict[Stream, None] = {}
         """Streams that wait for this connection to take more, in their order."""
         self.running: set[Stream] = set()
         """Streams whose handlers are running, including those that the client has reset."""
-        self.received_at = self.idle_since = loop.time()
+
+        self.received_at = loop.time()
+        self.idle_since = self.received_at
         self.pinged_at: float | None = None
         """When an unanswered keepalive ping was sent."""
         self.held_since: float | None = None
         """Since when requests are held after a stall; None if they are not."""
         self._stall_count = 0  # when the last hold began
+
         self._serve = serve
         self._begin_whole = begin
         self._lost = lost
         self._decoder = HeaderDecoder(cache)
         self._rates = _Rates()
+
         self._streams: dict[int, Stream] = {}
-        self._new: list[Stream] = []
-        self._last = 0
+        self._new: list[Stream] = []  # not dispatched yet
+        self._last_stream_id = 0
         self._receive_window = limits.HTTP2_WINDOW_BYTES
-        self._first_window = f.WINDOW_BYTES  # of each stream, as the client wants it
-        self._rest = b""
+        self._initial_window = f.WINDOW_BYTES  # of each stream, as the client wants it
+
+        self._rest = b""  # input that is not parsed yet
         self._out: list[bytes] = []  # what goes to the socket together, at the end of this turn of the loop
         self._out_bytes = 0
         self._receiving = False
-        self._block: tuple[int, bool, list[bytes]] | None = None  # a header block that has not come whole
+        self._block: _PartialBlock | None = None
         self._probed_at = float("-inf")  # when the last bandwidth probe was acknowledged, or will be
-        self._greeted = False
-        self._leaving = False
-        self._over = False
+
+        self._has_preface = False
+        self._draining = False  # GOAWAY has been sent
+        self._closed = False  # nothing more is read or written
         self.tasks = Tasks("HTTP/2 connection", loop)
 
     # -- for the loop
@@ -120,12 +135,14 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._over = True
+        self._closed = True
         for stream in list(self._streams.values()):
             stream.on_client_gone()
         self._answer_new()  # only releases the held requests, which are cancelled now
+
         self.account.evict = None  # with `_lost`, it refers back to this connection
-        lost, self._lost = self._lost, lambda: None
+        lost = self._lost
+        self._lost = lambda: None
         lost()
 
     def pause_writing(self) -> None:
@@ -136,9 +153,10 @@ class Connection(asyncio.Protocol):
         self.next_turn()
 
     def data_received(self, data: bytes) -> None:
-        if self._over:
+        if self._closed:
             return
-        self.received_at, self.pinged_at = self.loop.time(), None
+        self.received_at = self.loop.time()
+        self.pinged_at = None
         if self.received_at > self._stalls.fresh_until_s:
             if self._stalls.is_stale(self.transport):
                 self.abort()
@@ -149,9 +167,9 @@ class Connection(asyncio.Protocol):
             data = self._rest + data
         self._receiving = True
         try:
-            if not self._greeted:
-                data = self._preface(data)
-            self._rest = self._frames(data)
+            if not self._has_preface:
+                data = self._strip_preface(data)
+            self._rest = self._parse_frames(data)
         except ConnectionFault as error:
             self.end(error.code, error.text)
 
@@ -163,8 +181,9 @@ class Connection(asyncio.Protocol):
 
     def _answer_new(self) -> None:
         """Dispatch the requests that have just begun or were held; most are already complete."""
-        new, self._new = self._new, []
-        for stream in new:
+        new_streams = self._new
+        self._new = []
+        for stream in new_streams:
             if stream.finished:  # given up already
                 self.answered(stream)
             elif self.is_held(stream):
@@ -176,15 +195,17 @@ class Connection(asyncio.Protocol):
         """Serves a request whose body has not been consumed."""
         self.tasks.start(self._answer(stream))
 
-    def _preface(self, data: bytes) -> bytes:
+    def _strip_preface(self, data: bytes) -> bytes:
+        """`data` without the connection preface; unchanged until the head of the first frame has arrived too."""
         if not f.PREFACE.startswith(data[: len(f.PREFACE)]):
             raise ConnectionFault(f.PROTOCOL_ERROR, "the HTTP/2 connection preface is missing")
         if len(data) < len(f.PREFACE) + f.HEAD_BYTES:
             return data
+
         _, _, kind, flags, _ = f.head_of(data, len(f.PREFACE))
         if kind != f.SETTINGS or flags & f.ACK:
             raise ConnectionFault(f.PROTOCOL_ERROR, "the first frame must be SETTINGS")
-        self._greeted = True
+        self._has_preface = True
         return data[len(f.PREFACE) :]
 
     # -- after a stall
@@ -215,38 +236,44 @@ class Connection(asyncio.Protocol):
 
     # -- frames in
 
-    def _frames(self, data: bytes) -> bytes:
+    def _parse_frames(self, data: bytes) -> bytes:
         """Process the complete frames in `data` and return the rest. Yields to other connections after a number of
         frames.
         """
-        if not self._greeted:
+        if not self._has_preface:
             return data
-        at, end, left = 0, len(data), limits.HTTP2_FRAMES_AT_ONCE_MAX
-        while end - at >= f.HEAD_BYTES:
-            high, low, kind, flags, number = f.head_of(data, at)
-            size = high << 8 | low
+
+        offset = 0
+        end = len(data)
+        frames_left = limits.HTTP2_FRAMES_AT_ONCE_MAX
+        while end - offset >= f.HEAD_BYTES:
+            size_high, size_low, kind, flags, stream_id = f.head_of(data, offset)
+            size = size_high << 8 | size_low
             if size > f.FRAME_BYTES:
                 raise ConnectionFault(f.FRAME_SIZE_ERROR, f"a frame of {size} bytes")
-            begin = at + f.HEAD_BYTES
-            if begin + size > end:
+            payload_start = offset + f.HEAD_BYTES
+            if payload_start + size > end:
                 break
-            if not left:
+            if not frames_left:
                 self._resume_parsing_later()
                 break
-            left -= 1
-            at = begin + size
-            payload = data[begin:at]
-            number &= f.WINDOW_BYTES_MAX  # without the reserved bit
-            if self._block is not None and (kind != f.CONTINUATION or number != self._block[0]):
+
+            frames_left -= 1
+            offset = payload_start + size
+            payload = data[payload_start:offset]
+            stream_id &= f.WINDOW_BYTES_MAX  # without the reserved bit
+            if self._block is not None and (kind != f.CONTINUATION or stream_id != self._block.stream_id):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a header block was not finished")
+
             if kind == f.HEADERS:
-                self._headers(number, flags, payload)
+                self._on_headers(stream_id, flags, payload)
             elif kind == f.DATA:
-                self._data(number, flags, payload)
+                self._on_data(stream_id, flags, payload)
             else:
-                self._control_frame(kind, number, flags, payload)
-        self._rates.frames.count(self.received_at, limits.HTTP2_FRAMES_AT_ONCE_MAX - left)
-        return data[at:] if at else data
+                self._on_control_frame(kind, stream_id, flags, payload)
+
+        self._rates.frames.count(self.received_at, limits.HTTP2_FRAMES_AT_ONCE_MAX - frames_left)
+        return data[offset:] if offset else data
 
     def _resume_parsing_later(self) -> None:
         if self.transport is not None:
@@ -254,60 +281,65 @@ class Connection(asyncio.Protocol):
         self.loop.call_soon(self._resume_parsing)
 
     def _resume_parsing(self) -> None:
-        if self.transport is not None and not self._over:
+        if self.transport is not None and not self._closed:
             self.transport.resume_reading()
             self.data_received(b"")
 
-    def _headers(self, number: int, flags: int, payload: bytes) -> None:
+    def _on_headers(self, stream_id: int, flags: int, payload: bytes) -> None:
         if flags & (f.PADDED | f.PRIORITY_GIVEN):
             payload = _unpadded(payload, flags)
             if flags & f.PRIORITY_GIVEN:
                 if len(payload) < 5:
                     raise ConnectionFault(f.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority")
                 payload = payload[5:]
-        if flags & f.END_HEADERS:
-            self._begin(number, payload, ends=bool(flags & f.END_STREAM))
-        else:
-            self._block = (number, bool(flags & f.END_STREAM), [payload])
 
-    def _continuation(self, flags: int, payload: bytes) -> None:
+        if flags & f.END_HEADERS:
+            self._on_header_block(stream_id, payload, ends=bool(flags & f.END_STREAM))
+        else:
+            self._block = _PartialBlock(stream_id, bool(flags & f.END_STREAM), [payload])
+
+    def _on_continuation(self, flags: int, payload: bytes) -> None:
         if self._block is None:
             raise ConnectionFault(f.PROTOCOL_ERROR, "nothing to continue")
-        number, ends, parts = self._block
+        stream_id, ends, parts = self._block
         parts.append(payload)
         if len(parts) > limits.HTTP2_BLOCK_FRAMES_MAX or sum(map(len, parts)) > limits.HTTP2_BLOCK_BYTES_MAX:
             raise ConnectionFault(f.ENHANCE_YOUR_CALM, "a header block is too large")
         if flags & f.END_HEADERS:
             self._block = None
-            self._begin(number, b"".join(parts), ends=ends)
+            self._on_header_block(stream_id, b"".join(parts), ends=ends)
 
-    def _begin(self, number: int, block: bytes, *, ends: bool) -> None:
+    def _on_header_block(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         """Handle a complete header block: a new request, or the trailers of one."""
-        if number <= self._last:
-            self._trailers(number, block, ends=ends)
+        if stream_id <= self._last_stream_id:
+            self._on_trailers(stream_id, block, ends=ends)
             return
-        if not number & 1:
-            raise ConnectionFault(f.PROTOCOL_ERROR, f"stream {number} is not a valid client stream id")
-        if self._leaving:  # GOAWAY has informed the client that it is not processed
-            self._decoder.fields(block)
+        # A client's streams have odd ids.
+        if not stream_id & 1:
+            raise ConnectionFault(f.PROTOCOL_ERROR, f"stream {stream_id} is not a valid client stream id")
+        if self._draining:  # GOAWAY has informed the client that it is not processed
+            self._decoder.fields(block)  # the decoder must see every block
             return
-        self._last = number
+
+        self._last_stream_id = stream_id
         try:
             headers, timeout = self._decoder.request(block)
         except MalformedRequest:
-            self._refuse(number, f.PROTOCOL_ERROR)
+            self._refuse(stream_id, f.PROTOCOL_ERROR)
             return
         if len(self.running) >= limits.HTTP2_STREAMS_MAX:
-            self._refuse(number, f.REFUSED_STREAM)
+            self._refuse(stream_id, f.REFUSED_STREAM)
             return
-        stream = self._streams[number] = Stream(self, number, headers, timeout, self._first_window)
+
+        stream = Stream(self, stream_id, headers, timeout, self._initial_window)
+        self._streams[stream_id] = stream
         stream.ended = ends
         self.running.add(stream)
         self._new.append(stream)
 
-    def _trailers(self, number: int, block: bytes, *, ends: bool) -> None:
+    def _on_trailers(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         self._decoder.fields(block)
-        stream = self._streams.get(number)
+        stream = self._streams.get(stream_id)
         if stream is None:
             self._rates.empty.count(self.received_at)
         elif stream.ended or not ends:
@@ -317,9 +349,9 @@ class Connection(asyncio.Protocol):
         else:
             stream.received(b"", 0, ends=True)
 
-    def _refuse(self, number: int, code: int) -> None:
+    def _refuse(self, stream_id: int, code: int) -> None:
         self._rates.resets.count(self.received_at)
-        self.write(f.rst_stream(number, code))
+        self.write(f.rst_stream(stream_id, code))
 
     async def _answer(self, stream: Stream) -> None:
         try:
@@ -332,11 +364,12 @@ class Connection(asyncio.Protocol):
             stream.reset(f.INTERNAL_ERROR)  # if the answer did not come to its end
             self.answered(stream)
 
-    def _data(self, number: int, flags: int, payload: bytes) -> None:
+    def _on_data(self, stream_id: int, flags: int, payload: bytes) -> None:
         size = len(payload)
         if flags & f.PADDED:
             payload = _unpadded(payload, flags)
         ends = bool(flags & f.END_STREAM)
+
         self._receive_window -= size
         if self._receive_window < limits.HTTP2_WINDOW_BYTES // 2:
             # What is held for too long is bounded by the windows of the streams, and by the memory budget.
@@ -344,39 +377,40 @@ class Connection(asyncio.Protocol):
             self._receive_window = limits.HTTP2_WINDOW_BYTES
         if not payload and not ends:
             self._rates.empty.count(self.received_at)
-        stream = self._streams.get(number)
+
+        stream = self._streams.get(stream_id)
         if stream is not None and not stream.ended:
             stream.received(payload, size, ends=ends)
-        elif (number > self._last and not self._leaving) or not number:
-            raise ConnectionFault(f.PROTOCOL_ERROR, f"data of stream {number}, which has not begun")
+        elif (stream_id > self._last_stream_id and not self._draining) or not stream_id:
+            raise ConnectionFault(f.PROTOCOL_ERROR, f"data of stream {stream_id}, which has not begun")
         elif stream is not None:
             self._rates.resets.count(self.received_at)
             stream.reset(f.STREAM_CLOSED)
             stream.on_client_gone()
 
-    def _control_frame(self, kind: int, number: int, flags: int, payload: bytes) -> None:
+    def _on_control_frame(self, kind: int, stream_id: int, flags: int, payload: bytes) -> None:
         if kind == f.WINDOW_UPDATE:
-            self._window_update(number, payload)
+            self._on_window_update(stream_id, payload)
         elif kind == f.PING:
-            if number or len(payload) != 8:
-                raise ConnectionFault(f.PROTOCOL_ERROR if number else f.FRAME_SIZE_ERROR, "a ping is malformed")
+            if stream_id or len(payload) != 8:
+                raise ConnectionFault(f.PROTOCOL_ERROR if stream_id else f.FRAME_SIZE_ERROR, "a ping is malformed")
             if not flags & f.ACK:
                 self._acknowledge_ping(payload)
             elif self.held_since is not None:
                 self._on_ping_acknowledged(payload)
             self._rates.pings.count(self.received_at)
         elif kind == f.RST_STREAM:
-            self._rst_stream(number, payload)
+            self._on_rst_stream(stream_id, payload)
         elif kind == f.SETTINGS:
-            self._settings(number, flags, payload)
+            self._on_settings(stream_id, flags, payload)
         elif kind == f.CONTINUATION:
-            self._continuation(flags, payload)
+            self._on_continuation(flags, payload)
         elif kind == f.PUSH_PROMISE:
             raise ConnectionFault(f.PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
-        elif kind == f.GOAWAY and not number:
+        elif kind == f.GOAWAY and not stream_id:
             self.drain()
         else:  # priorities, and what others have added to the protocol
-            if kind == f.PRIORITY and (not number or len(payload) != 5):
+            if kind == f.PRIORITY and (not stream_id or len(payload) != 5):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a priority is malformed")
             self._rates.empty.count(self.received_at)
 
@@ -392,45 +426,48 @@ class Connection(asyncio.Protocol):
                 return
         self.write(acknowledgment)
 
-    def _window_update(self, number: int, payload: bytes) -> None:
+    def _on_window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise ConnectionFault(f.FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame is malformed")
-        more = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX
-        if not number:
-            self.send_window += more
-            if not more or self.send_window > f.WINDOW_BYTES_MAX:
+
+        increment = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX
+        if not stream_id:  # the window of the whole connection
+            self.send_window += increment
+            if not increment or self.send_window > f.WINDOW_BYTES_MAX:
                 raise ConnectionFault(f.FLOW_CONTROL_ERROR, "no such window")
             self.next_turn()
-        elif number > self._last and not self._leaving:
-            raise ConnectionFault(f.PROTOCOL_ERROR, f"a window update for stream {number}, which has not begun")
-        elif (stream := self._streams.get(number)) is not None:
-            stream.send_window += more
-            if not more or stream.send_window > f.WINDOW_BYTES_MAX:
+        elif stream_id > self._last_stream_id and not self._draining:
+            raise ConnectionFault(f.PROTOCOL_ERROR, f"a window update for stream {stream_id}, which has not begun")
+        elif (stream := self._streams.get(stream_id)) is not None:
+            stream.send_window += increment
+            if not increment or stream.send_window > f.WINDOW_BYTES_MAX:
                 stream.reset(f.FLOW_CONTROL_ERROR)
                 stream.on_client_gone()
             stream.wake_sender()
 
-    def _rst_stream(self, number: int, payload: bytes) -> None:
-        if not number or len(payload) != 4 or (number > self._last and not self._leaving):
+    def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
+        if not stream_id or len(payload) != 4 or (stream_id > self._last_stream_id and not self._draining):
             raise ConnectionFault(f.PROTOCOL_ERROR, "a reset is malformed, or of a stream that has not begun")
         self._rates.resets.count(self.received_at)
-        stream = self._streams.get(number)
+        stream = self._streams.get(stream_id)
         if stream is not None:
             stream.on_client_gone()
 
-    def _settings(self, number: int, flags: int, payload: bytes) -> None:
-        if number or len(payload) % 6 or (flags & f.ACK and payload):
-            raise ConnectionFault(f.FRAME_SIZE_ERROR if not number else f.PROTOCOL_ERROR, "settings are malformed")
+    def _on_settings(self, stream_id: int, flags: int, payload: bytes) -> None:
+        if stream_id or len(payload) % 6 or (flags & f.ACK and payload):
+            raise ConnectionFault(f.FRAME_SIZE_ERROR if not stream_id else f.PROTOCOL_ERROR, "settings are malformed")
         self._rates.settings.count(self.received_at)
         if flags & f.ACK:
             return
+
         for name, value in f.settings_of(payload):
             if name == f.INITIAL_WINDOW_SIZE:
                 if value > f.WINDOW_BYTES_MAX:
                     raise ConnectionFault(f.FLOW_CONTROL_ERROR, "no such window")
-                more, self._first_window = value - self._first_window, value
+                increment = value - self._initial_window
+                self._initial_window = value
                 for stream in self._streams.values():
-                    stream.send_window += more
+                    stream.send_window += increment
                     stream.wake_sender()
             elif (name == f.ENABLE_PUSH and value > 1) or (
                 name == f.MAX_FRAME_SIZE and not f.FRAME_BYTES <= value < 1 << 24
@@ -454,26 +491,28 @@ class Connection(asyncio.Protocol):
         self.running.discard(stream)
         if not self.running:
             self.idle_since = self.loop.time()
-            if self._leaving and not self._over:
+            if self._draining and not self._closed:
                 self._close_transport()
 
     def write(self, data: bytes) -> None:
         """Buffer `data`; everything written in one loop iteration is sent together."""
-        if self.transport is None or self._over or not data:
+        if self.transport is None or self._closed or not data:
             return
         if not self._out and not self._receiving:
             self.loop.call_soon(self._flush)
         self._out.append(data)
         self._out_bytes += len(data)
-        if self._out_bytes > _TOGETHER_BYTES:
+        if self._out_bytes > _FLUSH_BYTES:
             self._flush()
 
     def _flush(self) -> None:
         """Writes the buffered frames. A client that keeps requesting without reading is disconnected."""
-        out, self._out, self._out_bytes = self._out, [], 0
-        if self.transport is None or not out:
+        frames = self._out
+        self._out = []
+        self._out_bytes = 0
+        if self.transport is None or not frames:
             return
-        self.transport.write(out[0] if len(out) == 1 else b"".join(out))
+        self.transport.write(frames[0] if len(frames) == 1 else b"".join(frames))
         if not self.writable and self.transport.get_write_buffer_size() > limits.HTTP2_WRITE_BUFFER_BYTES_MAX:
             self.abort()
 
@@ -503,9 +542,9 @@ class Connection(asyncio.Protocol):
 
     def drain(self) -> None:
         """Accept no new requests, and close after the last response."""
-        if not self._leaving:
-            self.write(f.goaway(self._last, f.NO_ERROR))
-            self._leaving = True
+        if not self._draining:
+            self.write(f.goaway(self._last_stream_id, f.NO_ERROR))
+            self._draining = True
             if not self.running:
                 self._close_transport()
 
@@ -517,13 +556,16 @@ class Connection(asyncio.Protocol):
     def end(self, code: int, text: str) -> None:
         """Close the connection with the error `code` and the reason `text`."""
         transport = self.transport
-        if self._over or transport is None:
+        if self._closed or transport is None:
             return
-        self.write(f.goaway(self._last, code, text))
+
+        self.write(f.goaway(self._last_stream_id, code, text))
         self._flush()
-        self._over = self._leaving = True
+        self._closed = True
+        self._draining = True
         for stream in list(self._streams.values()):
             stream.on_client_gone()
+
         # A socket that is closed while something unread arrives is reset, and the client might never read why.
         if transport.can_write_eof():
             transport.write_eof()

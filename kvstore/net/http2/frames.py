@@ -51,14 +51,14 @@ FRAME_BYTES: Final = 16_384
 WINDOW_BYTES_MAX: Final = (1 << 31) - 1
 
 HEAD_BYTES: Final = 9
-_WHOLE_HEAD: Final = HEADERS << 8 | END_HEADERS
+_WHOLE_HEAD: Final = HEADERS << 8 | END_HEADERS  # kind and flags of a header block in one frame
 
 _HEAD: Final = struct.Struct(">HBBBI")
 _WORD: Final = struct.Struct(">I")
 _SETTING: Final = struct.Struct(">HI")
 
 head_of = _HEAD.unpack_from
-"""(length / 256, length % 256, kind, flags, stream) of the frame that begins there."""
+"""(length // 256, length % 256, kind, flags, stream) of the frame at an offset of a buffer."""
 word_of = _WORD.unpack_from
 settings_of = _SETTING.iter_unpack
 
@@ -80,7 +80,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 def settings(values: dict[int, int]) -> bytes:
     """A SETTINGS frame."""
-    return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*each) for each in values.items()))
+    return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*setting) for setting in values.items()))
 
 
 def window_update(stream: int, more: int) -> bytes:
@@ -100,29 +100,31 @@ def goaway(last: int, code: int, text: str = "") -> bytes:
 
 def header_frames(stream: int, block: bytes, *, ends: bool) -> bytes:
     """A header block, in as many frames as it needs."""
-    end = END_STREAM if ends else 0
+    end_stream = END_STREAM if ends else 0
     if len(block) <= FRAME_BYTES:
-        return frame(HEADERS, END_HEADERS | end, stream, block)
-    made = [frame(HEADERS, end, stream, block[:FRAME_BYTES])]
-    for at in range(FRAME_BYTES, len(block), FRAME_BYTES):
-        last = END_HEADERS if at + FRAME_BYTES >= len(block) else 0
-        made.append(frame(CONTINUATION, last, stream, block[at : at + FRAME_BYTES]))
-    return b"".join(made)
+        return frame(HEADERS, END_HEADERS | end_stream, stream, block)
+
+    frames = [frame(HEADERS, end_stream, stream, block[:FRAME_BYTES])]
+    for offset in range(FRAME_BYTES, len(block), FRAME_BYTES):
+        end_headers = END_HEADERS if offset + FRAME_BYTES >= len(block) else 0
+        frames.append(frame(CONTINUATION, end_headers, stream, block[offset : offset + FRAME_BYTES]))
+    return b"".join(frames)
 
 
 def answer(stream: int, head: bytes, data: bytes, trailers: bytes) -> bytes:
     """A whole answer of three frames: two header blocks, and `data` between them."""
-    number = stream.to_bytes(4, "big")
+    # The head of a frame is its length (3 bytes), its kind and flags (1 byte each), and its stream (4 bytes).
+    stream_id = stream.to_bytes(4, "big")
     return b"".join(
         (
             (len(head) << 16 | _WHOLE_HEAD).to_bytes(5, "big"),
-            number,
+            stream_id,
             head,
             (len(data) << 16).to_bytes(5, "big"),  # DATA is 0
-            number,
+            stream_id,
             data,
             (len(trailers) << 16 | _WHOLE_HEAD | END_STREAM).to_bytes(5, "big"),
-            number,
+            stream_id,
             trailers,
         )
     )

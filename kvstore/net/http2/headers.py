@@ -37,7 +37,7 @@ _NAMES: Final = re.compile(rb"(?::[a-z]+ )*(?:[!#$%&'*+.^_`|~0-9a-z-]+ )*")
 _VALUES_REFUSE: Final = re.compile(rb"[\0\r\n]")
 _PSEUDO_HEADERS: Final = frozenset({b":method", b":scheme", b":path", b":authority"})
 _REASON_CHARS_MAX: Final = 200
-# They speak of a connection of HTTP/1.
+# These describe a connection of HTTP/1, and are forbidden in HTTP/2.
 _MISPLACED: Final = frozenset({b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"})
 
 
@@ -71,26 +71,30 @@ class HeaderDecoder:
 
     def request(self, block: bytes) -> tuple[Headers, bytes]:
         """A request's headers and its `grpc-timeout` (b"" if absent). Raises MalformedRequest, ConnectionFault."""
+        # With a dynamic table, the meaning of a block depends on the blocks before it.
         if self._table.maxsize or block[:1] in _RESIZES:
             return self._decode_uncached(block)
-        known = self._cache.get(block)
-        if known is not None:
-            return known, b""
-        cut = _split_at_timeout(block)
-        if cut is None:
+        headers = self._cache.get(block)
+        if headers is not None:
+            return headers, b""
+
+        parts = _split_at_timeout(block)
+        if parts is None:
             headers, timeout = self._decode_uncached(block)
             if not timeout:
                 self._keep(block, len(block), headers)
             return headers, timeout
-        before, timeout, behind = cut
-        known = self._cache.get((before, behind))
-        if known is None:
+
+        # Cached by the bytes around the timeout.
+        before, timeout, after = parts
+        headers = self._cache.get((before, after))
+        if headers is None:
             try:
-                known = _request(self.fields(before) + self.fields(behind))
+                headers = _request(self.fields(before) + self.fields(after))
             except ConnectionFault:  # what was found is not the field, but a part of another one
                 return self._decode_uncached(block)
-            self._keep((before, behind), len(block), known)
-        return known, timeout
+            self._keep((before, after), len(block), headers)
+        return headers, timeout
 
     def _decode_uncached(self, block: bytes) -> tuple[Headers, bytes]:
         headers = _request(self.fields(block))
@@ -110,9 +114,11 @@ class HeaderDecoder:
 
 
 def _request(fields: list[tuple[bytes, bytes]]) -> Headers:
+    """The headers of a request with these fields. Raises MalformedRequest."""
     names = [name for name, _ in fields]
     if not _NAMES.fullmatch(b" ".join(names) + b" "):
         raise MalformedRequest("a header has an invalid name, or a pseudo-header follows a regular one")
+
     headers = Headers()
     for name, value in fields:
         if name not in headers:
@@ -121,6 +127,7 @@ def _request(fields: list[tuple[bytes, bytes]]) -> Headers:
             raise MalformedRequest(f"{name.decode()} occurs twice")
         else:
             headers[name] += (b"; " if name == b"cookie" else b",") + value
+
     if any(_VALUES_REFUSE.search(value) for value in headers.values()):
         raise MalformedRequest("a header contains a line break")
     if not _MISPLACED.isdisjoint(headers) or headers.get(b"te", b"trailers") != b"trailers":
@@ -143,18 +150,25 @@ _NO_INDEX: Final = (0x00, 0x10, 0x40)
 def _split_at_timeout(block: bytes) -> tuple[bytes, bytes, bytes] | None:
     """The bytes before the timeout header, its value, and the bytes after it; None if it is absent."""
     for spelled in _SPELLED:
-        at = block.find(spelled)
-        if at > 0 and block[at - 1] in _NO_INDEX:
-            begin = at + len(spelled) + 1
-            size = block[begin - 1] if begin <= len(block) else 0x7F
-            end = begin + (size & 0x7F)
-            if size & 0x7F == 0x7F or end > len(block):
-                return None
-            value = block[begin:end]
-            try:
-                return block[: at - 1], decode_huffman(value) if size & 0x80 else value, block[end:]
-            except HPACKError:
-                return None
+        name_at = block.find(spelled)
+        if name_at <= 0 or block[name_at - 1] not in _NO_INDEX:
+            continue
+
+        # The byte after the name has the Huffman flag and 7 bits of length; 0x7F begins a longer length.
+        value_at = name_at + len(spelled) + 1
+        if value_at > len(block):
+            return None
+        is_huffman = block[value_at - 1] & 0x80
+        size = block[value_at - 1] & 0x7F
+        end = value_at + size
+        if size == 0x7F or end > len(block):
+            return None
+
+        value = block[value_at:end]
+        try:
+            return block[: name_at - 1], decode_huffman(value) if is_huffman else value, block[end:]
+        except HPACKError:
+            return None
     return None
 
 
@@ -165,12 +179,13 @@ def encoded(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 def _text(data: bytes) -> bytes:
     """An HPACK string literal: the length as a 7-bit-prefix integer, then the bytes."""
-    left = len(data) - 0x7F
-    if left < 0:
+    excess = len(data) - 0x7F
+    if excess < 0:
         return bytes((len(data),)) + data
-    size = bytearray((0x7F,))
-    while left > 0x7F:
-        size.append(left & 0x7F | 0x80)
-        left >>= 7
-    size.append(left)
-    return bytes(size) + data
+
+    length_bytes = bytearray((0x7F,))
+    while excess > 0x7F:
+        length_bytes.append(excess & 0x7F | 0x80)
+        excess >>= 7
+    length_bytes.append(excess)
+    return bytes(length_bytes) + data

@@ -68,6 +68,7 @@ class Http2Server:
         self._connections.add(connection)
         if self._sweeping is None:
             self._sweeping = self._loop.call_later(_SWEEP_S, self._sweep)
+
         transport.set_protocol(connection)
         connection.connection_made(transport)
         connection.data_received(chunk)
@@ -86,6 +87,7 @@ class Http2Server:
         for connection in list(self._connections):
             connection.drain()
         self._stop()
+
         if self._connections:
             self._none_left.clear()
             with suppress(TimeoutError):

@@ -45,8 +45,8 @@ class Stream:
         "_body",
         "_connection",
         "_held_bytes",
-        "_reads",
-        "_sends",
+        "_read_waiter",
+        "_send_waiter",
         "answering",
         "ended",
         "finished",
@@ -60,9 +60,9 @@ class Stream:
     )
 
     def __init__(
-        self, connection: "Connection", number: int, headers: Headers, timeout: bytes, send_window: int
+        self, connection: "Connection", stream_id: int, headers: Headers, timeout: bytes, send_window: int
     ) -> None:
-        self.id = number
+        self.id = stream_id
         self.headers = headers
         self.timeout = timeout
         """The value of `grpc-timeout`."""
@@ -79,9 +79,9 @@ class Stream:
         self.send_window = send_window
         self._connection = connection
         self._body = bytearray()
-        self._held_bytes = 0
-        self._reads: asyncio.Future[None] | None = None
-        self._sends: asyncio.Future[None] | None = None
+        self._held_bytes = 0  # charged to the connection's account
+        self._read_waiter: asyncio.Future[None] | None = None
+        self._send_waiter: asyncio.Future[None] | None = None
 
     @property
     def address(self) -> str:
@@ -108,11 +108,11 @@ class Stream:
         """The unread rest of the body, if all of it has arrived."""
         if not self.ended:
             return None
-        taken = bytes(self._body)
+        data = bytes(self._body)
         self._body.clear()
         if self._held_bytes:
-            self._release_memory(len(taken))
-        return taken
+            self._release_memory(len(data))
+        return data
 
     async def read(self, size: int) -> bytes:
         """The next `size` bytes of the body, less only if it ends before. Raises StreamGone."""
@@ -123,23 +123,26 @@ class Stream:
             missing = size - len(body)
             if self.receive_window < missing:  # what is waited for must be able to come
                 self._grant(missing)
-            self._reads = self._connection.loop.create_future()
-            await self._reads
+            self._read_waiter = self._connection.loop.create_future()
+            await self._read_waiter
             if self.finished:  # even if the rest of the body came before the cancellation
                 raise StreamGone
+
         if len(body) <= size:
-            taken = bytes(body)
+            data = bytes(body)
             body.clear()
         else:
-            taken = bytes(body[:size])
+            data = bytes(body[:size])
             del body[:size]
         if self._held_bytes:
-            self._release_memory(len(taken))
+            self._release_memory(len(data))
+
         if not self.ended and self.receive_window + len(body) < WINDOW_BYTES // 2:
             self._grant(WINDOW_BYTES - len(body))
-        return taken
+        return data
 
     def _grant(self, window: int) -> None:
+        """Raises the client's window for this stream to `window` bytes."""
         self._connection.write(window_update(self.id, window - self.receive_window))
         self.receive_window = window
 
@@ -157,20 +160,24 @@ class Stream:
         """
         if self.finished:
             raise StreamGone
-        connection, size = self._connection, len(data)
+        connection = self._connection
+        size = len(data)
         self.answering = True
-        made = header_frames(self.id, head, ends=trailers == b"" and not size) if head else b""
+        ends_without_trailers = trailers == b""  # then END_STREAM goes on the last frame of the head or the data
+
+        output = header_frames(self.id, head, ends=ends_without_trailers and not size) if head else b""
         if size > FRAME_BYTES or size > self.send_window or (size and not connection.can_send(size)):
-            connection.write(made)
+            connection.write(output)
             await self._send_slowly(data)
-            made = frame(DATA, END_STREAM, self.id) if trailers == b"" else b""
-        elif size or (trailers == b"" and not head):
+            output = frame(DATA, END_STREAM, self.id) if ends_without_trailers else b""
+        elif size or (ends_without_trailers and not head):
             self.send_window -= size
             connection.send_window -= size
-            made += frame(DATA, END_STREAM if trailers == b"" else 0, self.id, data)
+            output += frame(DATA, END_STREAM if ends_without_trailers else 0, self.id, data)
         if trailers:
-            made += header_frames(self.id, trailers, ends=True)
-        connection.write(made)
+            output += header_frames(self.id, trailers, ends=True)
+        connection.write(output)
+
         if trailers is not None:
             if not self.ended:  # the rest of the request would not be read
                 connection.write(rst_stream(self.id, NO_ERROR))
@@ -193,7 +200,8 @@ class Stream:
 
         It has headers and trailers, or only trailers. The client may have disconnected.
         """
-        connection, size = self._connection, len(data)
+        connection = self._connection
+        size = len(data)
         if not self.finished:
             if head and 0 < size <= FRAME_BYTES and size <= self.send_window and connection.can_send(size):
                 connection.send_window -= size
@@ -210,22 +218,25 @@ class Stream:
 
     async def _send_slowly(self, data: bytes) -> None:
         """Send `data` in pieces, as flow control allows."""
-        connection, at, size = self._connection, 0, len(data)
+        connection = self._connection
+        offset = 0
+        size = len(data)
         connection.account.add(size)
         try:
-            while at < size:
+            while offset < size:
                 await self._wait_for_window()
-                end = min(size, at + min(self.send_window, connection.send_window, _TURN_BYTES))
-                self.send_window -= end - at
-                connection.send_window -= end - at
-                parts = [data[begin : min(begin + FRAME_BYTES, end)] for begin in range(at, end, FRAME_BYTES)]
+                end = min(size, offset + min(self.send_window, connection.send_window, _TURN_BYTES))
+                self.send_window -= end - offset
+                connection.send_window -= end - offset
+                parts = [data[begin : min(begin + FRAME_BYTES, end)] for begin in range(offset, end, FRAME_BYTES)]
                 connection.write(b"".join([frame(DATA, 0, self.id, part) for part in parts]))
-                slices.spend(1, end - at)
-                at = end
+                slices.spend(1, end - offset)
+                offset = end
+
                 connection.account.touch()
                 connection.next_turn()
-                await asyncio.sleep(0)  # that of the others
-                if at < size:
+                await asyncio.sleep(0)  # lets the other streams take their turn
+                if offset < size:
                     await slices.take()
         finally:
             connection.account.add(-size)
@@ -240,11 +251,11 @@ class Stream:
             async with asyncio.timeout(None if self.may_pause else limits.HTTP_WRITE_S_MAX):
                 while not self.finished and (self.send_window <= 0 or not connection.can_send(1)):
                     if self.send_window <= 0:
-                        connection.next_turn()
+                        connection.next_turn()  # only this stream is blocked, so another may use its turn
                     else:
                         connection.queue[self] = None
-                    self._sends = connection.loop.create_future()
-                    await self._sends
+                    self._send_waiter = connection.loop.create_future()
+                    await self._send_waiter
         except TimeoutError:
             if connection.writable:
                 self.reset(ENHANCE_YOUR_CALM)  # gRPC reports it as RESOURCE_EXHAUSTED
@@ -273,6 +284,7 @@ class Stream:
         self.receive_window -= size
         if self.receive_window < 0:
             raise ConnectionFault(FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
+
         # A body in a single frame is taken in a moment, unless requests are held.
         if data and (not ends or self._body or self._connection.held_since is not None):
             self._held_bytes += len(data)
@@ -293,12 +305,12 @@ class Stream:
 
     def wake_reader(self) -> None:
         """Wake the reader: more of the body has arrived, the body has ended, or requests are no longer held."""
-        if self._reads is not None and not self._reads.done():
-            self._reads.set_result(None)
+        if self._read_waiter is not None and not self._read_waiter.done():
+            self._read_waiter.set_result(None)
 
     def wake_sender(self) -> bool:
         """Wakes the sender: there may be room for more. Returns False if none is waiting."""
-        if self._sends is None or self._sends.done():
+        if self._send_waiter is None or self._send_waiter.done():
             return False
-        self._sends.set_result(None)
+        self._send_waiter.set_result(None)
         return True
