@@ -12,6 +12,7 @@ May import only what needs no server: `model`, `config`, `tls`, `util`, `balanci
 
 from typing import TYPE_CHECKING
 
+from kvstore.client._http.trace_context import traced
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.batches import BatchOp, BatchResult, Delete, Get, Put
 from kvstore.client.client import AsyncClient
@@ -23,7 +24,6 @@ from kvstore.client.leases import AsyncLease
 from kvstore.client.locks import AlreadyDone, AsyncElection, AsyncLock, Leader, LockTimeout
 from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import KeptAlive, LeaseView, RangeDeleted, RangePage, WriteResult
-from kvstore.client.transport import traced
 from kvstore.client.watch import AsyncWatch, WatchEvent
 from kvstore.errors import (
     CannotConnect,

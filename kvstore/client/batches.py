@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.client._retry.attempt import Attempt
-from kvstore.client._retry.failover import Call, Failover, Naming, Operation, automatic_naming
+from kvstore.client._retry.calls import Call, Naming, Operation, automatic_naming
+from kvstore.client._retry.failover import Failover
 from kvstore.client._retry.spans import span
 from kvstore.client.arguments import Duration, LevelName, level_name, revision_number, seconds
 from kvstore.client.data import Data, as_bytes

@@ -24,7 +24,8 @@ from typing import Any, Literal, NamedTuple, Self
 from kvstore import limits
 from kvstore.client._calls.base import query
 from kvstore.client._retry.attempt import Attempt
-from kvstore.client._retry.failover import Failover, StreamCall
+from kvstore.client._retry.calls import StreamCall
+from kvstore.client._retry.failover import Failover
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, record_json
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Transport

@@ -26,7 +26,7 @@ from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVa
 from kvstore import limits
 from kvstore.client._blocking import greenlets
 from kvstore.client._calls.paging import pages_of
-from kvstore.client.transport import LoopBinding
+from kvstore.client._http.binding import LoopBinding
 from kvstore.errors import ConnectionLost
 from kvstore.util.clock import monotonic_clock
 from kvstore.util.tasks import Tasks

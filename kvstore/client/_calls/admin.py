@@ -10,7 +10,7 @@ from urllib.parse import quote
 from kvstore import limits
 from kvstore.client._calls.base import JSON, Calls, query
 from kvstore.client._retry.attempt import LOGIN_PATH, Attempt
-from kvstore.client._retry.failover import StreamCall
+from kvstore.client._retry.calls import StreamCall
 from kvstore.client._retry.spans import span
 from kvstore.client.arguments import Duration, LevelName, seconds
 from kvstore.client.data import Data

@@ -12,16 +12,18 @@ from kvstore import limits
 from kvstore.balancing import Balancer
 from kvstore.client import config
 from kvstore.client._http.lineage import LastRestore
+from kvstore.client._http.stamps import StampedTransport
+from kvstore.client._retry.calls import Naming, automatic_naming
 from kvstore.client._retry.choice import Choice
 from kvstore.client._retry.discovery import DiscoveringTransport, Members
-from kvstore.client._retry.failover import Failover, Naming, automatic_naming
+from kvstore.client._retry.failover import Failover
 from kvstore.client._retry.login import Login
 from kvstore.client.arguments import Duration, level_name, seconds
 from kvstore.client.batches import key_problem
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
 from kvstore.client.retry import Pacing
-from kvstore.client.transport import NotSent, Reply, Request, StampedTransport, Stream, Transport
+from kvstore.client.transport import NotSent, Reply, Request, Stream, Transport
 from kvstore.errors import BadRequest, KeyTooLong
 from kvstore.tls.certificates import Tls
 

@@ -15,17 +15,8 @@ import httptools
 
 from kvstore import limits
 from kvstore.client._http.reasons import os_reason, tls_reason
-from kvstore.client.transport import (
-    AttemptFailed,
-    Broken,
-    Frozen,
-    Hedge,
-    NotSent,
-    Reply,
-    Request,
-    TimedOut,
-    with_trace_context,
-)
+from kvstore.client._http.trace_context import with_trace_context
+from kvstore.client.transport import AttemptFailed, Broken, Frozen, Hedge, NotSent, Reply, Request, TimedOut
 from kvstore.tls.reasons import is_rejection
 
 # A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.

@@ -33,6 +33,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvstore import limits
+from kvstore.client._http.binding import LoopBinding, WrongLoop
 from kvstore.client._http.connection import Connection, Contact
 from kvstore.client._http.dialer import Dialer
 from kvstore.client._http.dials import DialQueue
@@ -44,13 +45,11 @@ from kvstore.client.transport import (
     AttemptFailed,
     Broken,
     Hedge,
-    LoopBinding,
     NotSent,
     Reply,
     Request,
     Stream,
     TimedOut,
-    WrongLoop,
     node_name,
 )
 from kvstore.tls.certificates import ClientContext, Tls
@@ -77,20 +76,25 @@ class HttpTransport:
     def __init__(self, tls: Tls | None = None, last_restore: LastRestore | None = None) -> None:
         """`tls`: for https endpoints. Raises BadCertificates for files that cannot be used."""
         self._tls = None if tls is None else ClientContext(tls)
+        self._context: ssl.SSLContext | None = None  # for new TLS connections
         self._last_restore = last_restore or LastRestore()
-        self._dialers: dict[str, Dialer] = {}  # by endpoint
         self._refresh_addresses_at = -math.inf
         self._last_request_at = -math.inf
-        self._context: ssl.SSLContext | None = None  # for new TLS connections
-        self._idle: dict[str, list[Connection]] = {}  # by endpoint
-        self._dial_queues: defaultdict[str, DialQueue[Connection]] = defaultdict(DialQueue)  # by endpoint
+
+        # By endpoint.
+        self._dialers: dict[str, Dialer] = {}
+        self._dial_queues: defaultdict[str, DialQueue[Connection]] = defaultdict(DialQueue)
+        self._idle: dict[str, list[Connection]] = {}
+        self._contacts: dict[str, Contact] = {}
+
+        # The free slots of each kind of request (rule 5).
         self._free = asyncio.Semaphore(limits.CLIENT_CONNECTIONS_MAX)
         self._free_streams = asyncio.Semaphore(limits.CLIENT_STREAMS_MAX)
         self._free_urgent = asyncio.Semaphore(CLIENT_LEASE_CONNECTIONS_MAX)
+
         # All connections read into it, and parse it at once. Otherwise asyncio allocates 256 KiB for each read.
         self._buffer = memoryview(bytearray(_READ_BYTES))
         self._open: dict[Connection, None] = {}  # ordered, so that simulations are repeatable
-        self._contacts: dict[str, Contact] = {}  # by endpoint
         self._probes = Tasks("client probes")
         self._binding: LoopBinding | None = None
         self._finalizer: weakref.finalize[Any, HttpTransport] | None = None
@@ -108,7 +112,10 @@ class HttpTransport:
         if request.fresh and (idle := self._idle.get(endpoint)):
             self.leave_node(idle[-1])
 
-        await (_acquire(slots, total_s) if slots.locked() else slots.acquire())
+        if slots.locked():
+            await _acquire(slots, total_s)
+        else:
+            await slots.acquire()  # a free slot needs no timer
         try:
             connection = await self._connection(endpoint, request, deadline, idle_s)
             if self._needs_check(connection, request):
@@ -200,7 +207,10 @@ class HttpTransport:
             raise
         return self._binding
 
+    # -- checks before a request, and of its response
+
     def _needs_check(self, connection: Connection, request: Request) -> bool:
+        """Whether a probe must precede `request`: the node was silent, may be avoided, or may predate a restore."""
         if request.probe_s:
             # Behind an only endpoint, the other connections may lead to other nodes.
             received_at = connection.idle_since if request.only_endpoint else connection.contact.received_at
@@ -213,9 +223,9 @@ class HttpTransport:
     async def _check_before_use(
         self, connection: Connection, request: Request, deadline: float, idle_s: float
     ) -> Connection:
-        """Rules 6 and 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
+        """Probes the node (rules 6 and 7), and returns the connection to send `request` on. Raises NotSent."""
         if request.only_endpoint and request.probe_s:
-            connection = await self._responsive(connection, request, deadline, idle_s)
+            connection = await self._find_responsive(connection, request, deadline, idle_s)
             request = request._replace(probe_s=0.0)
             if not self._needs_check(connection, request):
                 return connection
@@ -235,9 +245,12 @@ class HttpTransport:
         connection.began_ms = began_ms
         return connection
 
-    async def _responsive(self, connection: Connection, request: Request, deadline: float, idle_s: float) -> Connection:
-        """Rule 6 for an only endpoint: tries connections until one responds to a probe. The endpoint may just be slow,
-        so after half of the time any connection will do, unless the request avoids a node. Raises NotSent.
+    async def _find_responsive(
+        self, connection: Connection, request: Request, deadline: float, idle_s: float
+    ) -> Connection:
+        """Tries connections to a client's only endpoint until one responds to a probe (rule 6). Raises NotSent.
+
+        The endpoint may just be slow, so after half of the time any connection will do, unless `request` avoids a node.
         """
         now = connection.loop.time
         probe_deadline = (now() + deadline - request.waits_s) / 2
@@ -266,7 +279,7 @@ class HttpTransport:
             raise NotSent(f"{name} was reported unreachable")
 
     async def _probe_on(self, connection: Connection, deadline: float, idle_s: float, *, movable: bool = False) -> None:
-        """Without a response, it closes `connection` and raises NotSent."""
+        """Sends a probe on `connection`. Without a response, closes it and raises NotSent."""
         probe = _PROBE._replace(movable=movable)
         try:
             await connection.exchange(probe, deadline, idle_s, whole=True, on_silence=self._on_silence)
@@ -277,45 +290,62 @@ class HttpTransport:
             raise
 
     def _check_response(self, connection: Connection) -> None:
-        """Rules 7 and 9, after the head of a response. Raises Broken."""
+        """Acts on the head of a response (rules 7 and 9). Raises Broken."""
         if connection.status in CANNOT_SERVE:
             self.leave_node(connection)
+        if self._last_restore.ms or b"kv-restored" in connection.headers.raw:  # most clusters were never restored
+            self._check_lineage(connection)
 
-        last = self._last_restore
-        if not last.ms and b"kv-restored" not in connection.headers.raw:
-            return  # most clusters were never restored
+    def _check_lineage(self, connection: Connection) -> None:
+        """Notes a newer restore, and ends the streams of older clusters. Raises Broken for a response from one."""
+        known_ms = self._last_restore.ms
         restored_ms = header_ms(connection.headers, "KV-Restored")
-        if restored_ms > last.ms:
-            connection.began_ms = last.ms = restored_ms
+        if restored_ms > known_ms:
+            self._last_restore.ms = restored_ms
+            connection.began_ms = restored_ms
             for other in self._open:
                 if other.is_streaming and header_ms(other.headers, "KV-Restored") < restored_ms:
                     other.abort(PREDECESSOR)
-        # A cluster that was founded after the restore sends no such header, and nor does a proxy with an error.
-        elif restored_ms < last.ms and connection.began_ms <= last.ms and "X-Request-Id" in connection.headers:
-            connection.began_ms = 0
-            raise Broken(PREDECESSOR)
+        elif restored_ms < known_ms:
+            # A cluster that was founded after the restore sends no such header, and nor does a proxy with an error.
+            was_founded_later = connection.began_ms > known_ms
+            is_from_proxy = "X-Request-Id" not in connection.headers
+            if not was_founded_later and not is_from_proxy:
+                connection.began_ms = 0
+                raise Broken(PREDECESSOR)
+
+    # -- while a request waits in silence
 
     def _on_silence(self, connection: Connection) -> None:
-        """Rules 6 and 10."""
-        contact = connection.contact
-        now = connection.loop.time()
+        """Called at intervals. A request that cannot move to another endpoint needs another node behind this one."""
         if connection.movable:
-            if not contact.probing and now - contact.received_at >= contact.patience_s / 2:
-                contact.probing = True
-                self._probes.start(self._probe(connection.endpoint, contact))
+            self._start_probe_if_due(connection)
             connection.send_copy_if_overdue()
         elif connection.hedge is not None and connection.is_overdue:
-            overdue_s = connection.silent_s - connection.hedge.delay_s
-            interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * overdue_s)
-            if now - contact.searched_at > limits.CLIENT_KEEP_ALIVE_S_MAX:
-                contact.nodes.clear()
-            if now - contact.searched_at >= interval_s:
-                contact.searched_at = now
-                # The caller's request id would replace the one that identifies an older node.
-                contextvars.Context().run(self._probes.start, self._search(connection))
+            self._start_search_if_due(connection, overdue_s=connection.silent_s - connection.hedge.delay_s)
+
+    def _start_probe_if_due(self, connection: Connection) -> None:
+        contact = connection.contact
+        endpoint_silent_s = connection.loop.time() - contact.received_at
+        if not contact.probing and endpoint_silent_s >= contact.patience_s / 2:
+            contact.probing = True
+            self._probes.start(self._probe(connection.endpoint, contact))
+
+    def _start_search_if_due(self, connection: Connection, *, overdue_s: float) -> None:
+        contact = connection.contact
+        now = connection.loop.time()
+        since_search_s = now - contact.searched_at
+        if since_search_s > limits.CLIENT_KEEP_ALIVE_S_MAX:
+            contact.nodes.clear()
+
+        interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * overdue_s)
+        if since_search_s >= interval_s:
+            contact.searched_at = now
+            # An empty context, because the caller's request id would replace the one that identifies an older node.
+            contextvars.Context().run(self._probes.start, self._search(connection))
 
     async def _search(self, overdue: Connection) -> None:
-        """Rule 10, with one new connection."""
+        """Probes one new connection. If that leads to another node, overdue requests get copies (rule 10)."""
         contact = overdue.contact
         dialer = self._dialers[overdue.endpoint]
         within_s = limits.CONNECT_S_MAX + contact.patience_s
@@ -342,40 +372,48 @@ class HttpTransport:
 
     def _send_copies(self, probed: Connection) -> bool:
         """Copies the overdue requests that the node behind `probed` does not have. Returns whether there were any."""
-        by_request: defaultdict[Hedge, list[Connection]] = defaultdict(list)
+        at_endpoint = [connection for connection in self._open if connection.endpoint == probed.endpoint]
+
         nodes = probed.contact.nodes
-        for connection in self._open:
-            if connection.endpoint != probed.endpoint:
-                continue
-            if connection.hedge is not None:
-                by_request[connection.hedge].append(connection)
+        nodes.add(probed.node)
+        for connection in at_endpoint:
             if connection.node and (connection.reusable or connection.hedge is not None):
                 nodes.add(connection.node)
-        nodes.add(probed.node)
         if len(nodes) == 1:
             return False  # a new connection has not shown its node yet, which may be this only one
 
+        # A request and its copies share one hedge.
+        by_request: defaultdict[Hedge, list[Connection]] = defaultdict(list)
+        for connection in at_endpoint:
+            if connection.hedge is not None:
+                by_request[connection.hedge].append(connection)
+
         sent = False
         for connections in by_request.values():
-            if all(connection.is_overdue for connection in connections) and not _has_request(probed.node, connections):
+            are_overdue = all(connection.is_overdue for connection in connections)
+            if are_overdue and not _has_request(probed.node, connections):
                 self.leave_node(connections[0])
                 connections[0].send_copy_if_overdue()
                 sent = True
         return sent
 
     async def _probe(self, endpoint: str, contact: Contact) -> None:
+        """Tells a frozen node from a slow one, and fails the movable requests at a frozen one (rule 6)."""
         received_at = contact.received_at
         deadline = asyncio.get_running_loop().time() + contact.patience_s
         try:
             await self.send(endpoint, _PROBE, total_s=contact.patience_s, idle_s=contact.patience_s)
         except AttemptFailed:
             # A node that refuses the connection is stopping, and still answers the requests that it has.
-            if contact.received_at == received_at and asyncio.get_running_loop().time() >= deadline - _TIMER_SLACK_S:
+            has_timed_out = asyncio.get_running_loop().time() >= deadline - _TIMER_SLACK_S
+            if has_timed_out and contact.received_at == received_at:
                 for connection in self._open:
                     if connection.endpoint == endpoint:
                         connection.give_up_if_movable()
         finally:
             contact.probing = False
+
+    # -- giving connections back
 
     def _abandon(self, connection: Connection, waits_s: float = 0.0) -> None:
         """Closes a connection whose response is no longer awaited. Its node was expected to be silent for `waits_s`."""
@@ -384,7 +422,10 @@ class HttpTransport:
         self._discard(connection)
 
     def leave_node(self, failed: Connection) -> None:
-        """Rule 9. Connections stay if they lead to another node, or got a response while `failed` was waiting."""
+        """Closes the idle connections that may lead to the node of `failed`, and dials its address last (rule 9).
+
+        Connections stay if they lead to another node, or got a response while `failed` was waiting.
+        """
         self._dialers[failed.endpoint].dial_last(failed.address)
         node = failed.node
         idle = self._idle.get(failed.endpoint, [])
@@ -401,6 +442,7 @@ class HttpTransport:
         self._discard(connection)
 
     def _release(self, connection: Connection) -> None:
+        """Passes `connection` to a waiting caller or to the pool, or closes it if it must not be reused."""
         has_current_tls = connection.context is None or connection.context is self._context
         can_serve = connection.status not in CANNOT_SERVE and not connection.has_expired_address
         if has_current_tls and can_serve and connection.reusable and connection in self._open:
@@ -413,6 +455,8 @@ class HttpTransport:
     def _discard(self, connection: Connection) -> None:
         self._open.pop(connection, None)
         connection.abort()
+
+    # -- getting connections
 
     async def _connection(
         self, endpoint: str, request: Request, deadline: float, dial_s: float, *, stream: bool = False
@@ -431,6 +475,7 @@ class HttpTransport:
                 return connection
             self._discard(connection)
 
+        # It is this caller's turn to dial.
         within_s = min(dial_s, deadline - now())
         try:
             return await self._dial(endpoint, within_s)
@@ -460,6 +505,8 @@ class HttpTransport:
         dialer = self._dialers[endpoint]
         started = asyncio.get_running_loop().time()
         connection = await dialer.dial(self._context if dialer.tls else None, self._buffer, within_s, urgent=urgent)
+
+        # All connections to an endpoint share the Contact of the first.
         connection.contact.response_s = connection.loop.time() - started
         connection.contact = self._contacts.setdefault(endpoint, connection.contact)
         self._bind()  # again, if it was closed during the dial
@@ -467,7 +514,7 @@ class HttpTransport:
         return connection
 
     def _keep_addresses_fresh(self, now: float) -> None:
-        """Rule 11, before each request."""
+        """Refreshes the addresses of all endpoints from time to time (rule 11). Called before each request."""
         if now >= self._refresh_addresses_at:
             self._refresh_addresses_at = now + ADDRESS_IDLE_S_MAX / 2
             for dialer in self._dialers.values():
