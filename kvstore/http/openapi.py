@@ -198,7 +198,7 @@ def _problems(route: Route) -> dict[int, tuple[str, dict[str, Any]]]:
 
 
 def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str, Any]]:
-    """The name and the description of an error response. A name looks like "404.not_found.levelled.read"."""
+    """The name and the description of an error response. A name looks like "404.key_not_found.levelled.read"."""
     headers = [REQUEST_ID]
     if route.takes_level:
         headers.append(STAMP)
