@@ -66,16 +66,20 @@ def endpoints(evidence: Evidence) -> Outcome:
     """Which endpoints respond."""
     findings = []
     answered = evidence.views
-    given = [each for each in evidence.scrapes if each.given]
-    for each in given:
-        if isinstance(each.view, Exception):
+    requested = [scrape for scrape in evidence.scrapes if scrape.given]
+    for scrape in requested:
+        if isinstance(scrape.view, Exception):
             # A node that does not answer is one fault among others, unless none answers.
             code = Exit.ABSENT if answered else Exit.CANNOT_CONNECT
-            reason = str(each.view).removeprefix(f"{each.endpoint}: ")
-            detail = f"{each.endpoint} does not answer ({reason})"
-            todo = evidence.todos.get(each.endpoint, "start the node there (kv serve), or name others with --endpoints")
+            reason = str(scrape.view).removeprefix(f"{scrape.endpoint}: ")
+            detail = f"{scrape.endpoint} does not answer ({reason})"
+            todo = evidence.todos.get(
+                scrape.endpoint, "start the node there (kv serve), or name others with --endpoints"
+            )
             findings.append(Finding("endpoint_unreachable", detail, todo, code))
-    return Outcome(f"{sum(each.endpoint in answered for each in given)} of {len(given)} endpoints answer", findings)
+    return Outcome(
+        f"{sum(scrape.endpoint in answered for scrape in requested)} of {len(requested)} endpoints answer", findings
+    )
 
 
 def identity(evidence: Evidence) -> Outcome:
@@ -83,6 +87,7 @@ def identity(evidence: Evidence) -> Outcome:
     ids = sorted({view.cluster_id for view in evidence.views.values()})
     if not ids:
         return _NO_RESPONSE
+
     detail = f"the endpoints belong to different clusters: {', '.join(ids)}"
     todo = "use the endpoints of only one of them; a restore or a recovery makes a new cluster"
     seen = f"cluster {', '.join(ids)}"
@@ -99,40 +104,47 @@ def leader(evidence: Evidence) -> Outcome:
     views = _views_of_one_cluster(evidence)
     if not views:
         return _NO_RESPONSE
-    by_term: dict[int, set[str]] = defaultdict(set)
+
+    leaders_by_term: dict[int, set[str]] = defaultdict(set)
     for view in views:
         if view.leader is not None:
-            by_term[view.term].add(view.leader)
+            leaders_by_term[view.term].add(view.leader)
+
     findings = []
-    for term, leaders in sorted(by_term.items()):
+    for term, leaders in sorted(leaders_by_term.items()):
         if len(leaders) > 1:
             detail = f"term {term} has two leaders, {' and '.join(sorted(leaders))}"
             findings.append(Finding("two_leaders", detail, "stop writing, and report this", Exit.INTERNAL))
-    if not by_term:
+    if not leaders_by_term:
         detail = "no node that responds has a leader: writes are refused, except at level one"
         todo = "start nodes that are down; if all run, check that they reach each other at their peer addresses"
         return Outcome("none", [Finding("no_leader", detail, todo, Exit.REFUSED)])
-    newest = by_term[max(by_term)]
-    leading = best(views)
-    members = {member.name: member for member in leading.members}
+
+    current_leaders = leaders_by_term[max(leaders_by_term)]
+    best_view = best(views)
+    members = {member.name: member for member in best_view.members}
     for name in sorted({view.node for view in views} - members.keys()):
         detail, _, todo = NO_MEMBER.partition(": ")
         findings.append(Finding("no_member", f"{name} runs, and is {detail}", todo))
+
     fenced = _fenced(views)
     # The quorum check reports the members that are unreachable, or that know why they cannot serve.
     reachable = {name for name, member in members.items() if member.reachable and not _remedy_for(member.not_ready)}
-    if behind := sorted(view.node for view in views if view.leader not in newest and view.node in reachable - fenced):
-        detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(newest))}"
+    if behind := sorted(
+        view.node for view in views if view.leader not in current_leaders and view.node in reachable - fenced
+    ):
+        detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(current_leaders))}"
         findings.append(
             Finding("leader_not_agreed", detail, "check that it reaches the others at their peer addresses")
         )
-    return Outcome(f"{' and '.join(sorted(newest))}, term {max(by_term)}", findings)
+    return Outcome(f"{' and '.join(sorted(current_leaders))}, term {max(leaders_by_term)}", findings)
 
 
 def quorum(evidence: Evidence) -> Outcome:
     """Which members are down or cannot serve, and how many more may fail."""
     if not evidence.views:
         return _NO_RESPONSE
+
     view = best(list(evidence.views.values()))
     alive, voters, margin = _margin(view)
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
@@ -142,19 +154,22 @@ def quorum(evidence: Evidence) -> Outcome:
         for member in view.members
         if member.ready and member.writable is False
     ]
-    fragile = Exit.ABSENT if evidence.production else Exit.OK
-    add = "kv member add" if evidence.directory is None else "kv cluster add"
+
+    fragile_code = Exit.ABSENT if evidence.production else Exit.OK
+    add_command = "kv member add" if evidence.directory is None else "kv cluster add"
     if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
         todo = f"start the others again; if they are lost for good: {_MAJORITY_LOST_ADVICE}"
         findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
-        findings.append(Finding("single_node", detail, f"two more members survive a failure: {add}", fragile))
+        findings.append(
+            Finding("single_node", detail, f"two more members survive a failure: {add_command}", fragile_code)
+        )
     elif margin <= 0:
         detail = "one more failure, and writes are refused"
-        todo = f"add members: {add}" if voters == majority(voters) else "bring back the other members"
-        findings.append(Finding("no_margin", detail, todo, fragile))
+        todo = f"add members: {add_command}" if voters == majority(voters) else "bring back the other members"
+        findings.append(Finding("no_margin", detail, todo, fragile_code))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
 
 
@@ -162,6 +177,7 @@ def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
     """The members that say that they cannot serve. Without a leader none can, and the leader check reports that."""
     if view.leader is None:
         return []
+
     views = _views_of_one_cluster(evidence)
     names = {member.name for member in view.members} - _fenced(views)
     reasons = {member.name: member.not_ready for member in _members(views) if member.not_ready and member.name in names}
@@ -184,12 +200,13 @@ def _fenced(views: Iterable[ClusterView]) -> set[str | None]:
 def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> Finding:
     """Why `member` is unreachable. It may be running, and refused by its peers."""
     detail = f"{view.node} cannot reach {member.name} ({member.peer})"
-    own = next((each for each in evidence.views.values() if each.node == member.name), None)
-    theirs = [] if own is None else [each.refusal for each in own.members if each.name == view.node]
-    if refusal := member.refusal or next(filter(None, theirs), None):
+    own_view = next((other for other in evidence.views.values() if other.node == member.name), None)
+    own_refusals = [] if own_view is None else [other.refusal for other in own_view.members if other.name == view.node]
+
+    if refusal := member.refusal or next(filter(None, own_refusals), None):
         detail += f": {refusal}"
         todo = _refusal_remedy(view, member.name, refusal)
-    elif own is not None:
+    elif own_view is not None:
         detail += f", which runs, and answers at {member.http or 'its endpoint'}"
         todo = f"check for a firewall between them, and the --listen-peer and the log of {member.name}"
     else:
@@ -249,6 +266,7 @@ def handover(evidence: Evidence) -> Outcome:
             counts[member.name] = max(counts.get(member.name, 0), member.intents_pending)
     if not counts:
         return _NO_RESPONSE
+
     findings = [
         Finding(
             "writes_pending",
@@ -263,28 +281,32 @@ def handover(evidence: Evidence) -> Outcome:
 
 
 def contents(evidence: Evidence) -> Outcome:
-    """Digests are compared at equal indices only: nodes are rarely at the same index at the same moment."""
-    values: dict[int, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    """Whether the members' digests agree. Nodes are rarely at the same index, so only equal indices are compared."""
+    # By log index, then by digest.
+    members_by_digest: dict[int, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for member in _members(_views_of_one_cluster(evidence)):
         if member.digest is not None:
-            values[int(member.digest["index"])][str(member.digest["value"])].add(member.name)
-    if not values:
+            members_by_digest[int(member.digest["index"])][str(member.digest["value"])].add(member.name)
+    if not members_by_digest:
         return Outcome(None, skipped="no member reports a digest")
+
     findings = []
-    for index, digests in sorted(values.items()):
+    for index, digests in sorted(members_by_digest.items()):
         if len(digests) > 1:
             sides = " against ".join(", ".join(sorted(names)) for names in digests.values())
             detail = f"contents differ at index {index}: {sides}"
             findings.append(Finding("divergence", detail, _ADVICE["divergence"], Exit.INTERNAL))
-    names = {name for digests in values[max(values)].values() for name in digests}
-    return Outcome(f"compared on {', '.join(sorted(names))} at index {max(values)}", findings)
+
+    names = {name for digests in members_by_digest[max(members_by_digest)].values() for name in digests}
+    return Outcome(f"compared on {', '.join(sorted(names))} at index {max(members_by_digest)}", findings)
 
 
 def alarms(evidence: Evidence) -> Outcome:
     """The alarms of all nodes."""
     if not evidence.views:
         return _NO_RESPONSE
-    seen = {
+
+    distinct_alarms = {
         (str(alarm.get("code")), str(alarm.get("node")), str(alarm.get("detail")))
         for view in evidence.views.values()
         for alarm in view.alarms
@@ -296,7 +318,7 @@ def alarms(evidence: Evidence) -> Outcome:
             _ADVICE.get(code, ""),
             Exit.INTERNAL if code == "divergence" else Exit.ABSENT,
         )
-        for code, node, detail in sorted(seen)
+        for code, node, detail in sorted(distinct_alarms)
     ]
     return Outcome(f"{len(findings) or 'no'} alarm{'s' * (len(findings) != 1)}", findings)
 
@@ -314,7 +336,10 @@ def summary(evidence: Evidence) -> str:
 
 
 def _views_of_one_cluster(evidence: Evidence) -> list[ClusterView]:
-    """Terms and indices mean nothing across clusters, and a restored one has the same ones as its predecessor."""
+    """The views of the cluster that has the best view.
+
+    Terms and indices mean nothing across clusters, and a restored one has the same ones as its predecessor.
+    """
     views = list(evidence.views.values())
     return [view for view in views if view.cluster_id == best(views).cluster_id]
 

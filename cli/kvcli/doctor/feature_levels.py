@@ -14,18 +14,25 @@ def features(evidence: Evidence) -> Outcome:
     known = _known_levels(evidence)
     if not known:
         return Outcome(None, skipped="no node reports its feature level")
+
     views = list(evidence.views.values())
     in_use = max(filter(None, [evidence.feature_level, *(view.feature_level for view in views)]), default=None)
-    holds = {each.name: each.feature_level_max for view in views for each in view.members if each.feature_level_max}
-    lowest, highest = min(known.values()), max(known.values())
+    holds = {
+        member.name: member.feature_level_max for view in views for member in view.members if member.feature_level_max
+    }
+    lowest = min(known.values())
+    highest = max(known.values())
+
     findings = [_hold(in_use or 1, hold, holds) for hold in sorted(set(holds.values()))]
     if old := sorted(name for name, level in known.items() if level < highest):
         detail = f"{', '.join(old)} does not support feature level {highest}, so newer operations are refused"
         findings.append(Finding("features_held_back", detail, f"upgrade it: {_GUIDE}", Exit.OK))
+
     missing = ", ".join(down(views)) if views else ""
     if missing and in_use is not None and in_use < min([lowest, *holds.values()]):
         detail = f"the feature level stays at {in_use} while {missing} is down, so newer operations are refused"
         findings.append(Finding("feature_level_waits", detail, "start it again, or remove it", Exit.OK))
+
     used = "" if in_use is None else f"level {in_use} in use, "
     return Outcome(f"{used}level {lowest} known to all", findings)
 
@@ -38,8 +45,8 @@ def _known_levels(evidence: Evidence) -> dict[str, int]:
         for labels, _ in samples.rows("kv_node_info")
         if labels.get("features", "").isdecimal()
     }
-    members = [each for view in evidence.views.values() for each in view.members]
-    return known | {each.name: each.feature_level_known for each in members if each.feature_level_known}
+    members = [member for view in evidence.views.values() for member in view.members]
+    return known | {member.name: member.feature_level_known for member in members if member.feature_level_known}
 
 
 def _hold(in_use: int, hold: int, holds: dict[str, int]) -> Finding:

@@ -53,13 +53,16 @@ def _outdated(evidence: Evidence, directory: Directory) -> Finding | None:
 
 
 def _client_certificates(evidence: Evidence, directory: Directory) -> list[Finding]:
-    """The nodes report only their own certificates."""
-    findings, signer = [], directory.authorities()[0].subject
+    """Check the clients' certificates in the directory. The nodes report only their own."""
+    findings = []
+    signer = directory.authorities()[0].subject
     for user, certificate in directory.client_certificates().items():
-        subject, todo = f"the certificate of the user {user}", directory.renewal_advice(user)
+        subject = f"the certificate of the user {user}"
+        todo = directory.renewal_advice(user)
         left_s = certificate.expires.timestamp() - evidence.now_s
         if user not in OWN_USERS:
             todo += "; if it is unused, delete it"
+
         if left_s <= 0:
             findings.append(
                 Finding("certificate_expired", f"{subject} expired on {certificate.expires:%Y-%m-%d}", todo)
@@ -73,7 +76,8 @@ def _client_certificates(evidence: Evidence, directory: Directory) -> list[Findi
 
 def _members(evidence: Evidence, directory: Directory) -> list[Finding]:
     newest = max(evidence.views.values(), key=lambda view: view.commit_index)
-    actual, planned = sorted(member.name for member in newest.members), sorted(directory.plan.members)
+    actual = sorted(member.name for member in newest.members)
+    planned = sorted(directory.plan.members)
     if actual == planned:
         return []
     detail = f"the members are {', '.join(actual)}, but {directory.plan_file} has {', '.join(planned)}"
@@ -81,11 +85,13 @@ def _members(evidence: Evidence, directory: Directory) -> list[Finding]:
 
 
 def _nodes(evidence: Evidence, directory: Directory) -> list[Finding]:
-    findings, nodes = [], evidence.nodes("kv_node_info")
+    findings = []
+    nodes = evidence.nodes("kv_node_info")
     for name in directory.plan.members:
         if name in nodes and (differences := _differences(directory, name, nodes[name])):
             detail = f"{name} does not run its bundle in {directory.path}: {'; '.join(differences)}"
             findings.append(Finding("host_differs", detail, _APPLY))
+
     if silent := sorted(directory.plan.members.keys() - evidence.nodes("kv_setting_info").keys()):
         detail = f"the settings of {', '.join(silent)} were not compared: no metrics, or a version before 0.12"
         findings.append(Finding("unchecked", detail, "kv cluster apply --dry-run compares them", Exit.OK))
@@ -109,6 +115,7 @@ def _setting_differences(directory: Directory, name: str, samples: Samples) -> l
     if actual.get("cluster_token") != planned["cluster_token"]:
         restores = directory.plan.members[name].origin == "restore"
         return ["the restore has not been installed" if restores else "it belongs to another cluster"]
+
     root = actual.get("data_dir", "").removesuffix(f"/var/lib/kvstore/{name}")  # the installer's --root
     planned |= {key: str(Path(root + planned[key])) for key in WRITTEN_PATH_SETTINGS if key in planned}
     return [

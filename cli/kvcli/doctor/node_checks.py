@@ -53,13 +53,14 @@ def metrics(evidence: Evidence) -> Outcome:
     """Which nodes' metrics can be read."""
     readable = evidence.nodes()
     unreadable = {
-        each.name: each.metrics
-        for each in evidence.scrapes
-        if each.name is not None and isinstance(each.metrics, Exception)
+        scrape.name: scrape.metrics
+        for scrape in evidence.scrapes
+        if scrape.name is not None and isinstance(scrape.metrics, Exception)
     }
     known = {member.name for view in evidence.views.values() for member in view.members if member.reachable}
     if not known:
         return Outcome(None, skipped="no endpoint answers")
+
     findings = [
         Finding(
             "metrics_unreadable",
@@ -70,6 +71,7 @@ def metrics(evidence: Evidence) -> Outcome:
         for name, reason in sorted(unreadable.items())
         if name is not None
     ]
+
     unseen = sorted(known - set(readable) - set(unreadable))
     if unseen:
         detail = f"{', '.join(unseen)} cannot be reached from here, so the checks of single nodes leave it out"
@@ -79,7 +81,8 @@ def metrics(evidence: Evidence) -> Outcome:
 
 def disk(evidence: Evidence) -> Outcome:
     """Free space on the data disk."""
-    free, sizes = evidence.values("kv_disk_free_bytes"), evidence.values("kv_disk_size_bytes")
+    free = evidence.values("kv_disk_free_bytes")
+    sizes = evidence.values("kv_disk_size_bytes")
     todo = "make room, or lower the bounds on history (kv settings list); a full disk refuses writes"
     findings = []
     for name, room in free.items():
@@ -97,7 +100,8 @@ def disk(evidence: Evidence) -> Outcome:
 
 def memory(evidence: Evidence) -> Outcome:
     """Stored data against its bound. Near the bound the nodes raise alarms themselves. And the clients' buffers."""
-    used, bounds = evidence.values("kv_data_bytes"), evidence.values("kv_data_limit_bytes")
+    used = evidence.values("kv_data_bytes")
+    bounds = evidence.values("kv_data_limit_bytes")
     findings = [
         Finding(
             "clients_evicted",
@@ -123,6 +127,7 @@ def sync(evidence: Evidence) -> Outcome:
             slowest[name] = seconds
     slowest |= evidence.values("kv_journal_sync_recent_p99_seconds")
     slowest |= evidence.values("kv_journal_sync_latest_max_seconds")
+
     findings = [
         Finding(
             "disk_slow",
@@ -157,9 +162,11 @@ def _unreported_turns(evidence: Evidence) -> list[Finding]:
     for name, samples in evidence.nodes("kv_busy_reporter_supported").items():
         missing = sorted(labels["member"] for labels, value in samples.rows("kv_busy_reporter_connected") if not value)
         if not samples.get("kv_busy_reporter_supported"):
-            problem, advice = "cannot run on its platform", "run the node on Linux, with /proc mounted"
+            problem = "cannot run on its platform"
+            advice = "run the node on Linux, with /proc mounted"
         elif missing:
-            problem, advice = f"is not connected to {', '.join(missing)}", "look for busy_reporter in the node's log"
+            problem = f"is not connected to {', '.join(missing)}"
+            advice = "look for busy_reporter in the node's log"
         else:
             continue
         detail = f"the busy reporter of {name} {problem}, so a large write can cause an election"
@@ -174,9 +181,10 @@ def clocks(evidence: Evidence) -> Outcome:
         offsets |= {labels.get("member", "?"): value for labels, value in samples.rows("kv_clock_offset_seconds")}
     if len(offsets) < 2:
         return Outcome(None, skipped="no leader reports more than one clock")
-    middle = median(offsets.values())
-    away = {name: offset - middle for name, offset in offsets.items()}
-    allowed = evidence.setting("clock_drift_ms_max") / 1000 * CLOCK_SHARE_MAX
+
+    median_offset = median(offsets.values())
+    deviations = {name: offset - median_offset for name, offset in offsets.items()}
+    allowed_s = evidence.setting("clock_drift_ms_max") / 1000 * CLOCK_SHARE_MAX
     findings = [
         Finding(
             "clock_off",
@@ -184,10 +192,12 @@ def clocks(evidence: Evidence) -> Outcome:
             "synchronize it with NTP or chrony: writes at level one are ordered by it",
             Exit.OK,
         )
-        for name, offset in away.items()
-        if abs(offset) > allowed
+        for name, offset in deviations.items()
+        if abs(offset) > allowed_s
     ]
-    return Outcome(f"{_names(away)} within {duration(max(away.values()) - min(away.values()))}", findings)
+    return Outcome(
+        f"{_names(deviations)} within {duration(max(deviations.values()) - min(deviations.values()))}", findings
+    )
 
 
 def versions(evidence: Evidence) -> Outcome:
@@ -195,9 +205,12 @@ def versions(evidence: Evidence) -> Outcome:
     running = _info(evidence, "version")
     if not running:
         return Outcome(None, skipped="no node reports its version")
-    shown = "; ".join(f"{version} on {', '.join(sorted(names))}" for version, names in sorted(running.items()))
+
+    summary = "; ".join(f"{version} on {', '.join(sorted(names))}" for version, names in sorted(running.items()))
     todo = "finish the upgrade: docs/operations/upgrades.md"
-    return Outcome(shown, [Finding("versions_differ", f"versions differ: {shown}", todo, Exit.OK)] * (len(running) > 1))
+    return Outcome(
+        summary, [Finding("versions_differ", f"versions differ: {summary}", todo, Exit.OK)] * (len(running) > 1)
+    )
 
 
 def certificates(evidence: Evidence) -> Outcome:
@@ -205,12 +218,14 @@ def certificates(evidence: Evidence) -> Outcome:
     ends = evidence.values("kv_tls_certificate_expires_seconds")
     if not ends:
         return Outcome(None, skipped="no node uses TLS")
+
     findings = []
     for name, end_s in ends.items():
         left_s = end_s - evidence.now_s
         todo = f"kv cluster renew, or kv cert node {name} --host HOST --force; the node reloads the new files"
         if end_s >= evidence.values("kv_tls_ca_expires_seconds").get(name, math.inf):
             todo = "it ends with its CA, so renewing it does not help: docs/operations/tls.md#replace-the-ca"
+
         if left_s <= 0:
             detail, _, remedy = expired_message(name, end_s).partition("; ")
             findings.append(Finding("certificate_expired", detail, remedy))
@@ -225,14 +240,15 @@ def certificate_authority(evidence: Evidence) -> Outcome:
     end_s = min(evidence.values("kv_tls_ca_expires_seconds").values(), default=math.inf)
     if end_s == math.inf:
         return Outcome(None, skipped="no node reports it")
-    left_s, date = end_s - evidence.now_s, time.strftime("%Y-%m-%d", time.gmtime(end_s))
+
+    left_s = end_s - evidence.now_s
+    date = time.strftime("%Y-%m-%d", time.gmtime(end_s))
     seen = f"expires on {date}, in {duration(left_s)}" if left_s > 0 else f"expired on {date}"
     if left_s >= CA_S_SOON:
         return Outcome(seen)
-    detail, todo = (
-        f"the CA {seen}, and all its certificates with it",
-        "replace it: docs/operations/tls.md#replace-the-ca",
-    )
+
+    detail = f"the CA {seen}, and all its certificates with it"
+    todo = "replace it: docs/operations/tls.md#replace-the-ca"
     return Outcome(
         seen, [Finding("ca_expires", detail, todo, Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT)]
     )
@@ -240,15 +256,16 @@ def certificate_authority(evidence: Evidence) -> Outcome:
 
 def files(evidence: Evidence) -> Outcome:
     """Open file descriptors against their limit."""
-    opened, allowed = evidence.values("process_open_fds"), evidence.values("process_max_fds")
+    opened = evidence.values("process_open_fds")
+    allowed = evidence.values("process_max_fds")
     findings = []
-    for name, most in allowed.items():
+    for name, limit in allowed.items():
         todo = "raise it: ulimit -n, or LimitNOFILE of its systemd unit"
-        if (count := opened.get(name, 0.0)) > FILES_SHARE_MAX * most:
-            detail = f"{name} has {count:,.0f} files open, of {most:,.0f} allowed"
+        if (count := opened.get(name, 0.0)) > FILES_SHARE_MAX * limit:
+            detail = f"{name} has {count:,.0f} files open, of {limit:,.0f} allowed"
             findings.append(Finding("files_open", detail, todo))
-        elif most < FILES_MIN:
-            findings.append(Finding("files_few", f"{name} may open {most:,.0f} files only", todo, Exit.OK))
+        elif limit < FILES_MIN:
+            findings.append(Finding("files_few", f"{name} may open {limit:,.0f} files only", todo, Exit.OK))
     return _by_node(allowed, lambda name: f"{opened.get(name, 0.0):,.0f} of {allowed[name]:,.0f}", findings)
 
 
@@ -256,6 +273,7 @@ def lag(evidence: Evidence) -> Outcome:
     """Members that are far behind, and whether they are catching up."""
     if not evidence.views:
         return Outcome(None, skipped="no endpoint answers")
+
     behind: dict[str, int] = {}
     catching_up: dict[str, dict[str, int]] = {}
     for view in evidence.views.values():
@@ -264,8 +282,9 @@ def lag(evidence: Evidence) -> Outcome:
                 if member.catch_up is not None:
                     catching_up[member.name] = member.catch_up
                 if member.reachable and member.applied_index is not None:
-                    lags = view.commit_index - member.applied_index
-                    behind[member.name] = min(behind.get(member.name, lags), lags)
+                    entries = view.commit_index - member.applied_index
+                    behind[member.name] = min(behind.get(member.name, entries), entries)
+
     findings = [
         Finding(
             "lag",
@@ -290,31 +309,35 @@ def _catching_up(name: str, catch_up: dict[str, int]) -> Finding:
 
 def growth(evidence: Evidence) -> Outcome:
     """Tables and logs that approach their bounds."""
-    findings, seen = [], []
-    for metric, setting, what, todo in _TABLES:
+    findings = []
+    seen = []
+    for metric, setting, unit, todo in _TABLES:
         bound = evidence.setting(setting)
         values = evidence.values(metric)
         if not values:
             continue
-        most = max(values.values())
-        seen.append(f"{most:,.0f} {what}")
+        largest = max(values.values())
+        seen.append(f"{largest:,.0f} {unit}")
         # No event fits exactly, so the last bytes below the bound are never used.
-        if most >= (bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound):
-            detail = f"{most:,.0f} {what}, of {bound:,} at most: new ones are refused"
+        if largest >= (bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound):
+            detail = f"{largest:,.0f} {unit}, of {bound:,} at most: new ones are refused"
             findings.append(Finding("bound_reached", detail, todo))
-        elif most > GROWTH_SHARE * bound:
-            detail = f"{most:,.0f} {what}, of {bound:,} at most; beyond that, new ones are refused"
+        elif largest > GROWTH_SHARE * bound:
+            detail = f"{largest:,.0f} {unit}, of {bound:,} at most; beyond that, new ones are refused"
             findings.append(Finding("growth", detail, todo, Exit.OK))
+
     snapshot_at = evidence.values("kv_snapshot_log_limit_bytes")
     for name, size in evidence.values("kv_journal_since_snapshot_bytes").items():
         if size > UNCOVERED_TIMES * snapshot_at.get(name, size):
             detail = f"{name} has {human_bytes(int(size))} of log that no snapshot covers"
             todo = "its snapshots fail or are slow: check its log and its free disk space"
             findings.append(Finding("log_uncovered", detail, todo))
+
     for name, count in evidence.values("kv_watches").items():
         if count > WATCHES_MANY:
             detail = f"{count:,.0f} watches are open on {name}"
             findings.append(Finding("growth", detail, "look for a client that does not close its watches", Exit.OK))
+
     if not seen:
         return Outcome(None, skipped="no node reports its sizes")
     return Outcome(", ".join(seen), findings)
@@ -329,11 +352,12 @@ def _info(evidence: Evidence, label: str) -> dict[str, list[str]]:
     return names
 
 
-def _by_node(values: Mapping[str, object], shown: Callable[[str], str], findings: list[Finding]) -> Outcome:
+def _by_node(values: Mapping[str, object], describe: Callable[[str], str], findings: list[Finding]) -> Outcome:
+    """An outcome whose summary names each node of `values`, followed by `describe(node)`."""
     if not values:
         return Outcome(None, skipped="no node reports it")
-    return Outcome(", ".join(f"{name} {shown(name)}" for name in sorted(values)), findings)
+    return Outcome(", ".join(f"{name} {describe(name)}" for name in sorted(values)), findings)
 
 
-def _names(of: Mapping[str, object]) -> str:
-    return ", ".join(sorted(of)) or "none"
+def _names(by_node: Mapping[str, object]) -> str:
+    return ", ".join(sorted(by_node)) or "none"

@@ -15,6 +15,7 @@ def access(evidence: Evidence) -> Outcome:
     enabled = evidence.values("kv_auth_enabled")
     if not enabled:
         return _unknown(evidence, "whether auth is enabled")
+
     findings = []
     without_auth = not all(enabled.values())
     without_tls = bool(enabled.keys() - evidence.values("kv_tls_certificate_expires_seconds").keys())
@@ -56,5 +57,6 @@ def _finding(evidence: Evidence, code: str, detail: str, todo: str) -> list[Find
 
 
 def _is_reachable(evidence: Evidence) -> bool:
+    """Whether other machines may reach the cluster: one of its addresses is not loopback."""
     urls = [*evidence.views, *(member.http for view in evidence.views.values() for member in view.members)]
     return any(not Address(urlsplit(url).hostname or "", 0).is_loopback for url in urls if url)

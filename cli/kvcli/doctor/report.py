@@ -60,7 +60,7 @@ class Evidence:
     @property
     def views(self) -> dict[str, ClusterView]:
         """The views, by endpoint."""
-        return {each.endpoint: each.view for each in self.scrapes if isinstance(each.view, ClusterView)}
+        return {scrape.endpoint: scrape.view for scrape in self.scrapes if isinstance(scrape.view, ClusterView)}
 
     def setting(self, name: str) -> int:
         """A replicated setting as the cluster reported it, or its default."""
@@ -69,11 +69,11 @@ class Evidence:
     def nodes(self, *metrics: str) -> dict[str, Samples]:
         """The samples of the nodes that export all of these metrics, by node."""
         return {
-            each.name: each.metrics
-            for each in self.scrapes
-            if each.name is not None
-            and not isinstance(each.metrics, Exception)
-            and all(name in each.metrics for name in metrics)
+            scrape.name: scrape.metrics
+            for scrape in self.scrapes
+            if scrape.name is not None
+            and not isinstance(scrape.metrics, Exception)
+            and all(name in scrape.metrics for name in metrics)
         }
 
     def values(self, metric: str) -> dict[str, float]:
@@ -109,7 +109,9 @@ class Report:
             "fine": self.exit_code == Exit.OK,
             "exit_code": int(self.exit_code),
             "summary": self.summary,
-            "checks": [{"name": r.name, "verdict": r.verdict, "seen": r.seen} for r in self.results],
+            "checks": [
+                {"name": result.name, "verdict": result.verdict, "seen": result.seen} for result in self.results
+            ],
             "findings": [
                 {
                     "check": result.name,

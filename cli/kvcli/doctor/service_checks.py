@@ -14,14 +14,16 @@ async def services(client: "AsyncClient") -> Outcome | None:
     """Crashes, missing instances and skipped hosts. None without the platform, agents, or access to `fleet/`."""
     if find_spec("kvfleet") is None:
         return None
+
     try:
-        if not [each async for each in client.scan(prefix="fleet/status/", limit=1)]:
+        if not [row async for row in client.scan(prefix="fleet/status/", limit=1)]:
             return None
         from kvfleet.deploy.overview import overview
 
         fleet = await overview(client)
     except (KvError, LocalError):
         return None
+
     ready, wanted = (sum(getattr(each, name) for each in fleet.services.values()) for name in ("ready", "replicas"))
     findings = [Finding("service", problem.detail, problem.remedy) for problem in fleet.problems]
     return Outcome(f"{len(fleet.services)} deployed, {ready} of {wanted} instances ready", findings)

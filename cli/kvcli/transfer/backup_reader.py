@@ -13,7 +13,7 @@ from kvstore.state.views.inventory import Position
 
 
 class BackupReader:
-    """Times to live are those at the moment of the backup. `level` is ignored."""
+    """Reads the keys of a backup. Times to live are those at the moment of the backup. `level` is ignored."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine

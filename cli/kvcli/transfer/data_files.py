@@ -120,7 +120,9 @@ async def from_file(
     """The keys in `source`, in format `form` or the detected one. An unreadable line yields a Problem, and reading
     continues unless it was the first line or the start of the next is unknown.
     """
-    scanner, order, databases = Scanner(_text(source, name)), _PartOrder(), _Databases(database)
+    scanner = Scanner(_text(source, name))
+    part_order = _PartOrder()
+    databases = _Databases(database)
     try:
         pages = _PageOrder(name, warn)
         records = _variables(scanner, name, warn) if await _is_env(scanner, form) else _items(scanner, form, pages)
@@ -132,14 +134,15 @@ async def from_file(
                 part = record.part._replace(key=databases.prefix_for(record.database, line) + key)
                 if record.leased and skip_leased:
                     yield Problem(where, "it had a lease", by_rule=True)
-                elif problem := order.problem(part, where):
+                elif problem := part_order.problem(part, where):
                     yield problem
                 else:
                     for item in items_of(part, record.expires_at_ms, where, skip_too_large):
                         if isinstance(item, Item) and (record.leased or record.ignored):
                             item = item._replace(leased=record.leased, ignored=record.ignored)
                         yield item
-        for problem in order.incomplete():
+
+        for problem in part_order.incomplete():
             yield problem
     except _OtherStoresFile as error:
         yield Problem(name, str(error), by_rule=False)
@@ -228,12 +231,12 @@ class _PageOrder:
             count = int(str(self._previous.get("count")))
         except ValueError:  # not every list has a count
             return
-        found = sum(self._page_sizes.values())
-        if found >= count:
+        received = sum(self._page_sizes.values())
+        if received >= count:
             return
 
         # Only a cursor shows that the list is of one revision. At level ONE, its count may change while it is read.
-        shortfall = f"the list has only {found:,} of {count:,} keys"
+        shortfall = f"the list has only {received:,} of {count:,} keys"
         if any(cursor and not _is_unpinned(cursor) for cursor in self._page_sizes):
             raise InputSyntaxError(self._line, f"{shortfall}, so a page is missing")
         self._warn(f"{self._name}:{self._line}: {shortfall}, so a page may be missing")
@@ -259,7 +262,7 @@ def items_of(part: KeyPart, expires_at_ms: int | None, where: str, skip_too_larg
         # A key is skipped whole or not at all.
         yield Problem(where, reason, by_rule=skip_too_large and not (part.part or part.more))
     else:
-        yield from (item._replace(part=each, expires_at_ms=expires_at_ms) for each in split(part))
+        yield from (item._replace(part=piece, expires_at_ms=expires_at_ms) for piece in split(part))
 
 
 async def pieces(source: BinaryIO) -> AsyncIterator[bytes]:
@@ -269,11 +272,12 @@ async def pieces(source: BinaryIO) -> AsyncIterator[bytes]:
         while data := source.read(size):
             yield data
         return
+
     reader = asyncio.StreamReader(limit=size)
     loop = asyncio.get_running_loop()
     # The reader closes its pipe; the caller's descriptor stays open.
-    own = os.fdopen(os.dup(source.fileno()), "rb", buffering=0)
-    transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), own)
+    duplicate = os.fdopen(os.dup(source.fileno()), "rb", buffering=0)
+    transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), duplicate)
     try:
         while data := await reader.read(size):
             yield data
@@ -290,19 +294,20 @@ def _is_pipe(source: BinaryIO) -> bool:
 
 
 async def _text(source: BinaryIO, name: str) -> AsyncIterator[str]:
-    decoder, first = Decoder(keep_line_ends=True), True
+    decoder = Decoder(keep_line_ends=True)
+    is_first = True
     async for data in pieces(source):
-        if first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
+        if is_first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
             raise InputSyntaxError(1, reason)
-        if first and (foreign := foreign_files.recognize(data, "FILE" if name == "-" else name)):
+        if is_first and (foreign := foreign_files.recognize(data, "FILE" if name == "-" else name)):
             raise _OtherStoresFile(f"it is {foreign.kind}. {foreign.advice}")
-        first = False
+        is_first = False
         yield decoder.decode(data)
     yield decoder.decode(b"", final=True)
 
 
 _Records = AsyncIterator[tuple[int, Record | ValueError]]
-"""Yield the line number with the record, or with an error."""
+"""Line numbers, each with its record or an error."""
 
 
 async def _is_env(scanner: Scanner, form: str | None) -> bool:
@@ -320,13 +325,18 @@ async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -
 
 
 async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Records:
-    """Raises InputSyntaxError, also if the first item is invalid: the others are likely to be too."""
+    """The records of a JSON file.
+
+    Raises InputSyntaxError, also if the first item is invalid: the others are likely to be too.
+    """
     values = _values(scanner, form, pages)
     if form is None:
         values = _refuse_keys_only(values)
 
+    # Without a format, the first values are held back while all look like base64: they may be another program's.
     held: list[tuple[int, Any]] = []
-    undecided, first = form is None, True
+    undecided = form is None
+    is_first = True
     async for line, value in values:
         held.append((line, value))
         undecided = undecided and looks_encoded(value)
@@ -335,16 +345,18 @@ async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Reco
         if undecided:
             _refuse_encoded(held)
             undecided = False
-        for number, each in held:
-            found = _record(each, form)
-            if first and isinstance(found, ValueError):
-                raise InputSyntaxError(number, str(found))
-            first = False
-            yield number, found
+
+        for held_line, held_value in held:
+            record = _record(held_value, form)
+            if is_first and isinstance(record, ValueError):
+                raise InputSyntaxError(held_line, str(record))
+            is_first = False
+            yield held_line, record
         held.clear()
+
     _refuse_encoded(held)
-    for number, each in held:
-        yield number, _record(each, form)
+    for held_line, held_value in held:
+        yield held_line, _record(held_value, form)
 
 
 async def _refuse_keys_only(values: AsyncIterator[tuple[int, Any]]) -> AsyncIterator[tuple[int, Any]]:
@@ -397,7 +409,7 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
     """Yield the line number and each item, from lines or a list: a Member for each key of a plain object, and a
     InputSyntaxError for an invalid line.
     """
-    first = True
+    is_first = True
     while await scanner.skip_comments():
         line = scanner.line
         try:
@@ -405,25 +417,25 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
         except TooLong:
             raise
         except InputSyntaxError as error:
-            if first:
+            if is_first:
                 raise
             value = error
             await scanner.text_line()
         _refuse_error_response(value, form, line)
 
-        if isinstance(value, re.Match):
+        if isinstance(value, re.Match):  # the start of a list, whose elements are streamed
             size = 0
-            async for found in _elements(scanner):
+            async for element in _elements(scanner):
                 size += 1
-                yield found
+                yield element
             if value[0] != "[":
                 pages.add(await _members_around_list(scanner, value[0]), size, scanner.line)
-        elif first and _is_plain(value, form) and not await scanner.skip_comments():
+        elif is_first and _is_plain(value, form) and not await scanner.skip_comments():
             for member in () if _is_empty_answer(value) else value.items():
                 yield line, Member(*member)
         else:
             yield line, value
-        first = False
+        is_first = False
     pages.check_complete()
 
 
@@ -435,8 +447,8 @@ async def _members_around_list(scanner: Scanner, head: str) -> dict[str, Any]:
 
 
 async def _elements(scanner: Scanner) -> AsyncIterator[tuple[int, Any]]:
-    while (begins := await scanner.peek()) != "]":
-        if not begins:
+    while (next_char := await scanner.peek()) != "]":
+        if not next_char:
             raise InputSyntaxError(scanner.line, "the list is not closed; the file may be truncated")
         line = scanner.line
         yield line, await scanner.value()
@@ -459,15 +471,15 @@ def _is_empty_answer(value: dict[str, Any]) -> bool:
     return "header" in value and value.keys() <= {"header", "count", "more"}
 
 
-def _record(found: Any, form: str | None) -> Record | ValueError:
-    if isinstance(found, ValueError):
-        return found
+def _record(value: Any, form: str | None) -> Record | ValueError:
+    if isinstance(value, ValueError):
+        return value
     try:
-        if isinstance(found, Member):
-            return Record(KeyPart(found.name.encode(), "string", [plain_value(found.value)]))
-        return parse_record(found, OURS if form == JSON else form)
+        if isinstance(value, Member):
+            return Record(KeyPart(value.name.encode(), "string", [plain_value(value.value)]))
+        return parse_record(value, OURS if form == JSON else form)
     except ValueError as error:
-        return ValueError(f"{found.name!r}: {error}") if isinstance(found, Member) else error
+        return ValueError(f"{value.name!r}: {error}") if isinstance(value, Member) else error
 
 
 class Tree:
@@ -496,31 +508,37 @@ class Tree:
         try:
             entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
         except OSError as error:
-            self.problems.append(Problem(_shown(directory), error.strerror or str(error), by_rule=False))
+            self.problems.append(Problem(printable(directory), error.strerror or str(error), by_rule=False))
             return
+
         # Kubernetes mounts ConfigMaps and Secrets so: app.conf -> ..data/app.conf, ..data -> ..2026_12_18_09_00_00.1
         mounted = any(entry.name == _DATA for entry in entries)
         for entry in entries:
-            path, below = entry.path, relative + entry.name
+            path = entry.path
+            entry_relative = relative + entry.name
             if mounted and entry.name.startswith(b".."):
                 continue
-            linked = entry.is_symlink()
-            if linked and mounted and os.readlink(path).startswith(_DATA + b"/"):
-                path, linked = os.path.realpath(path), False
-            if linked:
-                if self._matches(below):
-                    self.problems.append(Problem(_shown(path), "a symbolic link", by_rule=True))
+            is_link = entry.is_symlink()
+            if is_link and mounted and os.readlink(path).startswith(_DATA + b"/"):
+                path = os.path.realpath(path)
+                is_link = False
+
+            if is_link:
+                if self._matches(entry_relative):
+                    self.problems.append(Problem(printable(path), "a symbolic link", by_rule=True))
             elif os.path.isdir(path):
-                self._walk(path, below + b"/")
-            elif self._matches(below):
+                self._walk(path, entry_relative + b"/")
+            elif self._matches(entry_relative):
                 if os.path.isfile(path):
-                    self.files.append((path, below))
+                    self.files.append((path, entry_relative))
                 else:
-                    self.problems.append(Problem(_shown(path), "not a regular file", by_rule=True))
+                    self.problems.append(Problem(printable(path), "not a regular file", by_rule=True))
 
     def _matches(self, relative: bytes) -> bool:
         name = relative.rpartition(b"/")[2]
-        return not self._patterns or any(fnmatchcase(name, p) or fnmatchcase(relative, p) for p in self._patterns)
+        return not self._patterns or any(
+            fnmatchcase(name, pattern) or fnmatchcase(relative, pattern) for pattern in self._patterns
+        )
 
     def _read(self, path: bytes, key: bytes) -> Item | Problem:
         try:
@@ -528,11 +546,11 @@ class Tree:
             handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
             with open(handle, "rb") as file:
                 if not stat.S_ISREG(os.fstat(handle).st_mode):
-                    return Problem(_shown(path), "not a regular file", by_rule=True)
+                    return Problem(printable(path), "not a regular file", by_rule=True)
                 value = file.read(store_limits.VALUE_BYTES_MAX + 1)
         except OSError as error:
-            return Problem(_shown(path), error.strerror or str(error), by_rule=False)
-        return _checked(key, value, _shown(path), self._skip_too_large)
+            return Problem(printable(path), error.strerror or str(error), by_rule=False)
+        return _checked(key, value, printable(path), self._skip_too_large)
 
 
 def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool) -> Item | Problem:
@@ -545,7 +563,3 @@ def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool) -> Item
             where, f"a value above the limit of {store_limits.VALUE_BYTES_MAX:,} bytes", by_rule=skip_too_large
         )
     return Item(key, value, where)
-
-
-def _shown(path: bytes) -> str:
-    return printable(path)

@@ -38,6 +38,7 @@ class RecordEncoder:
             self._expires_at_ms = None if part.ttl_ms is None else self._clock_ms() + part.ttl_ms
         if part.type == "string" and part.ttl_ms is None:
             return encode_line(part.key, part.elements[0])
+
         record = part_json(part._replace(ttl_ms=None, lease=0))
         if self._expires_at_ms is not None:
             record |= {"expires_at_ms": self._expires_at_ms, "value": record.pop("value")}
@@ -79,6 +80,7 @@ class Exporter:
         except RouteNotFound:
             if received:
                 raise
+
         if self._strict:
             raise NotExported(_OLD_CLUSTER)
         self._old_cluster = True
@@ -94,19 +96,22 @@ class Exporter:
             return b""
         if self._strings_only and part.type != "string":
             self._refuse_if_strict(part, f"is a {part.type}")
-            self._left_out[part.type] += not part.part
+            self._left_out[part.type] += not part.part  # a key counts with its first part
             return b""
+
         if (self._strings_only or self._old_cluster) and (part.ttl_ms or part.lease):
             self._refuse_if_strict(part, "has a time to live")
             self._without_ttl += 1
             part = part._replace(ttl_ms=None)
+
         self.keys += not part.more
         name = part.key[len(self._strip) :]
         if self._form == "env":
             return _variable(part.key, name, part.elements[0])
         line = self._encoder.line(part._replace(key=name))
         if self._form == "json":
-            line, self._started = (b",\n" if self._started else b"[\n") + line.rstrip(), True
+            line = (b",\n" if self._started else b"[\n") + line.rstrip()
+            self._started = True
         return line
 
     def end(self) -> bytes:
@@ -117,7 +122,9 @@ class Exporter:
         """What the export does not contain."""
         messages = [f"warning: {_OLD_CLUSTER}"] if self._old_cluster else []
         if self._left_out:
-            messages.append(f"warning: left out {counted_types(self._left_out)}: {self._holder} holds only strings")
+            messages.append(
+                f"warning: left out {counted_types(self._left_out)}: {self._limiting_option} holds only strings"
+            )
         if self._without_ttl:
             messages.append(
                 f"warning: {plural(self._without_ttl, 'key')} with a time to live will not expire in a copy"
@@ -130,12 +137,12 @@ class Exporter:
         return messages
 
     @property
-    def _holder(self) -> str:
+    def _limiting_option(self) -> str:
         return "--format env" if self._form == "env" else "--strings-only"
 
     def _refuse_if_strict(self, part: KeyPart, reason: str) -> None:
         if self._strict:
-            raise NotExported(f"'{printable(part.key, 200)}' {reason}, which {self._holder} cannot hold")
+            raise NotExported(f"'{printable(part.key, 200)}' {reason}, which {self._limiting_option} cannot hold")
 
 
 def _variable(key: bytes, name: bytes, value: bytes) -> bytes:

@@ -12,21 +12,22 @@ from kvcli.transfer.importer import Comparison, Summary
 from kvstore import limits
 from kvstore.util.plurals import plural
 
-_LISTED: Final = 20
-_EXAMPLES: Final = 5
+_LISTED_MAX: Final = 20
+_EXAMPLES_MAX: Final = 5
 
 
 def print_summary(summary: Summary, total: int | None = None) -> int:
-    """Returns the exit code. `total` is the number of keys in the source, if that is known."""
-    _list("skipped", [problem for problem in summary.problems if problem.by_rule])
-    _list("not imported", [problem for problem in summary.problems if not problem.by_rule])
-    _list("differs", summary.comparison.different if summary.comparison else [])
+    """Print the result, and return the exit code. `total` is the number of keys in the source, if that is known."""
+    _print_problems("skipped", [problem for problem in summary.problems if problem.by_rule])
+    _print_problems("not imported", [problem for problem in summary.problems if not problem.by_rule])
+    _print_problems("differs", summary.comparison.different if summary.comparison else [])
     if summary.interrupted:
         output.message("interrupted. The same command may be run again.")
     elif summary.fatal is not None:
         output.message(f"gave up: {explain(summary.fatal)} The same command may be run again.")
     elif not (summary.keys or summary.problems or summary.expired):
         output.warn("nothing was imported: the source is empty, or no key of it was selected")
+
     if settings().output is Mode.JSON:
         output.write_json(summary.to_json())
     elif summary.keys or not summary.problems:  # otherwise the errors are the summary
@@ -46,6 +47,7 @@ def print_summary(summary: Summary, total: int | None = None) -> int:
             )
         if summary.expired:
             output.message(f"skipped {plural(summary.expired, 'key')} whose deadline has passed")
+
     _print_losses(summary)
     if summary.comparison:
         _print_comparison(summary.comparison, len(summary.problems))
@@ -56,26 +58,28 @@ def _print_losses(summary: Summary) -> None:
     if summary.shortened:
         days = limits.KEY_TTL_MS_MAX // 86_400_000
         output.message(f"the time to live of {plural(summary.shortened, 'key')} was cut to the limit of {days:,} days")
-    for name, count in summary.ignored.most_common(_LISTED):
+    for name, count in summary.ignored.most_common(_LISTED_MAX):
         output.warn(f"ignored the member {name[:64]!r} of {plural(count, 'key')}: the store has no place for it")
-    if len(summary.ignored) > _LISTED:
-        output.warn(f"ignored {plural(len(summary.ignored) - _LISTED, 'more member')}; -o json lists all")
+    if len(summary.ignored) > _LISTED_MAX:
+        output.warn(f"ignored {plural(len(summary.ignored) - _LISTED_MAX, 'more member')}; -o json lists all")
 
 
 def _print_comparison(comparison: Comparison, left_out: int) -> None:
     """Says "verified" only if both sides are equal and everything was checked."""
     if comparison.deleted:
         output.message(f"deleted {plural(comparison.deleted, 'key')} that only the copy had")
+
     findings = list(comparison.unchecked)
     if left_out:
         findings.append("the copy lacks the keys that were skipped or not imported")
     if extra := comparison.extra:
-        names = ", ".join(f"'{printable(info.key, 64)}'" for info in extra[:_EXAMPLES])
-        more = ", ... (-o json lists all)" if len(extra) > _EXAMPLES else ""
+        names = ", ".join(f"'{printable(info.key, 64)}'" for info in extra[:_EXAMPLES_MAX])
+        more = ", ... (-o json lists all)" if len(extra) > _EXAMPLES_MAX else ""
         findings.append(f"only the copy has {plural(len(extra), 'key')}, which --delete-extra deletes: {names}{more}")
     if comparison.different:
         differ = plural(len(comparison.different), "key differs", "keys differ")
         findings.append(" ".join([f"{differ}.", *comparison.causes]))
+
     equal = plural(comparison.equal, "key is equal to the original", "keys are equal to the originals")
     if findings:
         output.message(f"{equal}, but:")
@@ -85,13 +89,14 @@ def _print_comparison(comparison: Comparison, left_out: int) -> None:
         output.message(f"verified: {equal}")
 
 
-def _list(what: str, problems: list[Problem]) -> None:
+def _print_problems(label: str, problems: list[Problem]) -> None:
     """Print each reason once: a file in the wrong format has the same error in every line."""
     reasons: dict[str, list[str]] = {}
     for problem in problems:
         reasons.setdefault(problem.reason, []).append(problem.where)
-    for reason, places in list(reasons.items())[:_LISTED]:
+
+    for reason, places in list(reasons.items())[:_LISTED_MAX]:
         more = f" (and {len(places) - 1:,} more)" if len(places) > 1 else ""
-        output.message(f"{what}: {places[0]}{more}: {reason}")
-    if len(reasons) > _LISTED:
-        output.message(f"{what}: {sum(map(len, list(reasons.values())[_LISTED:])):,} more")
+        output.message(f"{label}: {places[0]}{more}: {reason}")
+    if len(reasons) > _LISTED_MAX:
+        output.message(f"{label}: {sum(map(len, list(reasons.values())[_LISTED_MAX:])):,} more")

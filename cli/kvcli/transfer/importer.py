@@ -29,9 +29,9 @@ from kvstore.util.tasks import Tasks
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
-_PATIENT_TRIES: Final = 8
-_PATIENT_S: Final = 5.0
-_LAST_S: Final = 2.0
+_REPORT_STALL_TRIES: Final = 8
+_REPORT_STALL_S: Final = 5.0
+_LAST_S: Final = 2.0  # how long requests in flight may still take after an interruption
 
 _Attempt = Callable[[list[Item]], Awaitable[Sequence[object]]]
 """Sends items once. The result of each is an error, or anything else if it was written."""
@@ -104,11 +104,15 @@ class Summary:
             "seconds": round(self.seconds, 3),
             "retries": self.retries,
             "longest_pause_seconds": round(self.longest_pause_s, 3),
-            "skipped": [{"where": p.where, "reason": p.reason} for p in self.problems if p.by_rule],
-            "failed": [{"where": p.where, "reason": p.reason} for p in self.problems if not p.by_rule],
+            "skipped": [
+                {"where": problem.where, "reason": problem.reason} for problem in self.problems if problem.by_rule
+            ],
+            "failed": [
+                {"where": problem.where, "reason": problem.reason} for problem in self.problems if not problem.by_rule
+            ],
             "expired": self.expired,
             "verified": comparison.equal if self.comparison else None,
-            "different": [{"where": p.where, "reason": p.reason} for p in comparison.different],
+            "different": [{"where": problem.where, "reason": problem.reason} for problem in comparison.different],
             "extra": [printable(info.key) for info in comparison.extra],
             "deleted": comparison.deleted,
             "unchecked": comparison.unchecked,
@@ -138,13 +142,16 @@ class Importer:
         self._in_flight = in_flight
         self._give_up_s = give_up_s
         self._progress = progress
+
         self._batch: list[Item] = []  # the next one
-        self._batch_bytes = self._batch_elements = 0
+        self._batch_bytes = 0
+        self._batch_elements = 0
         self._failed: set[bytes] = set()  # keys whose further parts are dropped
         self._keys: set[bytes] = set()  # of the next batch and those in flight
         self._requests = Tasks("import")
-        self._ended = asyncio.Event()  # a request has finished
+        self._request_done = asyncio.Event()
         self._fault: BaseException | None = None
+
         self.summary = Summary()
         self._last_write = 0.0
         self._reported: set[type[Exception]] = set()
@@ -154,7 +161,8 @@ class Importer:
         finish first; `summary` then has the result.
         """
         summary = self.summary
-        started = self._last_write = time.monotonic()
+        started = time.monotonic()
+        self._last_write = started
         try:
             await self._read(items)
             await self._finish(None)
@@ -179,19 +187,23 @@ class Importer:
             if isinstance(item, Problem):
                 self.summary.problems.append(item)
                 continue
-            size, elements = _size(item), _elements(item)
+
+            size = _size(item)
+            elements = _elements(item)
             while not self._is_finished and not self._fits_in_batch(item.key, size, elements):
                 await self._send()
             if self._is_finished:
                 return
             if self._should_skip(item):
                 continue
+
             if not self._batch:
-                asyncio.get_running_loop().call_soon(self._send_small)
+                asyncio.get_running_loop().call_soon(self._send_if_idle)
             self._batch.append(item)
             self._batch_bytes += len(item.key) + size
             self._batch_elements += elements
             self._keys.add(item.key)
+
         while self._batch and not self._is_finished:
             await self._send()
 
@@ -222,26 +234,30 @@ class Importer:
             and len(self._requests) < self._in_flight
             and len(self._keys) <= store_limits.CLIENT_SESSION_WRITES_MAX
         ):
-            self._begin()
+            self._start_request()
         else:
-            self._ended.clear()
-            await self._ended.wait()
+            self._request_done.clear()
+            await self._request_done.wait()
 
-    def _send_small(self) -> None:
+    def _send_if_idle(self) -> None:
         """Send a partial batch if nothing is in flight: the input is slower than the cluster."""
         if self._batch and not self._requests and not self._is_finished:
-            self._begin()
+            self._start_request()
 
-    def _begin(self) -> None:
-        batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, [], 0, 0
+    def _start_request(self) -> None:
+        batch = self._batch
+        self._batch = []
+        self._batch_bytes = 0
+        self._batch_elements = 0
+
         request = self._requests.start(self._write(batch), awaited=True)
-        request.add_done_callback(self._end)
+        request.add_done_callback(self._on_request_done)
 
-    def _end(self, request: "asyncio.Task[None]") -> None:
+    def _on_request_done(self, request: "asyncio.Task[None]") -> None:
         if not request.cancelled():
             self._fault = self._fault or request.exception()
-        self._ended.set()
-        self._send_small()
+        self._request_done.set()
+        self._send_if_idle()
 
     async def _finish(self, within_s: float | None) -> None:
         """Wait for the requests in flight, and cancel those that take longer than `within_s`."""
@@ -270,12 +286,13 @@ class Importer:
     async def _put(self, items: list[Item]) -> Sequence[object]:
         """Put strings. An outcome that stays unknown ends the import, because another call would use new names."""
         stall = DeadlineExceeded("the cluster does not acknowledge writes")
-        report = asyncio.get_running_loop().call_later(_PATIENT_S, self._report_stall, stall, _PATIENT_TRIES)
+        report = asyncio.get_running_loop().call_later(_REPORT_STALL_S, self._report_stall, stall, _REPORT_STALL_TRIES)
         try:
             puts = [Put(item.key, item.value, self._level) for item in items]
             results = await self._client.batch(puts, timeout_s=self._put_timeout_s)
         finally:
             report.cancel()
+
         for result in results:
             if isinstance(result, ConnectionLost) or (isinstance(result, KvError) and result.outcome == "unknown"):
                 self.summary.fatal = result
@@ -283,22 +300,26 @@ class Importer:
 
     async def _retry(self, batch: list[Item], attempt: _Attempt) -> None:
         """Retry until each item is written or permanently refused."""
-        left, tries, sent = batch, 0, False
+        remaining = batch
+        tries = 0
+        is_in_flight = False
         give_up_at = time.monotonic() + self._give_up_s
         unknown: set[bytes] = set()
         try:
-            while left and not self._is_finished:
-                sent = True
-                results = await attempt(left)
-                sent = False
+            while remaining and not self._is_finished:
+                is_in_flight = True
+                results = await attempt(remaining)
+                is_in_flight = False
+
                 tries += 1
-                left = self._not_written(left, results, give_up_at, unknown, tries)
-                if left and not self._is_finished:
-                    self.summary.retries += len(left)
+                remaining = self._not_written(remaining, results, give_up_at, unknown, tries)
+                if remaining and not self._is_finished:
+                    self.summary.retries += len(remaining)
                     ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, 10))
                     await asyncio.sleep(random.uniform(_BACKOFF_S_MIN, ceiling))
         finally:
-            self.summary.unknown += sum(sent or item.key in unknown for item in left)
+            # An attempt that was cut off leaves the outcome of all its items unknown.
+            self.summary.unknown += sum(is_in_flight or item.key in unknown for item in remaining)
 
     def _not_written(
         self,
@@ -310,7 +331,7 @@ class Importer:
     ) -> list[Item]:
         """The items of `batch` that need a retry."""
         now = time.monotonic()
-        again: list[Item] = []
+        to_retry: list[Item] = []
         written: list[Item] = []
         for item, result in zip(batch, results, strict=True):
             if not isinstance(result, (KvError, LocalError)):
@@ -322,21 +343,23 @@ class Importer:
                 self._failed.add(item.key)
                 self.summary.problems.append(Problem(item.where, str(result), by_rule=False))
             else:
-                again.append(item)
+                to_retry.append(item)
                 if result.exit_code == Exit.UNKNOWN:
                     unknown.add(item.key)
                 if result.exit_code == Exit.NOT_ALLOWED or now >= give_up_at:
                     self.summary.fatal = result
                 else:
                     self._report_stall(result, tries)
+
         if written:
-            count, size = sum(item.ends_key for item in written), sum(map(_size, written))
+            count = sum(item.ends_key for item in written)
+            size = sum(map(_size, written))
             self.summary.longest_pause_s = max(self.summary.longest_pause_s, now - self._last_write)
             self._last_write = now
             self.summary.keys += count
             self.summary.bytes += size
             self._progress.advance(size, count)
-        return again
+        return to_retry
 
     def _count_losses(self, item: Item) -> None:
         """Counts what the copy of a written item lacks."""
@@ -348,7 +371,7 @@ class Importer:
 
     def _report_stall(self, error: KvError | LocalError, tries: int) -> None:
         """Report each reason for a stall once: immediately if it needs an operator, otherwise if it persists."""
-        if type(error) in self._reported or (tries < _PATIENT_TRIES and not isinstance(error, StorageFull)):
+        if type(error) in self._reported or (tries < _REPORT_STALL_TRIES and not isinstance(error, StorageFull)):
             return
         self._reported.add(type(error))
         self._progress.message(f"{error}; retrying for up to {self._give_up_s:g} s")

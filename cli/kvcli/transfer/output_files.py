@@ -51,12 +51,14 @@ def _descriptor(file: str) -> int | None:
     """The descriptor that `file` names, as /dev/stdout and /dev/fd/3 do; otherwise None. Raises OSError."""
     if file == "-":
         return 1
+
     for _ in range(_LINKS_MAX):
-        where = os.path.join(os.path.realpath(os.path.dirname(file) or "."), os.path.basename(file))
-        found = _OWN_DESCRIPTOR.fullmatch(where)
-        if found is not None and where.split("/")[2] in ("fd", "self", "thread-self", str(os.getpid())):
-            return int(found[1])
-        if not os.path.islink(where):
+        path = os.path.join(os.path.realpath(os.path.dirname(file) or "."), os.path.basename(file))
+        match = _OWN_DESCRIPTOR.fullmatch(path)
+        # The descriptors of other processes, /proc/PID/fd/N, do not count.
+        if match is not None and path.split("/")[2] in ("fd", "self", "thread-self", str(os.getpid())):
+            return int(match[1])
+        if not os.path.islink(path):
             return None
-        file = os.path.join(os.path.dirname(where), os.readlink(where))
+        file = os.path.join(os.path.dirname(path), os.readlink(path))
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), file)

@@ -65,8 +65,9 @@ def parse_record(item: Any, form: str | None = None) -> Record:
     else:
         key, value = decode_item(item, form)
         part = KeyPart(key, "string", [value])
-        if len(item) == 2 and "value" in item:
+        if len(item) == 2 and "value" in item:  # only a key and a value
             return Record(part)
+
     expires_at_ms = _deadline_ms(item)
     has_lease = str(item.get("lease") or item.get("Session") or 0) != "0"
     return Record(
@@ -82,12 +83,14 @@ def _deadline_ms(item: dict[str, Any]) -> int | None:
     """The deadline that any member gives. `expires_at_ms` takes precedence."""
     if item.get("expires_at_ms") is not None:
         return whole_number("expires_at_ms", item["expires_at_ms"])
-    given = [name for name in _EXPIRY_MEMBERS if item.get(name) is not None]
-    if len(given) > 1:
-        raise ValueError(f'give "{given[0]}" or "{given[1]}", but not both')
-    if not given:
+
+    ttl_members = [name for name in _EXPIRY_MEMBERS if item.get(name) is not None]
+    if len(ttl_members) > 1:
+        raise ValueError(f'give "{ttl_members[0]}" or "{ttl_members[1]}", but not both')
+    if not ttl_members:
         return None
-    (name,) = given
+
+    (name,) = ttl_members
     ttl = whole_number(name, item[name], _ABSENT) if name == "ttl_ms" else _seconds(name, item[name])
     # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
     if ttl == _PERSISTENT or (ttl == 0 and not _is_from_redis_dump(item)):
@@ -144,13 +147,15 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
     """Key and value of an item in format `form`, or in the detected format. Raises ValueError."""
     if not isinstance(item, dict):
         raise ValueError(f"{_KINDS.get(type(item), 'text')} where an object with key and value is expected")
+
     form = form or format_of(item)
     if form == ETCD:
         # etcd omits empty values.
         return _decoded(item, "key", form), _decoded(item, "value", form)
     if form == CONSUL:
-        named = {name.lower(): member for name, member in item.items()}
-        return bytes_field({"key": named.get("key")}, "key"), _decoded(named, "value", form)
+        lowercased = {name.lower(): member for name, member in item.items()}
+        return bytes_field({"key": lowercased.get("key")}, "key"), _decoded(lowercased, "value", form)
+
     if not {"key", "key_base64", "value", "value_base64"} & item.keys():
         names = ", ".join(list(item)[:5])
         raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
@@ -195,13 +200,14 @@ def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
 
 
 def _encoded_text(text: Any) -> bool | None:
-    """Whether it is base64 of text; None if that may be a coincidence, as with 1500, list and findings."""
+    """Whether `text` is base64 of text; None if that may be a coincidence, as with "1500", "list" and "findings"."""
     decoded = _decode(text)
     try:
         if decoded is None or not decoded.decode().replace("\n", "").isprintable():
             return False
     except UnicodeDecodeError:
         return False
+
     sure = text.endswith("=") or (len(text) >= _SURE_CHARS and text not in (text.lower(), text.upper(), text.title()))
     return sure or None
 
@@ -229,7 +235,7 @@ def _text_field(item: dict[str, Any], name: str) -> bytes:
 
 
 def _decoded(item: dict[str, Any], name: str, form: str) -> bytes:
-    found = _decode(item.get(name) or "")
-    if found is None:
+    decoded = _decode(item.get(name) or "")
+    if decoded is None:
         raise ValueError(f'"{name}" is not base64, as {form} exports require. If it is text, use --format ndjson')
-    return found
+    return decoded

@@ -94,16 +94,19 @@ def parse_url(url: str, default_password: str | None) -> Server:
         ) from None
     if parts.scheme not in _USES_TLS:
         raise ValueError(f"a URL must begin with one of {', '.join(f'{scheme}://' for scheme in _USES_TLS)}")
+
     options = dict(parse_qsl(parts.query))
     if options.keys() - {"db", *(_TLS_OPTIONS if _USES_TLS[parts.scheme] else ())}:
         raise ValueError(f"the URL takes only the option db, and with rediss:// {', '.join(_TLS_OPTIONS)}")
     database = options.get("db") or parts.path.strip("/") or "0"
     if not parts.hostname or not re.fullmatch("[0-9]{1,9}", database):
         raise ValueError("expected redis://HOST[:PORT][/DATABASE], where DATABASE is a number")
+
     password = unquote_to_bytes(parts.password) if parts.password else (default_password or "").encode()
     user = (unquote_to_bytes(parts.username),) if parts.username else ()
     if user and not password:
         raise ValueError("the URL has a user but no password; write USER:PASSWORD@ or :PASSWORD@")
+
     cacert, cert, key = map(options.get, _TLS_OPTIONS)
     tls = Tls(cacert, cert, key, version_min="1.2") if _USES_TLS[parts.scheme] else None
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
@@ -118,16 +121,17 @@ class RedisSource:
     """
 
     def __init__(self, server: Server, renaming: Renaming, skip_too_large: bool) -> None:
-        first = [(b"AUTH", *server.login)] if server.login else []
+        setup_commands = [(b"AUTH", *server.login)] if server.login else []
         if server.database:
-            first.append((b"SELECT", b"%d" % server.database))
+            setup_commands.append((b"SELECT", b"%d" % server.database))
         self._client = RedisClient(
-            server.address, *first, tls=server.tls, reply_bytes_max=limits.IMPORT_REDIS_REPLY_BYTES_MAX
+            server.address, *setup_commands, tls=server.tls, reply_bytes_max=limits.IMPORT_REDIS_REPLY_BYTES_MAX
         )
         self._server = server
         self._renaming = renaming
         self._skip_too_large = skip_too_large
         self._shows_field_ttls = True
+
         self.database = server.database
         self.started_ms = now_ms()
         self.prefix = renaming.prefix
@@ -154,6 +158,7 @@ class RedisSource:
         (reply,) = await self._request((b"INFO",))
         if not isinstance(reply, bytes):
             return None
+
         text = reply.decode(errors="replace")
         info = dict(re.findall(r"^(\w+):(\S*)", text, re.M))
         return ServerState(
@@ -165,33 +170,36 @@ class RedisSource:
 
     async def items(self) -> AsyncIterator[Item | Problem]:
         """Everything to write."""
-        async for found in self.keys():
-            if isinstance(found, Problem):
-                yield found
-            elif found.part.key not in self.copied:  # SCAN may repeat a key
-                self.copied[found.part.key] = found.expires_at_ms
-                for item in items_of(found.part, found.expires_at_ms, found.where, self._skip_too_large):
+        async for source_key in self.keys():
+            if isinstance(source_key, Problem):
+                yield source_key
+            elif source_key.part.key not in self.copied:  # SCAN may repeat a key
+                self.copied[source_key.part.key] = source_key.expires_at_ms
+                for item in items_of(source_key.part, source_key.expires_at_ms, source_key.where, self._skip_too_large):
                     yield item
 
     async def keys(self) -> AsyncIterator[SourceKey | Problem]:
         """Every key, whole. One that is deleted or changes its type meanwhile is left out."""
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._renaming.strip) + b"*"
-        cursor, count = b"0", b"%d" % limits.IMPORT_REDIS_KEYS_MAX
+        cursor = b"0"
+        count = b"%d" % limits.IMPORT_REDIS_KEYS_MAX
         self.with_expiring_fields.clear()
         while True:
             ((cursor, names),) = await self._send((b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count))
-            async for found in self._read(names):
-                yield found
+            async for source_key in self._read(names):
+                yield source_key
             if cursor == b"0":
                 return
 
     async def _read(self, names: list[bytes]) -> AsyncIterator[SourceKey | Problem]:
+        """The keys with these names. Small ones are read in batches, large ones and streams one by one."""
         kinds = dict(zip(names, await self._send(*((b"TYPE", name) for name in names)), strict=True))
         for name, kind in kinds.items():
             if kind != b"none" and kind not in _COMMANDS:
                 yield Problem(_where(name), f"the type {printable(kind)} is not supported", by_rule=False)
         kinds = {name: kind for name, kind in kinds.items() if kind in _COMMANDS}
         lengths = await self._send(*((_COMMANDS[kind][0], name) for name, kind in kinds.items()))
+
         batch: dict[bytes, bytes] = {}
         elements = 0
         for (name, kind), length in zip(kinds.items(), lengths, strict=True):
@@ -199,31 +207,35 @@ class RedisSource:
             if reason := _too_large(kind, length or 0):
                 yield Problem(_where(name), reason, by_rule=self._skip_too_large)
             elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
-                contents = await (self._stream(name) if kind == b"stream" else self._large(name, kind))
+                contents = await (self._read_stream(name) if kind == b"stream" else self._read_large(name, kind))
                 keys = self._key(name, kind, contents, *await self._send((b"PTTL", name)))
                 await self._find_expiring_fields(keys)
-                for found in keys:
-                    yield found
+                for source_key in keys:
+                    yield source_key
             else:
-                batch[name], elements = kind, elements + count
-            if elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
-                for found in await self._small(batch):
-                    yield found
-                batch, elements = {}, 0
-        for found in await self._small(batch):
-            yield found
+                batch[name] = kind
+                elements = elements + count
 
-    async def _small(self, kinds: dict[bytes, bytes]) -> list[SourceKey]:
+            if elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
+                for source_key in await self._read_small(batch):
+                    yield source_key
+                batch = {}
+                elements = 0
+        for source_key in await self._read_small(batch):
+            yield source_key
+
+    async def _read_small(self, kinds: dict[bytes, bytes]) -> list[SourceKey]:
         """Keys that are each read with one command."""
         commands: list[Command] = []
         for name, kind in kinds.items():
             command, *arguments = _COMMANDS[kind][1]
             commands += [(command, name, *arguments), (b"PTTL", name)]
+
         replies = await self._send(*commands)
         keys = [
-            found
+            source_key
             for (name, kind), reply, ttl_ms in zip(kinds.items(), replies[::2], replies[1::2], strict=True)
-            for found in self._key(name, kind, _elements(kind, reply), ttl_ms)
+            for source_key in self._key(name, kind, _elements(kind, reply), ttl_ms)
         ]
         await self._find_expiring_fields(keys)
         return keys
@@ -232,6 +244,7 @@ class RedisSource:
         """Hash fields can have a time to live since Redis 7.4 and Valkey 9."""
         if not self._shows_field_ttls:
             return
+
         parts = [part for key in keys if key.part.type == "hash" for part in split(key.part)]
         commands = [
             (b"HPTTL", self._name(part.key), b"FIELDS", b"%d" % len(part.elements), *dict(part.elements))
@@ -255,11 +268,12 @@ class RedisSource:
         part = KeyPart(key, cast(KeyType, kind.decode()), elements)
         return [SourceKey(part, None if ttl_ms < 0 else now_ms() + ttl_ms, _where(name))]
 
-    async def _large(self, name: bytes, kind: bytes) -> list[Any] | None:
+    async def _read_large(self, name: bytes, kind: bytes) -> list[Any] | None:
         """A collection in several commands, so that Redis is not blocked."""
         flat: list[bytes] = []
         count = limits.IMPORT_REDIS_ELEMENTS_MAX
-        cursor, scan = b"0", {b"hash": b"HSCAN", b"set": b"SSCAN", b"zset": b"ZSCAN"}.get(kind)
+        cursor = b"0"
+        scan = {b"hash": b"HSCAN", b"set": b"SSCAN", b"zset": b"ZSCAN"}.get(kind)
         while True:
             if scan is None:
                 (chunk,) = await self._send((b"LRANGE", name, b"%d" % len(flat), b"%d" % (len(flat) + count - 1)))
@@ -272,7 +286,8 @@ class RedisSource:
             if len(chunk) < count if scan is None else cursor == b"0":
                 return _elements(kind, flat)
 
-    async def _stream(self, name: bytes) -> list[Any] | None:
+    async def _read_stream(self, name: bytes) -> list[Any] | None:
+        """The elements of a stream: its events, then the state of its groups. None if it no longer exists."""
         events = [
             StreamEvent(event.decode(), tuple(zip(fields[::2], fields[1::2], strict=True)))
             for event, fields in await self._by_id(b"XRANGE", name)
@@ -280,21 +295,25 @@ class RedisSource:
         info, groups = await self._send((b"XINFO", b"STREAM", name), (b"XINFO", b"GROUPS", name))
         if info is None or groups is None:
             return None
-        ids, last_id = [parse_id(event.id) for event in events], parse_id(_fields(info)[b"last-generated-id"])
+
+        ids = [parse_id(event.id) for event in events]
+        last_id = parse_id(_fields(info)[b"last-generated-id"])
         elements: list[Any] = [*events]
         if last_id > (ids[-1] if ids else FIRST_ID):
             elements.append(StreamLastId(show_id(last_id)))
+
         for group in map(_fields, groups):
             after = parse_id(group[b"last-delivered-id"])
-            read = bisect_right(ids, after) if ids and after < last_id else -1
-            elements.append(StreamGroup(group[b"name"], show_id(after), read))
-            elements += await self._consumers(name, group[b"name"], set(ids))
+            events_read = bisect_right(ids, after) if ids and after < last_id else -1
+            elements.append(StreamGroup(group[b"name"], show_id(after), events_read))
+            elements += await self._read_consumers(name, group[b"name"], set(ids))
         return elements
 
-    async def _consumers(self, name: bytes, group: bytes, existing: set[bytes]) -> list[Any]:
+    async def _read_consumers(self, name: bytes, group: bytes, existing: set[bytes]) -> list[Any]:
         (consumers,) = await self._send((b"XINFO", b"CONSUMERS", name, group))
-        pending, read_at_ms = await self._by_id(b"XPENDING", name, group), now_ms()
-        return [StreamConsumer(group, _fields(each)[b"name"]) for each in consumers or ()] + [
+        pending = await self._by_id(b"XPENDING", name, group)
+        read_at_ms = now_ms()
+        return [StreamConsumer(group, _fields(row)[b"name"]) for row in consumers or ()] + [
             StreamPending(group, consumer, event.decode(), max(read_at_ms - idle_ms, 0), deliveries)
             for event, consumer, idle_ms, deliveries in pending
             if parse_id(event) in existing
@@ -335,8 +354,8 @@ def _where(name: bytes) -> str:
 
 def _too_large(kind: bytes, length: int) -> str | None:
     if kind == b"string":
-        most = store_limits.VALUE_BYTES_MAX
-        return f"a value above the limit of {most:,} bytes" if length > most else None
+        limit = store_limits.VALUE_BYTES_MAX
+        return f"a value above the limit of {limit:,} bytes" if length > limit else None
     return f"more than {ELEMENTS_MAX:,} elements" if kind != b"stream" and length > ELEMENTS_MAX else None
 
 

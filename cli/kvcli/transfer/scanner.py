@@ -45,18 +45,18 @@ class Scanner:
     def __init__(self, pieces: AsyncIterator[str]) -> None:
         self._pieces = pieces
         self._text = ""
-        self._at = 0
+        self._position = 0
         self._ended = False
         self.line = 1
 
     async def peek(self) -> str:
         """The next character that is no white space; empty at the end."""
         while True:
-            found = _SPACE.match(self._text, self._at)
-            assert found is not None
-            self._skip_to(found.end())
-            if self._at < len(self._text):
-                return self._text[self._at]
+            match = _SPACE.match(self._text, self._position)
+            assert match is not None
+            self._skip_to(match.end())
+            if self._position < len(self._text):
+                return self._text[self._position]
             if not await self._read_piece():
                 return ""
 
@@ -64,40 +64,40 @@ class Scanner:
         """Like `peek`, but also skips lines that are comments or Markdown fences."""
         while (first := await self.peek()) in ("#", "/", "`"):
             end = await self._line_end()
-            if not _COMMENT.match(self._text, self._at, end):
+            if not _COMMENT.match(self._text, self._position, end):
                 break
             self._skip_to(end)
         return first
 
     def take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         """Consume and return the match of `pattern` at this position, if any."""
-        found = pattern.match(self._text, self._at)
-        if found is not None:
-            self._skip_to(found.end())
-        return found
+        match = pattern.match(self._text, self._position)
+        if match is not None:
+            self._skip_to(match.end())
+        return match
 
     async def text_line(self) -> tuple[str, str]:
         """The rest of this line, and its end. Raises InputSyntaxError if it is too long."""
         end = await self._line_end()
-        found = self._text[self._at : end]
+        text = self._text[self._position : end]
         self._skip_to(end)
         line_end = self.take(LINE_END)
-        return found, line_end[0] if line_end else ""
+        return text, line_end[0] if line_end else ""
 
     @property
     def ended(self) -> bool:
         """Whether all of it was read."""
-        return self._ended and self._at == len(self._text)
+        return self._ended and self._position == len(self._text)
 
     async def value(self, unless: re.Pattern[str] | None = None) -> Any:
         """Consume the next JSON value, or the match of `unless`, which lets callers stream values that are too long to
         buffer. Raises InputSyntaxError without consuming anything.
         """
         while True:
-            if unless is not None and (found := self.take(unless)):
-                return found
+            if unless is not None and (match := self.take(unless)):
+                return match
             try:
-                value, end = _decode(self._text, self._at)
+                value, end = _decode(self._text, self._position)
             except json.JSONDecodeError as error:
                 # If the value merely continues in the next piece, no newline follows the error position.
                 if not self._has_line_end(error.pos) and await self._grow_buffer():
@@ -112,13 +112,13 @@ class Scanner:
 
     def put_back(self, text: str) -> None:
         """Push back `text`, which contains no newline."""
-        self._text = text + self._text[self._at :]
-        self._at = 0
+        self._text = text + self._text[self._position :]
+        self._position = 0
 
     async def _line_end(self) -> int:
         searched = 0
-        while (end := LINE_END.search(self._text, self._at + searched)) is None:
-            searched = len(self._text) - self._at
+        while (end := LINE_END.search(self._text, self._position + searched)) is None:
+            searched = len(self._text) - self._position
             if not await self._read_piece():
                 return len(self._text)
         return end.start()
@@ -127,19 +127,19 @@ class Scanner:
         # Many times faster than LINE_END on a long line.
         return self._text.find("\n", start) >= 0 or self._text.find("\r", start) >= 0
 
-    def _line_of(self, place: int) -> int:
-        return self.line + count_line_ends(self._text[self._at : place])
+    def _line_of(self, position: int) -> int:
+        return self.line + count_line_ends(self._text[self._position : position])
 
-    def _skip_to(self, place: int) -> None:
-        self.line = self._line_of(place)
-        self._at = place
+    def _skip_to(self, position: int) -> None:
+        self.line = self._line_of(position)
+        self._position = position
 
     async def _grow_buffer(self) -> bool:
         """Double the buffer, or read to the end of a line, so that long values are not parsed again for each piece."""
-        kept = len(self._text) - self._at
+        unread = len(self._text) - self._position
         if not await self._read_piece():
             return False
-        while len(self._text) < 2 * kept and not self._has_line_end(kept) and await self._read_piece():
+        while len(self._text) < 2 * unread and not self._has_line_end(unread) and await self._read_piece():
             pass
         return True
 
@@ -151,16 +151,17 @@ class Scanner:
         if piece is None:
             self._ended = True
             return False
-        self._text = self._text[self._at :] + piece
-        self._at = 0
+
+        self._text = self._text[self._position :] + piece
+        self._position = 0
         if len(self._text) - len(piece) > limits.IMPORT_LINE_BYTES_MAX:
             raise TooLong(self.line, f"longer than {limits.IMPORT_LINE_BYTES_MAX:,} bytes")
         return True
 
 
-def _hint(text: str, place: int) -> str:
-    if text[place : place + 1] in TYPOGRAPHIC_QUOTES:
+def _hint(text: str, position: int) -> str:
+    if text[position : position + 1] in TYPOGRAPHIC_QUOTES:
         return '; these are typographic quotes, write "'
-    if text[place : place + 1] in ("}", "]"):
+    if text[position : position + 1] in ("}", "]"):
         return "; there may be a comma too many before it"
     return ""

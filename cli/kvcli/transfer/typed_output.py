@@ -37,10 +37,10 @@ class TypedOutput:
 
     async def other_type(self, key: bytes) -> KeyInfo | None:
         """The collection or stream of this name; None if there is none, or the cluster is too old to say."""
-        found: list[KeyInfo] = []
+        infos: list[KeyInfo] = []
         with suppress(RouteNotFound):
-            found = [info async for info in self._source.list_keys(key=key, level=self._level)]
-        return next((info for info in found if info.type != "string"), None)
+            infos = [info async for info in self._source.list_keys(key=key, level=self._level)]
+        return next((info for info in infos if info.type != "string"), None)
 
     async def mention_other_types(self, prefix: bytes) -> None:
         """Says what a list of the strings with `prefix` has left out."""
@@ -61,6 +61,7 @@ class TypedOutput:
         if self._mode is Mode.JSON:
             await self._records(parts, None)
             return
+
         output.message(f"'{printable(info.key, 200)}' is {summary(info)}")
         table: list[list[str]] = []
         async for part in parts:
@@ -84,6 +85,7 @@ class TypedOutput:
         if self._mode is Mode.JSON and not keys_only:
             await self._records(self._source.dump(prefix, level=self._level), limit)
             return
+
         table: list[list[str]] = []
         count = 0
         async for info in self._source.list_keys(prefix, level=self._level):

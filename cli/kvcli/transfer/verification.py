@@ -43,6 +43,7 @@ async def check_source(redis: RedisSource, *, verify: bool, delete_extra: bool) 
         )
     if state is None:
         return
+
     if verify:
         _require_link(state)
     elif state.is_link_down:
@@ -68,14 +69,15 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
     """
     originals: dict[bytes, _Fingerprint] = {}
     result = Comparison()
-    async for found in redis.keys():
-        if found.where in failed:
+    async for source_key in redis.keys():
+        if source_key.where in failed:
             continue
-        if isinstance(found, Problem):
-            result.different.append(found)
+        if isinstance(source_key, Problem):
+            result.different.append(source_key)
         else:
-            originals[found.part.key] = _Fingerprint(_digest(found.part, 0), found.expires_at_ms)
+            originals[source_key.part.key] = _Fingerprint(_digest(source_key.part, 0), source_key.expires_at_ms)
             progress.advance()
+
     state = await redis.state()
     result.unchecked += redis.unchecked
     if state is None:
@@ -83,9 +85,11 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
     elif state.master:
         _require_link(state)
         result.unchecked.append(f"the server is a replica, and may lag behind its master {state.master}")
+
     reported = failed | {problem.where for problem in result.different}
     _compare_keys(result, redis, originals, await _copies(client, originals.keys()), reported)
     result.causes = await _causes(client, redis, result.different)
+
     if state and state.is_cluster_node:
         result.unchecked.append("other keys of the copy may belong to the other nodes of the Redis Cluster")
         return result
@@ -107,7 +111,8 @@ def _compare_keys(
 ) -> None:
     soon_ms = now_ms() + limits.IMPORT_DEADLINE_EARLY_MS_MAX
     for key in sorted(originals.keys() | redis.copied.keys()):
-        original, copy = originals.get(key), copies.get(key)
+        original = originals.get(key)
+        copy = copies.get(key)
         expires_at_ms = redis.copied[key] if original is None else original.expires_at_ms
         if original is None or copy is None:
             if redis.origin(key) in reported or (expires_at_ms is not None and expires_at_ms <= soon_ms):
@@ -131,6 +136,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
     unexplained = [problem for problem in different if problem.reason != _FIELD_TTLS]
     if len(unexplained) < len(different):
         causes.append("Only whole keys expire here: give those fields keys of their own, or remove their deadlines.")
+
     missing = {problem.where for problem in unexplained if problem.reason == _MISSING}
     lost = missing and missing.intersection(map(redis.origin, redis.copied))
     database = database_of(redis.prefix)
@@ -140,6 +146,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
             f"{database_bytes_max(database)} with 'kv settings set', and repeat."
         )
         unexplained = [problem for problem in unexplained if problem.where not in lost]
+
     if unexplained:
         causes.append("Stop the writers of the Redis server and of the copy, and repeat.")
     return causes
@@ -147,7 +154,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
 
 async def _eviction_bound(client: AsyncClient, database: int) -> int:
     """The size in bytes at which a database evicts keys; 0 if it never does."""
-    values = {name: each["value"] for name, each in (await client.settings())["settings"].items()}
+    values = {name: setting["value"] for name, setting in (await client.settings())["settings"].items()}
     return int(values.get(database_bytes_max(database), 0)) if values.get(eviction_setting_name(database)) else 0
 
 
@@ -155,7 +162,8 @@ async def _extra_keys(
     client: AsyncClient, redis: RedisSource, originals: Set[bytes], reported: Set[str]
 ) -> list[KeyInfo]:
     """The keys that only the copy has, except those that FLUSHDB spares."""
-    extra, database = [], database_of(redis.prefix)
+    extra = []
+    database = database_of(redis.prefix)
     async for info in client.list_keys(redis.prefix, skip_protected=True):
         if info.key in originals or database_of(info.key) != database or redis.origin(info.key) in reported:
             continue
@@ -178,15 +186,18 @@ async def delete_extra_keys(
 
 
 async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerprint]:
+    """The fingerprints of those of `keys` that the store has."""
     copies: dict[bytes, _Fingerprint] = {}
     if not keys:
         return copies
+
     offset = 0
     async for part in client.dump(start=min(keys), end=successor(max(keys))):
         if part.key not in keys:
             continue
         if not part.part:
-            copies[part.key], offset = _Fingerprint(0, part.ttl_ms and now_ms() + part.ttl_ms), 0
+            copies[part.key] = _Fingerprint(0, part.ttl_ms and now_ms() + part.ttl_ms)
+            offset = 0
         digest, expires_at_ms = copies[part.key]
         copies[part.key] = _Fingerprint(digest + _digest(part, offset), expires_at_ms)
         offset += len(part.elements)
@@ -202,7 +213,7 @@ def _digest(part: KeyPart, offset: int) -> int:
 
 
 def _comparable(element: Any) -> Any:
-    """Without what the two sides derive differently."""
+    """`element` without the fields that Redis and the store derive differently."""
     if isinstance(element, StreamPending):
         return element._replace(delivered_ms=0)
     if isinstance(element, StreamGroup):
