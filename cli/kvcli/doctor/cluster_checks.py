@@ -88,15 +88,17 @@ def identity(evidence: Evidence) -> Outcome:
     if not ids:
         return _NO_RESPONSE
 
-    detail = f"the endpoints belong to different clusters: {', '.join(ids)}"
-    todo = "use the endpoints of only one of them; a restore or a recovery makes a new cluster"
     seen = f"cluster {', '.join(ids)}"
-    if len(ids) == 1 and (restored_s := max(evidence.values("kv_restored_seconds").values(), default=0)):
+    if len(ids) > 1:
+        detail = f"the endpoints belong to different clusters: {', '.join(ids)}"
+        todo = "use the endpoints of only one of them; a restore or a recovery makes a new cluster"
+        return Outcome(seen, [Finding("different_clusters", detail, todo)])
+
+    if restored_s := max(evidence.values("kv_restored_seconds").values(), default=0):
         revision = max(evidence.values("kv_restored_from_revision").values())
-        seen += (
-            f", restored on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(restored_s))} from revision {revision:.0f}"
-        )
-    return Outcome(seen, [Finding("different_clusters", detail, todo)] if len(ids) > 1 else [])
+        date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(restored_s))
+        seen += f", restored on {date} from revision {revision:.0f}"
+    return Outcome(seen, [])
 
 
 def leader(evidence: Evidence) -> Outcome:
@@ -252,7 +254,7 @@ def size(evidence: Evidence) -> Outcome:
     """Even numbers of voters."""
     if not evidence.views:
         return _NO_RESPONSE
-    voters = _margin(best(list(evidence.views.values())))[1]
+    _, voters, _ = _margin(best(list(evidence.views.values())))
     advice = even_size(voters)
     todo = "add or remove one: kv member"
     return Outcome(f"{voters} voters", [] if advice is None else [Finding("even_size", advice, todo, Exit.OK)])

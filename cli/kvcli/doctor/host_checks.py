@@ -102,8 +102,11 @@ def _differences(directory: Directory, name: str, samples: Samples) -> list[str]
     differences = _setting_differences(directory, name, samples) if "kv_setting_info" in samples else []
     if samples.get("kv_tls_certificate_expires_seconds") != directory.certificate(name).expires.timestamp():
         differences.append("it has another certificate")
-    version = next(samples.rows("kv_node_info"))[0]["version"]
-    if version != (bundled := directory.bundled_version(name) or version):
+
+    labels, _ = next(samples.rows("kv_node_info"))
+    version = labels["version"]
+    bundled = directory.bundled_version(name)
+    if bundled and version != bundled:
         differences.append(f"its version is {version}, not {bundled}")
     return differences
 

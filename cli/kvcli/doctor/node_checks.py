@@ -207,10 +207,11 @@ def versions(evidence: Evidence) -> Outcome:
         return Outcome(None, skipped="no node reports its version")
 
     summary = "; ".join(f"{version} on {', '.join(sorted(names))}" for version, names in sorted(running.items()))
-    todo = "finish the upgrade: docs/operations/upgrades.md"
-    return Outcome(
-        summary, [Finding("versions_differ", f"versions differ: {summary}", todo, Exit.OK)] * (len(running) > 1)
-    )
+    findings = []
+    if len(running) > 1:
+        todo = "finish the upgrade: docs/operations/upgrades.md"
+        findings.append(Finding("versions_differ", f"versions differ: {summary}", todo, Exit.OK))
+    return Outcome(summary, findings)
 
 
 def certificates(evidence: Evidence) -> Outcome:

@@ -130,6 +130,8 @@ def verdict_of(name: str, outcome: Outcome) -> Result:
     """The verdict on the outcome of a check."""
     if outcome.seen is None:
         return Result(name, "skipped", outcome.skipped, ())
-    problems = any(finding.exit_code for finding in outcome.findings)
-    verdict = "fail" if problems else "warn" if outcome.findings else "ok"
+    if any(finding.exit_code for finding in outcome.findings):
+        verdict = "fail"
+    else:
+        verdict = "warn" if outcome.findings else "ok"
     return Result(name, verdict, outcome.seen, outcome.findings)

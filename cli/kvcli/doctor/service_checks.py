@@ -24,6 +24,7 @@ async def services(client: "AsyncClient") -> Outcome | None:
     except (KvError, LocalError):
         return None
 
-    ready, wanted = (sum(getattr(each, name) for each in fleet.services.values()) for name in ("ready", "replicas"))
+    ready = sum(service.ready for service in fleet.services.values())
+    wanted = sum(service.replicas for service in fleet.services.values())
     findings = [Finding("service", problem.detail, problem.remedy) for problem in fleet.problems]
     return Outcome(f"{len(fleet.services)} deployed, {ready} of {wanted} instances ready", findings)

@@ -148,7 +148,7 @@ def did_you_mean(word: str, words: Iterable[str]) -> str:
 def suggest_command(name: str, known: Collection[str]) -> str:
     """Like `did_you_mean`, for a command; also knows the names of other tools."""
     equivalents = CALLED_ELSEWHERE.get(name.casefold(), ())
-    # Only the top level, which has "serve", takes --version.
+    # An option is suggested only at the top level, which is recognized by its command "serve".
     existing = [
         equivalent
         for equivalent in equivalents

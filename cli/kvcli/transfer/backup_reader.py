@@ -60,4 +60,6 @@ class BackupReader:
 
 
 def _range(prefix: bytes | None, key: bytes | None) -> tuple[Position, bytes | None]:
-    return (Position(prefix or b""), prefix_end(prefix or b"")) if key is None else (Position(key), successor(key))
+    if key is not None:
+        return Position(key), successor(key)
+    return Position(prefix or b""), prefix_end(prefix or b"")

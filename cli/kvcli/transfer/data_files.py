@@ -297,13 +297,20 @@ async def _text(source: BinaryIO, name: str) -> AsyncIterator[str]:
     decoder = Decoder(keep_line_ends=True)
     is_first = True
     async for data in pieces(source):
-        if is_first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
-            raise InputSyntaxError(1, reason)
-        if is_first and (foreign := foreign_files.recognize(data, "FILE" if name == "-" else name)):
-            raise _OtherStoresFile(f"it is {foreign.kind}. {foreign.advice}")
+        if is_first:
+            _refuse_foreign_file(data, name)
         is_first = False
         yield decoder.decode(data)
     yield decoder.decode(b"", final=True)
+
+
+def _refuse_foreign_file(head: bytes, name: str) -> None:
+    """Raises InputSyntaxError or _OtherStoresFile if `head`, the start of the file, is that of a known other format."""
+    for magic, reason in _FOREIGN:
+        if head.startswith(magic):
+            raise InputSyntaxError(1, reason)
+    if foreign := foreign_files.recognize(head, "FILE" if name == "-" else name):
+        raise _OtherStoresFile(f"it is {foreign.kind}. {foreign.advice}")
 
 
 _Records = AsyncIterator[tuple[int, Record | ValueError]]
@@ -431,8 +438,9 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
             if value[0] != "[":
                 pages.add(await _members_around_list(scanner, value[0]), size, scanner.line)
         elif is_first and _is_plain(value, form) and not await scanner.skip_comments():
-            for member in () if _is_empty_answer(value) else value.items():
-                yield line, Member(*member)
+            if not _is_empty_answer(value):
+                for member in value.items():
+                    yield line, Member(*member)
         else:
             yield line, value
         is_first = False

@@ -96,7 +96,7 @@ class Exporter:
             return b""
         if self._strings_only and part.type != "string":
             self._refuse_if_strict(part, f"is a {part.type}")
-            self._left_out[part.type] += not part.part  # a key counts with its first part
+            self._left_out[part.type] += int(part.part == 0)  # a key counts with its first part
             return b""
 
         if (self._strings_only or self._old_cluster) and (part.ttl_ms or part.lease):
@@ -104,7 +104,8 @@ class Exporter:
             self._without_ttl += 1
             part = part._replace(ttl_ms=None)
 
-        self.keys += not part.more
+        if not part.more:
+            self.keys += 1
         name = part.key[len(self._strip) :]
         if self._form == "env":
             return _variable(part.key, name, part.elements[0])
@@ -116,7 +117,9 @@ class Exporter:
 
     def end(self) -> bytes:
         """The output after the last key."""
-        return b"" if self._form != "json" else b"\n]\n" if self._started else b"[]\n"
+        if self._form != "json":
+            return b""
+        return b"\n]\n" if self._started else b"[]\n"
 
     def messages(self) -> list[str]:
         """What the export does not contain."""

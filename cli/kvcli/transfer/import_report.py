@@ -99,4 +99,5 @@ def _print_problems(label: str, problems: list[Problem]) -> None:
         more = f" (and {len(places) - 1:,} more)" if len(places) > 1 else ""
         output.message(f"{label}: {places[0]}{more}: {reason}")
     if len(reasons) > _LISTED_MAX:
-        output.message(f"{label}: {sum(map(len, list(reasons.values())[_LISTED_MAX:])):,} more")
+        unlisted = sum(len(places) for places in list(reasons.values())[_LISTED_MAX:])
+        output.message(f"{label}: {unlisted:,} more")

@@ -214,7 +214,8 @@ class Importer:
         if not item.part.part:
             self._failed.discard(item.key)
         expired = item.expires_at_ms is not None and item.expires_at_ms <= now_ms()
-        self.summary.expired += expired and item.ends_key
+        if expired and item.ends_key:
+            self.summary.expired += 1
         return expired or item.key in self._failed
 
     def _fits_in_batch(self, key: bytes, size: int, elements: int) -> bool:

@@ -34,15 +34,23 @@ _ABSENT_TTL: Final = -2
 _UNKNOWN_COMMAND: Final = re.compile("unknown command|not supported")
 _LOGIN_REFUSALS: Final = re.compile(r"NOAUTH|WRONGPASS|NOPERM|password|authenticat", re.IGNORECASE)
 
-# For each type: the command for its length, and the one that reads it whole.
-_COMMANDS: Final[dict[bytes, tuple[bytes, Command]]] = {
-    b"string": (b"STRLEN", (b"GET",)),
-    b"list": (b"LLEN", (b"LRANGE", b"0", b"-1")),
-    b"hash": (b"HLEN", (b"HGETALL",)),
-    b"set": (b"SCARD", (b"SMEMBERS",)),
-    b"zset": (b"ZCARD", (b"ZRANGE", b"0", b"-1", b"WITHSCORES")),
-    b"stream": (b"XLEN", ()),
+_LENGTH_COMMANDS: Final = {
+    b"string": b"STRLEN",
+    b"list": b"LLEN",
+    b"hash": b"HLEN",
+    b"set": b"SCARD",
+    b"zset": b"ZCARD",
+    b"stream": b"XLEN",
 }
+# These read a whole key, whose name goes after the first word.
+_READ_COMMANDS: Final[dict[bytes, Command]] = {
+    b"string": (b"GET",),
+    b"list": (b"LRANGE", b"0", b"-1"),
+    b"hash": (b"HGETALL",),
+    b"set": (b"SMEMBERS",),
+    b"zset": (b"ZRANGE", b"0", b"-1", b"WITHSCORES"),
+}
+_SCAN_COMMANDS: Final = {b"hash": b"HSCAN", b"set": b"SSCAN", b"zset": b"ZSCAN"}
 
 
 class SourceError(LocalError):
@@ -195,10 +203,10 @@ class RedisSource:
         """The keys with these names. Small ones are read in batches, large ones and streams one by one."""
         kinds = dict(zip(names, await self._send(*((b"TYPE", name) for name in names)), strict=True))
         for name, kind in kinds.items():
-            if kind != b"none" and kind not in _COMMANDS:
+            if kind != b"none" and kind not in _LENGTH_COMMANDS:
                 yield Problem(_where(name), f"the type {printable(kind)} is not supported", by_rule=False)
-        kinds = {name: kind for name, kind in kinds.items() if kind in _COMMANDS}
-        lengths = await self._send(*((_COMMANDS[kind][0], name) for name, kind in kinds.items()))
+        kinds = {name: kind for name, kind in kinds.items() if kind in _LENGTH_COMMANDS}
+        lengths = await self._send(*((_LENGTH_COMMANDS[kind], name) for name, kind in kinds.items()))
 
         batch: dict[bytes, bytes] = {}
         elements = 0
@@ -208,7 +216,8 @@ class RedisSource:
                 yield Problem(_where(name), reason, by_rule=self._skip_too_large)
             elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
                 contents = await (self._read_stream(name) if kind == b"stream" else self._read_large(name, kind))
-                keys = self._key(name, kind, contents, *await self._send((b"PTTL", name)))
+                (ttl_ms,) = await self._send((b"PTTL", name))
+                keys = self._key(name, kind, contents, ttl_ms)
                 await self._find_expiring_fields(keys)
                 for source_key in keys:
                     yield source_key
@@ -228,7 +237,7 @@ class RedisSource:
         """Keys that are each read with one command."""
         commands: list[Command] = []
         for name, kind in kinds.items():
-            command, *arguments = _COMMANDS[kind][1]
+            command, *arguments = _READ_COMMANDS[kind]
             commands += [(command, name, *arguments), (b"PTTL", name)]
 
         replies = await self._send(*commands)
@@ -273,9 +282,9 @@ class RedisSource:
         flat: list[bytes] = []
         count = limits.IMPORT_REDIS_ELEMENTS_MAX
         cursor = b"0"
-        scan = {b"hash": b"HSCAN", b"set": b"SSCAN", b"zset": b"ZSCAN"}.get(kind)
+        scan = _SCAN_COMMANDS.get(kind)
         while True:
-            if scan is None:
+            if scan is None:  # a list, which is read by index
                 (chunk,) = await self._send((b"LRANGE", name, b"%d" % len(flat), b"%d" % (len(flat) + count - 1)))
             else:
                 (reply,) = await self._send((scan, name, cursor, b"COUNT", b"%d" % count))
@@ -283,7 +292,8 @@ class RedisSource:
             if chunk is None:
                 return None
             flat += chunk
-            if len(chunk) < count if scan is None else cursor == b"0":
+            is_complete = (len(chunk) < count) if scan is None else (cursor == b"0")
+            if is_complete:
                 return _elements(kind, flat)
 
     async def _read_stream(self, name: bytes) -> list[Any] | None:
@@ -313,23 +323,30 @@ class RedisSource:
         (consumers,) = await self._send((b"XINFO", b"CONSUMERS", name, group))
         pending = await self._by_id(b"XPENDING", name, group)
         read_at_ms = now_ms()
-        return [StreamConsumer(group, _fields(row)[b"name"]) for row in consumers or ()] + [
-            StreamPending(group, consumer, event.decode(), max(read_at_ms - idle_ms, 0), deliveries)
-            for event, consumer, idle_ms, deliveries in pending
-            if parse_id(event) in existing
-        ]
+
+        elements: list[Any] = [StreamConsumer(group, _fields(row)[b"name"]) for row in consumers or ()]
+        for event, consumer, idle_ms, deliveries in pending:
+            if parse_id(event) in existing:
+                delivered_ms = max(read_at_ms - idle_ms, 0)
+                elements.append(StreamPending(group, consumer, event.decode(), delivered_ms, deliveries))
+        return elements
 
     async def _by_id(self, *command: bytes) -> list[Any]:
         """All rows of XRANGE or XPENDING."""
         rows: list[Any] = []
-        count = (*([b"COUNT"] if command[0] == b"XRANGE" else []), b"%d" % store_limits.DUMP_ELEMENTS_MAX)
+        count = b"%d" % store_limits.DUMP_ELEMENTS_MAX
+        count_arguments = [b"COUNT", count] if command[0] == b"XRANGE" else [count]
         start = FIRST_ID
         while True:
-            (chunk,) = await self._send((*command, show_id(start).encode(), b"+", *count))
-            rows += chunk or ()
-            if not chunk or parse_id(chunk[-1][0]) == LAST_ID:
+            (chunk,) = await self._send((*command, show_id(start).encode(), b"+", *count_arguments))
+            if not chunk:
                 return rows
-            start = cast(bytes, id_after(parse_id(chunk[-1][0])))
+            rows += chunk
+
+            last_id = parse_id(chunk[-1][0])  # each row begins with its id
+            if last_id == LAST_ID:
+                return rows
+            start = cast(bytes, id_after(last_id))
 
     async def _request(self, *commands: Command) -> list[Any]:
         """The replies, including errors."""

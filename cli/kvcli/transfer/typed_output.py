@@ -50,9 +50,10 @@ class TypedOutput:
 
     async def mention_times_to_live(self, keys: AsyncIterator[KeyInfo]) -> None:
         """Warns that the JSON records of these strings, which `kv import` reads, lack their times to live."""
-        if self._mode is Mode.JSON and (
-            count := sum([info.type == "string" and bool(info.ttl_ms) async for info in keys])
-        ):
+        if self._mode is not Mode.JSON:
+            return
+        count = sum([1 async for info in keys if info.type == "string" and info.ttl_ms])
+        if count:
             output.warn(f"the time to live of {plural(count, 'string')} is not included; --prefix --all-types has it")
 
     async def contents(self, info: KeyInfo) -> None:
@@ -65,7 +66,9 @@ class TypedOutput:
         output.message(f"'{printable(info.key, 200)}' is {summary(info)}")
         table: list[list[str]] = []
         async for part in parts:
-            for cells in filter(None, map(element_row, part.elements)) if part.type == info.type else ():
+            if part.type != info.type:
+                continue
+            for cells in filter(None, map(element_row, part.elements)):
                 if self._mode is Mode.TABLE:
                     table.append([printable(cell, _CELL_CHARS) for cell in cells])
                 elif self._mode is Mode.RAW:
@@ -110,6 +113,7 @@ class TypedOutput:
                 output.message(f"left out '{printable(part.key, 200)}', which belongs to a held lock or an election")
                 continue
             output.write_line(output.visible_json(self._encoder.line(part).decode().rstrip("\n")))
-            count += not part.more
+            if not part.more:
+                count += 1
             if count == limit:
                 return

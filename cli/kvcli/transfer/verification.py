@@ -138,7 +138,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
         causes.append("Only whole keys expire here: give those fields keys of their own, or remove their deadlines.")
 
     missing = {problem.where for problem in unexplained if problem.reason == _MISSING}
-    lost = missing and missing.intersection(map(redis.origin, redis.copied))
+    lost = missing.intersection(map(redis.origin, redis.copied)) if missing else set()
     database = database_of(redis.prefix)
     if lost and (bound := await _eviction_bound(client, database)):
         causes.append(
