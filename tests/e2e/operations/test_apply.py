@@ -15,7 +15,9 @@ from tests.support.releases import RELEASE_0_11, source_archive
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
-UPGRADE, HOLD, ROLLBACK, FINALIZE = (block.text for block in blocks("docs/operations/upgrades.md"))
+UPGRADE, HOLD, ROLLBACK, FINALIZE = (
+    block.text for block in blocks("docs/operations/upgrades.md") if block.language == "sh"
+)
 (BY_HAND,) = (block.text for block in blocks("docs/operations/hosts.md"))
 # Runs a command on a terminal, and answers its prompts with a wrong password and then the right one.
 TYPE_PASSWORDS = """
