@@ -34,9 +34,9 @@ class BackupTrailer:
 
     def finish(self) -> bytes:
         """The trailer, once the whole backup has been added."""
-        before = bytes(self._zeros) + _TRAILER_FIELDS.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
-        self.add(before)
-        return before + self._digest.digest()
+        before_digest = bytes(self._zeros) + _TRAILER_FIELDS.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
+        self.add(before_digest)
+        return before_digest + self._digest.digest()
 
 
 class BackupDisk(OsDisk):
@@ -51,11 +51,15 @@ class BackupDisk(OsDisk):
 class _BackupFile(OsFile):
     def __init__(self, fd: int) -> None:
         super().__init__(fd)
-        self._size = whole = super().size()
-        if whole % _SECTOR_BYTES == _DIGEST_BYTES and whole >= _TRAILER_FIELDS.size:
-            magic, size, _ = _TRAILER_FIELDS.unpack(super().pread(_TRAILER_FIELDS.size, whole - _TRAILER_FIELDS.size))
-            if magic == _MAGIC and size <= whole - _TRAILER_FIELDS.size:
-                self._size = size
+        file_size = super().size()
+        self._size = file_size
+
+        if file_size % _SECTOR_BYTES == _DIGEST_BYTES and file_size >= _TRAILER_FIELDS.size:
+            magic, backup_size, _ = _TRAILER_FIELDS.unpack(
+                super().pread(_TRAILER_FIELDS.size, file_size - _TRAILER_FIELDS.size)
+            )
+            if magic == _MAGIC and backup_size <= file_size - _TRAILER_FIELDS.size:
+                self._size = backup_size
 
     def pread(self, size: int, offset: int) -> bytes:
         return super().pread(max(min(size, self._size - offset), 0), offset)

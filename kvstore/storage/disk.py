@@ -184,8 +184,8 @@ class OsDisk:
             os.close(fd)
 
     def free_bytes(self, directory: str) -> int:
-        room = os.statvfs(directory)
-        return room.f_bavail * room.f_frsize
+        status = os.statvfs(directory)
+        return status.f_bavail * status.f_frsize
 
     def is_nocow(self, path: str) -> bool:
         with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
@@ -225,6 +225,7 @@ def write_file_atomically(disk: Disk, directory: str, name: str, pieces: Iterabl
     temporary = os.path.join(directory, name + ".tmp")
     if disk.exists(temporary):
         disk.remove(temporary)
+
     file = disk.open(temporary, create=True)
     try:
         offset = 0
@@ -234,6 +235,7 @@ def write_file_atomically(disk: Disk, directory: str, name: str, pieces: Iterabl
         file.sync()
     finally:
         file.close()
+
     disk.rename(temporary, os.path.join(directory, name))
     disk.sync_dir(directory)
 
@@ -266,7 +268,7 @@ class DiskThread:
         self._busy = threading.Lock()  # held while work is in progress
         self._failed: OSError | None = None
         self._done: _WorkDoneCallback | None = None
-        self._number = 0
+        self._number = 0  # of the latest job
         self._awaited = False  # the loop is blocked on `_busy`, and needs no wake-up
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()
@@ -274,7 +276,8 @@ class DiskThread:
     def start(self, work: Callable[[], None], done: _WorkDoneCallback) -> None:
         assert self._done is None
         self._busy.acquire()
-        self._failed, self._done = None, done
+        self._failed = None
+        self._done = done
         self._number += 1
         self._requests.put(work)
 
@@ -283,6 +286,7 @@ class DiskThread:
         self.start(work, done)
         ended = self._busy.acquire(timeout=wait_s)
         self._awaited = False
+
         # The work may have ended just after the timeout, while the thread still saw `_awaited`.
         if ended or self._busy.acquire(blocking=False):
             self._busy.release()
@@ -291,7 +295,7 @@ class DiskThread:
     def finish(self) -> None:
         if self._done is not None:
             with self._busy:
-                pass
+                pass  # the thread releases the lock when the work ends
             self._complete(self._number)
 
     def longest_recent_sync_s(self) -> float:
@@ -331,5 +335,6 @@ class DiskThread:
         if number == self._number and self._done is not None:
             began_s, ended_s = self._latest[-1]
             self._on_duration(ended_s - began_s)
-            done, self._done = self._done, None
+            done = self._done
+            self._done = None  # first, because the callback may start the next job
             done(self._failed)

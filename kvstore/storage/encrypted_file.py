@@ -28,10 +28,10 @@ _CORRUPTION_ADVICE: Final = (
 )
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
-_PREAMBLE = struct.Struct("<8sII")
-_HEADER = struct.Struct("<HHI")
+_PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of the whole header
+_HEADER = struct.Struct("<HHI")  # version, flags, key id
 _CRC = struct.Struct("<I")
-_NONCE = struct.Struct("<Q?3x")
+_NONCE = struct.Struct("<Q?3x")  # chunk number, whether it is the last
 _CHUNK_ASSOCIATED_DATA: Final = b"kvstore sealed chunk"
 _HEADER_BYTES: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
 _crc32c = google_crc32c.value
@@ -40,8 +40,8 @@ _extend_crc32c = google_crc32c.extend
 
 class _Header(NamedTuple):
     key_id: int
-    wrapped: bytes
-    context: bytes
+    wrapped: bytes  # the file's data key, encrypted with the key `key_id`
+    context: bytes  # the header bytes that the wrapping authenticates
 
 
 def _stored_chunk_bytes() -> int:
@@ -55,10 +55,9 @@ def is_encrypted(data: bytes) -> bool:
 
 def encrypted_size(size: int) -> int:
     """The size on disk of an encrypted file with `size` bytes of plaintext."""
-    full, rest = divmod(size, limits.ENCRYPTED_CHUNK_BYTES)
-    # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
-    stored = _HEADER_BYTES + full * _stored_chunk_bytes()
-    if rest or not full:  # even an empty file has one chunk
+    full_chunks, rest = divmod(size, limits.ENCRYPTED_CHUNK_BYTES)
+    stored = _HEADER_BYTES + full_chunks * _stored_chunk_bytes()
+    if rest or not full_chunks:  # even an empty file has one chunk
         stored += _CRC.size + rest + TAG_BYTES
     return stored
 
@@ -67,9 +66,9 @@ def verify_checksums(file: File, path: str) -> int:
     """Verify all checksums of an encrypted file without decrypting it, and return its key id. Raises CorruptData."""
     key_id = _read_header(file, path).key_id
     size = file.size()
-    chunks = _chunk_count(size, path)
-    for number in range(chunks):
-        _read_chunk(file, path, number, chunks)
+    chunk_count = _chunk_count(size, path)
+    for number in range(chunk_count):
+        _read_chunk(file, path, number, chunk_count)
     return key_id
 
 
@@ -112,11 +111,12 @@ def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
     key_id = vault.active
     if key_id == PLAIN:
         return file, PLAIN
+
     fixed = _HEADER.pack(FORMAT_VERSION, 0, key_id)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed)
-    rest = _CRC.pack(_HEADER_BYTES) + fixed + wrapped
+    checksummed = _CRC.pack(_HEADER_BYTES) + fixed + wrapped
     try:
-        file.pwrite(MAGIC + _CRC.pack(_crc32c(rest)) + rest, 0)
+        file.pwrite(MAGIC + _CRC.pack(_crc32c(checksummed)) + checksummed, 0)
     except OSError:
         file.close()
         disk.remove(path)
@@ -130,6 +130,7 @@ def _read_header(file: File, path: str) -> _Header:
         raise CorruptData(path, 0, "this does not begin like an encrypted file", _CORRUPTION_ADVICE)
     if len(data) < _HEADER_BYTES:
         raise CorruptData(path, len(data), "the file ends within its header", _CORRUPTION_ADVICE)
+
     _, crc, length = _PREAMBLE.unpack_from(data)
     version, flags, key_id = _HEADER.unpack_from(data, _PREAMBLE.size)
     if _crc32c(data[12:]) != crc:
@@ -138,23 +139,24 @@ def _read_header(file: File, path: str) -> _Header:
         raise NewerFormat(
             path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER_VERSION_ADVICE
         )
+
     fixed_end = _PREAMBLE.size + _HEADER.size
     return _Header(key_id, data[fixed_end:], MAGIC + data[_PREAMBLE.size : fixed_end])
 
 
 def _chunk_count(size: int, path: str) -> int:
-    full, rest = divmod(size - _HEADER_BYTES, _stored_chunk_bytes())
+    full_chunks, rest = divmod(size - _HEADER_BYTES, _stored_chunk_bytes())
     if size <= _HEADER_BYTES or 0 < rest < _CRC.size + TAG_BYTES:
         raise CorruptData(path, size, "the file ends within a chunk", _CORRUPTION_ADVICE)
-    return full + (rest > 0)
+    return full_chunks + (rest > 0)
 
 
-def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
+def _read_chunk(file: File, path: str, number: int, chunk_count: int) -> bytes:
     """A chunk's ciphertext and tag, after verifying its checksum."""
     offset = _HEADER_BYTES + number * _stored_chunk_bytes()
     data = file.pread(_stored_chunk_bytes(), offset)
     sealed = data[_CRC.size :]
-    if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunks - 1)) != data[: _CRC.size]:
+    if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunk_count - 1)) != data[: _CRC.size]:
         raise CorruptData(
             path, offset, "an encrypted chunk has a wrong checksum, or is not where the file ends", _CORRUPTION_ADVICE
         )
@@ -176,7 +178,7 @@ class _DecryptingReader:
         size = file.size()
         self._chunk_count = _chunk_count(size, path)
         self._size = size - _HEADER_BYTES - self._chunk_count * (_CRC.size + TAG_BYTES)
-        self._cached: tuple[int, bytes] = (-1, b"")
+        self._cached: tuple[int, bytes] = (-1, b"")  # number and plaintext of the chunk that was read last
 
     def size(self) -> int:
         return self._size
@@ -189,8 +191,9 @@ class _DecryptingReader:
             piece = self._chunk(number)[within : within + end - offset]
             pieces.append(piece)
             offset += len(piece)
+
         if offset >= self._size and not self._size:
-            self._chunk(0)
+            self._chunk(0)  # an empty file has one empty chunk, which must be authenticated too
         return b"".join(pieces)
 
     def _chunk(self, number: int) -> bytes:
@@ -246,6 +249,7 @@ class _EncryptingWriter:
             raise OSError(self._failed.errno, str(self._failed))
         if self._ended or offset != self._size:
             raise ValueError(f"{len(data)} bytes at {offset}: an encrypted file is written once and in order")
+
         self._buffer += data
         self._size += len(data)
         # Hold back a full chunk until more follows, because it may be the last one.
@@ -272,6 +276,7 @@ class _EncryptingWriter:
         except OSError as error:
             self._failed = error
             raise
+
         del self._buffer[: limits.ENCRYPTED_CHUNK_BYTES]
         self._chunk_count += 1
 

@@ -66,7 +66,7 @@ class WrittenBatch(msgspec.Struct, frozen=True, gc=False):
     state: RaftState
     truncations: list[EntryId]
     began_segment: bool
-    removed_segments: int
+    removed_segments: int  # how many of `Journal._removed` are then gone for good
 
 
 DiskWork = Callable[[], None]
@@ -94,7 +94,8 @@ class WriteBatch:
         self.size = 0
         self.any = False
         self.truncations: list[EntryId] = []
-        self.begins_segment = self.syncs_directory = False
+        self.begins_segment = False
+        self.syncs_directory = False
 
     def add(self, record: bytes) -> None:
         """Buffer a record other than a log entry: a term and vote, a truncation or a configuration."""
@@ -105,13 +106,14 @@ class WriteBatch:
 
     def drop_entries_from(self, index: int) -> None:
         """Drop the buffered entries from `index` on, as if they had never been appended."""
-        pieces, indices = self.pieces, self.indices
-        kept = [place for place, entry in enumerate(indices) if entry < index]
-        if len(kept) < len(indices):
-            self.pieces = [piece for place in kept for piece in pieces[2 * place : 2 * place + 2]]
-            self.indices = [indices[place] for place in kept]
+        pieces = self.pieces
+        indices = self.indices
+        remaining = [position for position, entry_index in enumerate(indices) if entry_index < index]
+        if len(remaining) < len(indices):
+            self.pieces = [piece for position in remaining for piece in pieces[2 * position : 2 * position + 2]]
+            self.indices = [indices[position] for position in remaining]
             self.size = sum(map(len, self.pieces))
-            self.any = bool(kept) or self.begins_segment or self.syncs_directory
+            self.any = bool(remaining) or self.begins_segment or self.syncs_directory
 
     def encode(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
         """Join the group's header record `head`, the buffered records and the final record `last` for writing.
@@ -176,28 +178,33 @@ class Journal:
 
     _durable: RaftState
 
-    def __init__(self, files: SegmentFiles, found: RecoveredJournal, entropy: Callable[[int], bytes]) -> None:
+    def __init__(self, files: SegmentFiles, recovered: RecoveredJournal, entropy: Callable[[int], bytes]) -> None:
         """Use `Journal.open` instead of calling this."""
-        state = found.state
+        state = recovered.state
         self._files = files
         self._entropy = entropy
         self._failed: str | None = None
         self._executor: DiskExecutor | None = None  # set during a background sync
-        self._segments = found.segments
-        self._current = found.segments[-1]  # that of `_file`; it joins `_segments` once it is durable
-        self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
-        self._file = found.file
-        self._salt = found.salt
-        self._start = found.start  # the offset of the first record in `_file`
-        self._capacity = found.file.size()
-        self._offset = self._durable_offset = found.end
-        self._unmarked = found.end > found.last_group + form.GROUP_RECORD_BYTES
 
-        self.log = found.log
-        self.entries = found.log.tail
-        self.bytes_since = found.log.bytes_since
-        self._term, self._voted_for = state.term, state.voted_for
-        self._commit_index, self._configuration = state.commit_index, state.configuration
+        self._segments = recovered.segments
+        self._current = recovered.segments[-1]  # that of `_file`; it joins `_segments` once it is durable
+        self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
+        self._file = recovered.file
+        self._salt = recovered.salt
+        self._start = recovered.start  # the offset of the first record in `_file`
+        self._capacity = recovered.file.size()
+        self._offset = recovered.end  # where the next group is written
+        self._durable_offset = recovered.end
+        # Whether the last group has records, so that `_write_durability_mark` has something to do.
+        self._unmarked = recovered.end > recovered.last_group + form.GROUP_RECORD_BYTES
+
+        self.log = recovered.log
+        self.entries = recovered.log.tail
+        self.bytes_since = recovered.log.bytes_since
+        self._term = state.term
+        self._voted_for = state.voted_for
+        self._commit_index = state.commit_index
+        self._configuration = state.configuration
 
         # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
         self._dropped: list[LogEntry] = []
@@ -212,10 +219,10 @@ class Journal:
         )
 
         self._drop_below = 0  # segments with a lower number are not needed any more
-        self._compacted = False  # since it was opened; the first time also removes what a crash has left
+        self._compacted = False  # whether `compact` has run since the journal was opened
         self._group = WriteBatch()
         self._durable_index = 0
-        self._written_index = 0  # the same, but including the group of a running sync
+        self._written_index = 0  # like `_durable_index`, but including the group of a running sync
         self._mark_all_durable()
 
     @classmethod
@@ -245,22 +252,26 @@ class Journal:
         if not disk.exists(directory):
             disk.mkdir(directory)
             disk.sync_dir(os.path.dirname(directory) or ".")
+
         files = SegmentFiles(disk, directory, segment_bytes, vault)
         sequences = files.sequences()
         files.check_last_segment_exists(sequences)
         if sequences:
-            found = recover(disk, files, sequences, evicts=evicts, has_snapshots=has_snapshots)
+            recovered = recover(disk, files, sequences, evicts=evicts, has_snapshots=has_snapshots)
             files.open_preallocated()
         else:
             files.open_preallocated()
-            found = create_first_segment(disk, files, entropy, evicts=evicts)
-        found.make_durable(segment_bytes)
+            recovered = create_first_segment(disk, files, entropy, evicts=evicts)
+
+        recovered.make_durable(segment_bytes)
         disk.sync_dir(directory)
-        files.set_end_marker(found.segments[-1].sequence, found.file.size())
-        journal = cls(files, found, entropy)
+        files.set_end_marker(recovered.segments[-1].sequence, recovered.file.size())
+        journal = cls(files, recovered, entropy)
         journal._write_durability_mark()
+
+        # Without room for a new segment, the node carries on in the current one.
         with suppress(StorageFull):
-            if files.lacks_checksums(found.segments[-1].path):
+            if files.lacks_checksums(recovered.segments[-1].path):
                 journal._request_new_segment()
             journal.switch_to_active_key()
             journal.sync()
@@ -309,6 +320,7 @@ class Journal:
         last = self.entries[-1]
         if index != last.index + 1 or term < last.term:
             raise ValueError(f"entry {index} of term {term} cannot follow entry {last.index} of term {last.term}")
+
         group = self._group
         group.pieces += (form.entry_record_prefix(command, index, term), command)
         group.indices.append(index)
@@ -323,6 +335,7 @@ class Journal:
             raise ValueError(f"entry {index} is committed (up to {self._commit_index}) and can never be dropped")
         if index > self.last_index:
             return
+
         self.log.truncate(index)
         self._group.drop_entries_from(index)
         if index <= self._written_index:
@@ -339,13 +352,16 @@ class Journal:
         self.check()
         if (term, voted_for) == (self._term, self._voted_for):
             return
+
         # Either would let this node vote twice in one term, which could elect two leaders.
         changes_vote = term == self._term and self._voted_for is not None
         if term < self._term or changes_vote:
             raise ValueError(
                 f"term {term} with a vote for {voted_for} cannot follow term {self._term} with {self._voted_for}"
             )
-        self._term, self._voted_for = term, voted_for
+
+        self._term = term
+        self._voted_for = voted_for
         self._group.add(form.term_record(term, voted_for))
 
     def set_commit(self, index: int) -> None:
@@ -386,6 +402,7 @@ class Journal:
             self._raise_failed()
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
+
         is_commit_due = force_commit and self._commit_index > self.durable_commit
         if self._group.any or is_commit_due:
             work, written = self._write_group(reserve)
@@ -405,13 +422,14 @@ class Journal:
             self._raise_failed()
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
+
         work, written = self._write_group(reserve)
         self._executor = executor
-        ended = partial(self._background_sync_done, written, done)
+        on_synced = partial(self._background_sync_done, written, done)
         if wait_s:
-            executor.start_and_wait(work, ended, wait_s)
+            executor.start_and_wait(work, on_synced, wait_s)
         else:
-            executor.start(work, ended)
+            executor.start(work, on_synced)
 
     def _background_sync_done(self, written: WrittenBatch, done: Callable[[], None], error: OSError | None) -> None:
         self._executor = None
@@ -452,6 +470,7 @@ class Journal:
                 self._files.preallocate_missing_files()
             if RESERVE_FILE not in self._files.preallocated:
                 return False
+
         needed = self._next_write_bytes + form.ENTRY_OVERHEAD_BYTES + size
         if self._offset + needed <= self._capacity:
             return True
@@ -489,13 +508,15 @@ class Journal:
         # A crash must leave no gap between the snapshot and the log, and open readers still need their entries.
         covered = min(index, self._durable_index, *self.log.pinned)
         for successor in self._segments[1:]:
-            before = successor.before_index
-            if before > covered:
+            last_dropped_index = successor.before_index
+            if last_dropped_index > covered:
                 break
-            if self.bytes_since(before) - self.bytes_since(index) < keep_bytes:
+            if self.bytes_since(last_dropped_index) - self.bytes_since(index) < keep_bytes:
                 break
             self._drop_below = successor.sequence
+
         if not self._compacted:
+            # The first compaction also removes the old segment files that a crash has left.
             self._compacted = True
             self._drop_below = self._drop_below or self._segments[0].sequence
         self._free_dropped_entries()
@@ -542,17 +563,22 @@ class Journal:
         self._wait_for_background_sync()
         if index < self._commit_index:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
+
         state = RaftState(self._term, self._voted_for, index, configuration)
         header = state_header(form.FLAG_STARTS_LOG, EntryId(index, term), state)
         steps = self._begin_segment(header, self._files.prepare_replacement)
         with self._fail_journal_on_os_error():
             _run_all(steps)
-        obsolete, self._segments = self._segments, [self._current]
+
+        obsolete = self._segments
+        self._segments = [self._current]
         self._dropped += self.entries
         self.log.reset(index, term)
         self._index_current_segment()
-        self._commit_index, self._configuration = index, configuration
+        self._commit_index = index
+        self._configuration = configuration
         self._mark_all_durable()
+
         self._drop_below = 0
         self._remove_segments(obsolete)
 
@@ -565,6 +591,7 @@ class Journal:
             return
         if self._executor is not None:
             self._executor.finish()
+
         try:
             if not self._failed and not self._group.any:
                 if self._offset + self._next_write_bytes <= self._capacity:
@@ -590,13 +617,16 @@ class Journal:
 
     def _write_group(self, reserve: bool) -> tuple[DiskWork, WrittenBatch]:
         """Begin to write the buffered records. Returns the work that makes them durable, and the state after it."""
-        group, size = self._group, self._next_write_bytes
+        group = self._group
+        size = self._next_write_bytes
         new_segment = self._offset + size > self._capacity or group.begins_segment
         steps = self._roll_segment(size, reserve) if new_segment else []
         self._group = WriteBatch()
+
         head = form.group_record(self._salt, self._offset, self._durable_offset)
         commit = form.commit_record(self._commit_index) if self._commit_index > self.durable_commit else b""
         data = group.encode(head, commit, self._current.cipher, self._entropy)
+
         if new_segment:  # a file that a crash may leave as the spare must hold no records
             steps.append(partial(self._file.pwrite, data, self._offset))
         else:
@@ -606,6 +636,7 @@ class Journal:
                 self._fail(error)
         if group.syncs_directory:
             steps.append(self._files.sync_directory)
+
         self._offset += len(data)
         self._unmarked = True
         last = self.entries[-1]
@@ -621,16 +652,18 @@ class Journal:
         self._last_synced_entry = written.last_entry
         # Not the index of `last_entry`: a truncation during the sync may have replaced that entry by an unsynced one.
         self._durable_index = self._written_index
+
         del self._removed[: written.removed_segments]
         if written.began_segment:
             self._segments.append(self._current)  # only now may compaction drop the segments before it
             self._index_current_segment()
             with self._fail_journal_on_os_error():
                 self._files.preallocate_missing_files()
-        for cut in written.truncations:
+
+        for last_kept in written.truncations:
             for segment in self._segments:
-                segment.on_log_truncated(cut)
-            self.log.on_truncation_written(cut.index)
+                segment.on_log_truncated(last_kept)
+            self.log.on_truncation_written(last_kept.index)
         if self.log.on_group_written(self._durable_offset, written.last_entry.index):
             self.log.evict(earlier_commit)  # what this group has committed is about to be applied
 
@@ -641,7 +674,8 @@ class Journal:
     def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
         self._group = WriteBatch()
-        self._durable_index = self._written_index = self.last_index
+        self._durable_index = self.last_index
+        self._written_index = self.last_index
         self._last_synced_entry = self.entries[-1]
         self._durable = RaftState(self._term, self._voted_for, self._commit_index, self._configuration)
 
@@ -652,7 +686,8 @@ class Journal:
         with self._fail_journal_on_os_error():
             if not self._files.spare_fits(self._next_write_bytes):
                 raise StorageFull("there is no room for another segment of the journal")
-        self._group.begins_segment = self._group.any = True
+        self._group.begins_segment = True
+        self._group.any = True
 
     def _roll_segment(self, room: int, reserve: bool) -> list[DiskWork]:
         """Start a new segment with at least `room` bytes for records.
@@ -672,11 +707,17 @@ class Journal:
         with self._fail_journal_on_os_error():
             new = prepare(header)
             self._capacity = new.file.size()
+
         # The old file may end with an unsynced mark, which the new header calls durable.
         steps: list[DiskWork] = [self._file.sync] if self._offset > self._durable_offset else []
         steps += (self._file.close, partial(self._files.publish, new))
-        self._current, self._file, self._salt = new.segment, new.file, salt
-        self._start = self._offset = self._durable_offset = len(new.head)
+
+        self._current = new.segment
+        self._file = new.file
+        self._salt = salt
+        self._start = len(new.head)
+        self._offset = self._start
+        self._durable_offset = self._start
         return steps
 
     def _free_dropped_entries(self) -> None:
@@ -687,7 +728,8 @@ class Journal:
 
     def _drop_segment(self) -> None:
         """Remove the oldest segment if it is obsolete, and any older segment files that a crash has brought back."""
-        segments, obsolete = self._segments, []
+        segments = self._segments
+        obsolete = []
         if segments[0].sequence < self._drop_below:
             obsolete.append(segments.pop(0))
             self._dropped += self.log.drop_first_segment()
@@ -703,7 +745,8 @@ class Journal:
         # A segment that reappears after a crash is harmless, unless its key has been discarded meanwhile.
         if removed and self._files.vault.has_keys:
             self._removed += obsolete
-            self._group.syncs_directory = self._group.any = True
+            self._group.syncs_directory = True
+            self._group.any = True
 
     def _write_durability_mark(self) -> None:
         """Append a marker (a group without records) which states that everything before it is durable.

@@ -60,6 +60,7 @@ class Log(Sequence[LogEntry]):
         self._evicts = evicts
         self._tail_bytes_min = int(segment_bytes * LOG_TAIL_SEGMENT_SHARE)
         self._block_bytes_min = int(segment_bytes * LOG_BLOCK_SEGMENT_SHARE)
+
         # The cumulative log size at each entry, so that the size of any range is one subtraction.
         self._sizes = array("Q", [0])
         self._blocks: list[_Block] = []
@@ -115,10 +116,11 @@ class Log(Sequence[LogEntry]):
 
     def bytes_since(self, index: int) -> int:
         """The total size in bytes of the entries after `index`, not counting entries that were compacted."""
-        place, sizes = index - self.first_index, self._sizes
-        if place <= 0:
+        position = index - self.first_index
+        sizes = self._sizes
+        if position <= 0:
             return sizes[-1] - sizes[0]
-        return sizes[-1] - sizes[place] if place < len(sizes) else 0
+        return sizes[-1] - sizes[position] if position < len(sizes) else 0
 
     @property
     def memory_bytes(self) -> int:
@@ -150,8 +152,10 @@ class Log(Sequence[LogEntry]):
         """The entries of the block that holds the evicted entry `index`."""
         if index <= self.first_index:
             raise IndexError(f"entry {index} is compacted")
+
         following = bisect_left(self._blocks, index, key=_get_base_index)
-        block, cached = self._blocks[following - 1], self._cached_blocks
+        block = self._blocks[following - 1]
+        cached = self._cached_blocks
         entries = cached.pop(block.base_index, None) or self._read_block(block, self._blocks[following].base_index)
         cached[block.base_index] = entries
         if len(cached) > LOG_CACHED_BLOCKS_MAX:
@@ -162,11 +166,12 @@ class Log(Sequence[LogEntry]):
         with closing(self._disk.open(block.path)) as file:
             data = file.pread(block.end - block.start, block.start)
         self.read_bytes_total += len(data)
+
         try:
             if len(data) < block.end - block.start:
                 raise ValueError("the file was cut short")
-            found = form.decode_entries(data, block.cipher)
-            return [found[index] for index in range(block.base_index + 1, last_index + 1)]
+            by_index = form.decode_entries(data, block.cipher)
+            return [by_index[index] for index in range(block.base_index + 1, last_index + 1)]
         except (ValueError, KeyError) as error:
             problem = f"a record between here and offset {block.end} has changed since it was written"
             raise CorruptData(block.path, block.start, problem, form.CORRUPTION_ADVICE) from error
@@ -196,7 +201,8 @@ class Log(Sequence[LogEntry]):
     def reset(self, index: int, term: int) -> None:
         """Replace the log by the single entry (NOOP, index, term). `begin_segment` must follow."""
         self.tail[:] = [LogEntry(NOOP, index, term)]
-        self.first_index = self.last_index = index
+        self.first_index = index
+        self.last_index = index
         self._sizes = array("Q", [0])
         self._blocks = []
         self._evicted_term_starts = []
@@ -208,10 +214,12 @@ class Log(Sequence[LogEntry]):
         path = self._blocks[0].path
         self._blocks = [block for block in self._blocks if block.path != path]
         first = self._blocks[0].base_index
+
         dropped = self.tail[: max(0, first - self.tail[0].index)]
         del self.tail[: len(dropped)]
         del self._sizes[: first - self.first_index]
         self.first_index = first
+
         # The term of the new first entry stays, although it may have begun earlier.
         later_terms = bisect_right(self._evicted_term_starts, first, key=_get_index)
         del self._evicted_term_starts[: max(0, later_terms - 1)]
@@ -223,11 +231,13 @@ class Log(Sequence[LogEntry]):
         """Free the oldest entries, by whole blocks. The log must be durable and committed up to `commit_index`."""
         if not self._evicts or commit_index <= self.first_index:
             return
+
         # The latest committed entries stay, because they may still have to be applied, or sent to a follower.
-        size = self._sizes[commit_index - self.first_index] - self._tail_bytes_min
-        last = self.first_index + max(0, bisect_right(self._sizes, size) - 1)
-        block = self._blocks[bisect_right(self._blocks, last, key=_get_base_index) - 1]
+        evictable_bytes = self._sizes[commit_index - self.first_index] - self._tail_bytes_min
+        last_evictable = self.first_index + max(0, bisect_right(self._sizes, evictable_bytes) - 1)
+        block = self._blocks[bisect_right(self._blocks, last_evictable, key=_get_base_index) - 1]
         count = max(0, block.base_index - self.tail[0].index)
+
         term_starts = self._evicted_term_starts
         for entry in islice(self.tail, count):
             if not term_starts or entry.term != term_starts[-1].term:

@@ -106,7 +106,10 @@ class _LogBuilder:
     def _set_last(self, last: EntryId) -> None:
         log = self.log
         if last.index <= log.last.index and last != log.last:
-            log.entries = {index: each for index, each in log.entries.items() if index < last.index or each.id == last}
+            # The log was truncated: drop what `last` replaces.
+            log.entries = {
+                index: entry for index, entry in log.entries.items() if index < last.index or entry.id == last
+            }
 
         if self._may_have_replaced_entries():
             uncommitted = [entry for entry in log.entries.values() if entry.index > log.commit_index]
@@ -156,6 +159,7 @@ def _read_journal(disk: Disk, files: SegmentFiles, builder: _LogBuilder) -> None
     segments = _load_segments(disk, files, builder.log.damage)
     if (oldest := segments[min(segments)].header) is not None:
         builder.log.compacted_index = oldest.base_index
+
     marker = files.end_marker()
     last_sequence = max(*segments, 0 if marker is None else marker.sequence)
     builder.log.may_lack_last_segment = marker is None or marker.sequence < last_sequence
@@ -199,6 +203,7 @@ def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> 
     """Pass the records and the gaps of a segment to `builder`. Returns the offset after the last intact record."""
     path, data, _, header, cipher = segment
     if header is None:
+        # The usual size of a header locates the first GROUP record, which has the salt too.
         position = limits.SEGMENT_HEADER_BYTES
         first_group = form.record_at(data, position)
         builder.on_gap(f"{path}: an unreadable header", 0 if first_group.is_intact else math.inf)
@@ -224,8 +229,8 @@ def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> 
             return position  # the end, or a torn write that was never acknowledged
 
         is_one_record = record.is_intact or form.record_at(data, record.end).is_intact
-        ends = (record.end if is_one_record else None, form.find_group(data, position, salt))
-        end = min((each for each in ends if each is not None), default=None)
+        possible_ends = (record.end if is_one_record else None, form.find_group(data, position, salt))
+        end = min((offset for offset in possible_ends if offset is not None), default=None)
         if end is None:
             return position
         builder.on_gap(segment.damage_at(position), segment.changes_max(position, end))

@@ -100,7 +100,8 @@ class Segment:
     def on_log_truncated(self, last: EntryId) -> None:
         """Record that the log was truncated after `last`: lower the segment's base entry if it was removed."""
         if last.index < self.base_index:
-            self.base_index, self.base_term = last.index, last.term
+            self.base_index = last.index
+            self.base_term = last.term
 
 
 class NewSegment(NamedTuple):
@@ -147,11 +148,13 @@ class SegmentFiles:
     def end_marker(self) -> EndMarker | None:
         """The end marker, if there is one. Of several, as in a directory that was copied over another, the newest."""
         matches = map(_END_MARKER_NAME.fullmatch, self._disk.list(self._directory))
-        return max((EndMarker(int(match[1]), int(match[2]), match[0]) for match in matches if match), default=None)
+        markers = (EndMarker(sequence=int(match[1]), size=int(match[2]), name=match[0]) for match in matches if match)
+        return max(markers, default=None)
 
     def set_end_marker(self, sequence: int, size: int) -> None:
         """Durably record the last segment, which must be durable itself. It may run in another thread."""
-        marker, name = self.end_marker(), f"last-{sequence}-{size}"
+        marker = self.end_marker()
+        name = f"last-{sequence}-{size}"
         if marker is None:
             self._disk.open(self._path_of(name), create=True).close()
         elif marker.name != name:
@@ -260,10 +263,12 @@ class SegmentFiles:
         is_allowed = name == SPARE_FILE or reserve
         if not is_allowed or name not in self.preallocated:
             raise StorageFull("there is no room for another segment of the journal")
+
         segment, head = self._encode_header(header)
         size = max(self.segment_bytes, len(head) + room)  # recovery takes a smaller segment for a truncated one
         if self.preallocated[name].size() < size and not self._allocate(name, size):
             raise StorageFull(f"there is no room for {room} bytes of journal")
+
         # This frees its name, so that another spare can be allocated while `publish` waits for the disk.
         self._disk.rename(self._path_of(name), self._path_of(_NEXT_FILE))
         return NewSegment(segment, self.preallocated.pop(name), head)
@@ -286,7 +291,8 @@ class SegmentFiles:
         return NewSegment(segment, file, head)
 
     def _encode_header(self, header: form.SegmentHeader) -> tuple[Segment, bytes]:
-        key_id, cipher = self.vault.active, None
+        key_id = self.vault.active
+        cipher = None
         if key_id == PLAIN:
             head = form.encode_header(header)
         else:
@@ -337,10 +343,10 @@ class SegmentFiles:
 
         Until `sync_directory` they may reappear after a crash.
         """
-        void = [sequence for sequence in self.sequences() if sequence < before]
-        for sequence in void:
+        obsolete = [sequence for sequence in self.sequences() if sequence < before]
+        for sequence in obsolete:
             self._disk.remove(self.path(sequence))
-        return bool(void)
+        return bool(obsolete)
 
     def close(self) -> None:
         """Close the spare and reserve files. They stay on disk for the next start."""
@@ -351,6 +357,7 @@ class SegmentFiles:
         return os.path.join(self._directory, name)
 
     def _create(self, name: str) -> bool:
+        """Create the spare or the reserve as an empty file. Returns False if there is no room to allocate it."""
         if self.is_space_lent or self._disk.free_bytes(self._directory) < self.segment_bytes:
             return False
         try:
@@ -362,6 +369,7 @@ class SegmentFiles:
         return True
 
     def _allocate(self, name: str, size: int) -> bool:
+        """Extend the spare or the reserve to `size` bytes. Returns False if the disk is full."""
         try:
             self.preallocated[name].allocate(size)
         except OSError as error:
@@ -385,7 +393,11 @@ class RecoveredJournal:
         self.segments = segments
         self.file = file
         self.salt = salt
-        self.start = self.end = self.mark = self.last_group = 0
+        # Offsets in `file`, the last segment: of its first record, and those of `journal_format.ReplayResult`.
+        self.start = 0
+        self.end = 0
+        self.mark = 0
+        self.last_group = 0
         self.tail = b""
 
     def make_durable(self, segment_bytes: int) -> None:
@@ -408,10 +420,10 @@ def last_index_before_key(segments: Sequence[Segment], key_id: int) -> int:
     Once a snapshot covers that index, the segments with older keys can be dropped. It is 0 if all segments use
     `key_id`, or the last one does not.
     """
-    since = len(segments)
-    while since and segments[since - 1].key_id == key_id:
-        since -= 1
-    return segments[since].before_index if 0 < since < len(segments) else 0
+    first_with_key = len(segments)
+    while first_with_key and segments[first_with_key - 1].key_id == key_id:
+        first_with_key -= 1
+    return segments[first_with_key].before_index if 0 < first_with_key < len(segments) else 0
 
 
 def state_header(flags: int, base: EntryId, state: RaftState) -> form.SegmentHeader:
@@ -442,12 +454,17 @@ def create_first_segment(
     header = state_header(form.FLAG_STARTS_LOG, EntryId(index=1, term=0), initial)._replace(salt=salt)
     new = files.prepare(header, 0, reserve=True)
     files.publish(new)
+
     state = form.LogState(header)
     log = Log(disk, state.entries, files.segment_bytes, evicts=evicts)
     log.begin_segment(new.segment.path, new.segment.cipher, len(new.head), header.base_index)
-    found = RecoveredJournal(state, log, [new.segment], new.file, salt)
-    found.start = found.end = found.mark = found.last_group = len(new.head)
-    return found
+
+    empty = RecoveredJournal(state, log, [new.segment], new.file, salt)
+    empty.start = len(new.head)
+    empty.end = empty.start
+    empty.mark = empty.start
+    empty.last_group = empty.start
+    return empty
 
 
 def has_segments(disk: Disk, directory: str) -> bool:
@@ -462,18 +479,19 @@ def recover(
 
     `Journal.open` describes the options.
     """
-    heads = _read_live_headers(disk, files, sequences)
-    ciphers = [files.cipher_of(head) for head in heads]
-    state = form.LogState(heads[0])
+    headers = _read_live_headers(disk, files, sequences)
+    ciphers = [files.cipher_of(header) for header in headers]
+    state = form.LogState(headers[0])
     log = Log(disk, state.entries, files.segment_bytes, evicts=evicts)
-    state.on_group, state.on_truncation = log.on_group_written, log.on_truncation_written
+    state.on_group = log.on_group_written
+    state.on_truncation = log.on_truncation_written
     segments: list[Segment] = []
-    for place, head in enumerate(heads):
-        path = files.path(head.sequence)
-        key_id = PLAIN if head.key is None else head.key.key_id
-        cipher = ciphers[place]
-        segments.append(Segment(head.sequence, path, head.base_index, head.base_term, key_id, cipher))
-        _check_continues_log(head, state.entries[-1].id, path)
+    for position, header in enumerate(headers):
+        path = files.path(header.sequence)
+        key_id = PLAIN if header.key is None else header.key.key_id
+        cipher = ciphers[position]
+        segments.append(Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher))
+        _check_continues_log(header, state.entries[-1].id, path)
         file = disk.open(path)
         try:
             if file.size() > limits.SEGMENT_BYTES_MAX:
@@ -482,19 +500,19 @@ def recover(
                 )
             data = file.pread(file.size(), 0)
             _, start = form.decode_header(data, path)
-            log.begin_segment(path, cipher, start, head.base_index)
+            log.begin_segment(path, cipher, start, header.base_index)
         except (OSError, CorruptData):
             file.close()
             raise
-        if place + 1 < len(heads):
+        if position + 1 < len(headers):
             file.close()
-            end = heads[place + 1].previous_end
+            end = headers[position + 1].previous_end
             _replay_closed_segment(data, end, state, path, cipher)
         else:
-            recovered = RecoveredJournal(state, log, segments, file, head.salt)
+            recovered = RecoveredJournal(state, log, segments, file, header.salt)
             try:
                 _replay_last_segment(data, recovered, path, cipher)
-                check_not_truncated(data, recovered.end, files.allocated_bytes(head.sequence), path)
+                check_not_truncated(data, recovered.end, files.allocated_bytes(header.sequence), path)
             except CorruptData:
                 file.close()
                 raise
@@ -502,13 +520,13 @@ def recover(
         log.on_group_written(end, state.entries[-1].index)
         log.on_tail_replayed()
         log.evict(min(state.commit_index, state.entries[-1].index))
-        for cut in state.truncations:
+        for last_kept in state.truncations:
             for segment in segments:
-                segment.on_log_truncated(cut)
+                segment.on_log_truncated(last_kept)
         state.truncations.clear()
     if not has_snapshots and state.commit_index < log.first_index:
         problem = f"the segment is missing, and entries {state.commit_index + 1} to {log.first_index} are still needed"
-        raise CorruptData(files.path(heads[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
+        raise CorruptData(files.path(headers[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
     state.commit_index = max(state.commit_index, state.entries[0].index)
     if state.commit_index > state.entries[-1].index:
         problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1].index}"
@@ -516,12 +534,12 @@ def recover(
     return recovered
 
 
-def _check_continues_log(head: form.SegmentHeader, last: EntryId, path: str) -> None:
+def _check_continues_log(header: form.SegmentHeader, last: EntryId, path: str) -> None:
     """Raise CorruptData unless the segment follows the entry `last`. It could be from another copy of the journal."""
-    if last != EntryId(head.base_index, head.base_term):
+    if last != EntryId(header.base_index, header.base_term):
         problem = (
             f"the log before it ends with entry {last.index} of term {last.term}, "
-            f"not with entry {head.base_index} of term {head.base_term}"
+            f"not with entry {header.base_index} of term {header.base_term}"
         )
         raise CorruptData(path, 0, problem, form.CORRUPTION_ADVICE)
 
@@ -532,24 +550,26 @@ def _read_live_headers(disk: Disk, files: SegmentFiles, sequences: list[int]) ->
     Obsolete segments are left out: those before a gap in the sequence numbers, and those before the last segment that
     starts a new log (flag FLAG_STARTS_LOG).
     """
-    heads: list[form.SegmentHeader] = []
+    headers: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
-        if heads and sequence != heads[-1].sequence - 1:
+        if headers and sequence != headers[-1].sequence - 1:
             break
+
         path = files.path(sequence)
         file = disk.open(path)
         try:
             # The header is far smaller than this; its zero padding is checked when the whole file is read.
-            head, _ = form.decode_header(file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0), path)
+            header, _ = form.decode_header(file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0), path)
         finally:
             file.close()
-        if head.sequence != sequence:
-            raise CorruptData(path, 0, f"this is segment {head.sequence} under another name", form.CORRUPTION_ADVICE)
-        heads.append(head)
-        if head.flags & form.FLAG_STARTS_LOG:
+
+        if header.sequence != sequence:
+            raise CorruptData(path, 0, f"this is segment {header.sequence} under another name", form.CORRUPTION_ADVICE)
+        headers.append(header)
+        if header.flags & form.FLAG_STARTS_LOG:
             break
-    heads.reverse()
-    return heads
+    headers.reverse()
+    return headers
 
 
 def _replay(
@@ -562,14 +582,16 @@ def _replay(
 
 def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: str, cipher: Cipher | None) -> None:
     """Replay a segment other than the newest. It must be intact up to offset `end`, and hold only zeros after that."""
-    head, start = form.decode_header(data, path)
+    header, start = form.decode_header(data, path)
     if end < start:
         raise CorruptData(
             path, end, "the segment after it says that it ended within its header", form.CORRUPTION_ADVICE
         )
-    found = _replay(data[:end], start, head.salt, state, path, cipher)
-    if found.end != end:
-        raise CorruptData(path, found.end, "a record that was durable has changed", form.CORRUPTION_ADVICE)
+
+    replayed = _replay(data[:end], start, header.salt, state, path, cipher)
+    if replayed.end != end:
+        raise CorruptData(path, replayed.end, "a record that was durable has changed", form.CORRUPTION_ADVICE)
+
     unused = data[end:]
     if unused.count(0) != len(unused):
         offset = len(data) - len(unused.lstrip(b"\0"))
@@ -578,21 +600,22 @@ def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: st
 
 def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, cipher: Cipher | None) -> None:
     """Replay the newest segment, whose last write may be incomplete because of a crash."""
-    head, start = form.decode_header(data, path)
-    found = _replay(data, start, head.salt, recovered.state, path, cipher)
-    later = form.find_proof_of_durability(data, found.end, head.salt)
-    if later is not None:
+    header, start = form.decode_header(data, path)
+    replayed = _replay(data, start, header.salt, recovered.state, path, cipher)
+    proof_offset = form.find_proof_of_durability(data, replayed.end, header.salt)
+    if proof_offset is not None:
         # Taking this for a torn write would silently drop entries that were acknowledged.
-        problem = f"a record that was durable has changed (the group at offset {later} says so)"
-        raise CorruptData(path, found.end, problem, form.CORRUPTION_ADVICE)
+        problem = f"a record that was durable has changed (the group at offset {proof_offset} says so)"
+        raise CorruptData(path, replayed.end, problem, form.CORRUPTION_ADVICE)
+
     recovered.start = start
-    recovered.end = found.end
-    recovered.mark = found.mark
-    recovered.last_group = found.last_group
+    recovered.end = replayed.end
+    recovered.mark = replayed.mark
+    recovered.last_group = replayed.last_group
     # Usually only megabytes of zeros follow, and comparing them is much faster than stripping them.
-    is_clean = data.endswith(bytes(max(len(data) - found.end, 0)))  # a truncated file may end within its header
-    torn = b"" if is_clean else data[found.end :].rstrip(b"\0")
-    recovered.tail = data[found.mark : found.end] + bytes(len(torn))
+    is_clean = data.endswith(bytes(max(len(data) - replayed.end, 0)))  # a truncated file may end within its header
+    torn = b"" if is_clean else data[replayed.end :].rstrip(b"\0")
+    recovered.tail = data[replayed.mark : replayed.end] + bytes(len(torn))
 
 
 def check_not_truncated(data: bytes, records_end: int, allocated_bytes: int, path: str) -> None:

@@ -45,11 +45,11 @@ _SUFFIX: Final = ".snap"
 _TEMPORARY_SUFFIX: Final = ".tmp"
 _TRANSIENT_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 
-_PREAMBLE = struct.Struct("<8sII")
-_HEADER = struct.Struct("<HHIQQ")
-_FRAME_HEADER = struct.Struct("<III")
-_FRAME_SIZES = struct.Struct("<II")
-_TRAILER = struct.Struct("<QQI")
+_PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of the whole header
+_HEADER = struct.Struct("<HHIQQ")  # version, flags, key id, index, term
+_FRAME_HEADER = struct.Struct("<III")  # checksum, compressed size, plain size
+_FRAME_SIZES = struct.Struct("<II")  # the same without the checksum
+_TRAILER = struct.Struct("<QQI")  # number of frames, length of the file, checksum of all before the trailer
 _CRC = struct.Struct("<I")
 _TRAILER_BYTES = _FRAME_HEADER.size + _TRAILER.size
 _HEADER_BYTES_MAX = limits.SEGMENT_HEADER_BYTES * 4
@@ -157,6 +157,7 @@ class SnapshotStore:
         info = self.latest()
         if info is None or self.is_damaged:
             return None
+
         try:
             self.check(info.path)
         except CorruptData as error:
@@ -167,6 +168,7 @@ class SnapshotStore:
             problem = str(error.strerror)
         else:
             return None
+
         self._damaged = info
         # The file is also missing if a newer snapshot has just replaced it.
         return f"{info.path}: {problem}" if self.is_damaged else None
@@ -250,11 +252,13 @@ class SnapshotStore:
         if not self._disk.exists(self._directory):
             self._disk.mkdir(self._directory)
             self._disk.sync_dir(os.path.dirname(self._directory) or ".")
+
         # Make durable any rename that an earlier process did not sync before it died.
         self._disk.sync_dir(self._directory)
         for name in self._disk.list(self._directory):
             if name.endswith(_TEMPORARY_SUFFIX):
                 self._disk.remove(os.path.join(self._directory, name))
+
         names = self._snapshot_file_names()
         if not names:
             return None
@@ -285,10 +289,10 @@ class SnapshotStore:
         """
         self.latest()
         with self._lock:
-            last = self._latest
-            if last is not None and not self._replaces(info, last):
+            stored = self._latest
+            if stored is not None and not self._replaces(info, stored):
                 self._disk.remove(temporary)
-                return last
+                return stored
             self._disk.rename(temporary, info.path)
             self._disk.sync_dir(self._directory)  # before older ones are removed, or a crash could leave none
             self._latest = info
@@ -296,7 +300,8 @@ class SnapshotStore:
         return info
 
     def _replaces(self, new: SnapshotInfo, stored: SnapshotInfo) -> bool:
-        new_end, stored_end = EntryId(new.index, new.term), EntryId(stored.index, stored.term)
+        new_end = EntryId(new.index, new.term)
+        stored_end = EntryId(stored.index, stored.term)
         if new_end != stored_end:
             return new_end > stored_end  # the log may no longer reach back to an older snapshot
         return new.key_id != stored.key_id or self.is_damaged
@@ -392,15 +397,18 @@ class SnapshotWriter(_TemporarySnapshot):
     def __init__(self, store: SnapshotStore, disk: Disk, file: File, path: str, info: SnapshotInfo) -> None:
         """Use `SnapshotStore.writer` instead of calling this."""
         super().__init__(store, disk, file, path)
-        index, term = info.index, info.term
+        index = info.index
+        term = info.term
         self._info = info._replace(path=store.final_path(index, term))
-        self._frames = self._crc = 0
+        self._frames = 0
+        self._crc = 0  # of everything written so far
         self._has_trailer = False
-        wire = msgpack.packb(info.configuration.as_wire())
-        length = _PREAMBLE.size + _HEADER.size + len(wire)
-        rest = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + wire
+
+        configuration = msgpack.packb(info.configuration.as_wire())
+        length = _PREAMBLE.size + _HEADER.size + len(configuration)
+        checksummed = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + configuration
         try:
-            self._write(MAGIC + _CRC.pack(_crc32c(rest)) + rest)
+            self._write(MAGIC + _CRC.pack(_crc32c(checksummed)) + checksummed)
         except (OSError, StorageFull):
             self.abort()  # the caller gets no writer to abort
             raise
@@ -444,8 +452,8 @@ class SnapshotWriter(_TemporarySnapshot):
     def _write_trailer(self) -> None:
         if not self._has_trailer:
             size = self._output.size + _TRAILER_BYTES
-            rest = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, size, self._crc)
-            self._write(_CRC.pack(_crc32c(rest)) + rest)
+            checksummed = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, size, self._crc)
+            self._write(_CRC.pack(_crc32c(checksummed)) + checksummed)
             self._has_trailer = True
 
     @reporting_full_disk("a snapshot")
@@ -545,14 +553,17 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
         raise CorruptData(path, 0, "this does not begin like a snapshot", CORRUPTION_ADVICE)
     if len(data) < _PREAMBLE.size + _HEADER.size:
         raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
+
     _, crc, length = _PREAMBLE.unpack_from(data)
     if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", CORRUPTION_ADVICE)
+
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
         raise NewerFormat(
             path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
         )
+
     try:
         configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
     except (ValueError, msgpack.UnpackException) as error:
@@ -564,31 +575,37 @@ def _read_frames(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
     """Yield each frame after verifying it, then verify the trailer. Without `unpack`, frames stay compressed."""
     size = file.size()
     *_, head = _read_header(file, path)
-    offset, frames, crc_all = len(head), 0, _crc32c(head)
+    offset = len(head)
+    frame_count = 0
+    file_crc = _crc32c(head)
+
     while True:
-        fixed = file.pread(_FRAME_HEADER.size, offset)
-        if len(fixed) < _FRAME_HEADER.size:
+        frame_header = file.pread(_FRAME_HEADER.size, offset)
+        if len(frame_header) < _FRAME_HEADER.size:
             raise CorruptData(path, offset, "the file ends without its trailer", CORRUPTION_ADVICE)
-        crc, stored, plain = _FRAME_HEADER.unpack(fixed)
-        if not stored:
-            break
-        too_large = stored > _COMPRESSED_FRAME_BYTES_MAX or plain > limits.DECOMPRESSED_BYTES_MAX
-        if offset + len(fixed) + stored > size or too_large:
+        crc, stored_size, plain_size = _FRAME_HEADER.unpack(frame_header)
+        if not stored_size:
+            break  # this is the trailer
+
+        too_large = stored_size > _COMPRESSED_FRAME_BYTES_MAX or plain_size > limits.DECOMPRESSED_BYTES_MAX
+        if offset + len(frame_header) + stored_size > size or too_large:
             raise CorruptData(path, offset, "a frame reaches beyond the end, or is too large", CORRUPTION_ADVICE)
-        body = file.pread(stored, offset + len(fixed))
-        if _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
+        body = file.pread(stored_size, offset + len(frame_header))
+        if _extend_crc32c(_crc32c(frame_header[4:]), body) != crc:
             raise CorruptData(path, offset, "a frame has a wrong checksum", CORRUPTION_ADVICE)
-        crc_all = _extend_crc32c(_extend_crc32c(crc_all, fixed), body)
-        frames += 1
+
+        file_crc = _extend_crc32c(_extend_crc32c(file_crc, frame_header), body)
+        frame_count += 1
         if unpack:
-            yield _decompress_frame(body, plain, path, offset)
+            yield _decompress_frame(body, plain_size, path, offset)
         else:
             yield body
-        offset += len(fixed) + stored
-    body = file.pread(_TRAILER.size, offset + len(fixed))
-    if len(body) < _TRAILER.size or _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
+        offset += len(frame_header) + stored_size
+
+    trailer = file.pread(_TRAILER.size, offset + len(frame_header))
+    if len(trailer) < _TRAILER.size or _extend_crc32c(_crc32c(frame_header[4:]), trailer) != crc:
         raise CorruptData(path, offset, "the trailer has a wrong checksum", CORRUPTION_ADVICE)
-    if _TRAILER.unpack(body) != (frames, size, crc_all) or plain:
+    if _TRAILER.unpack(trailer) != (frame_count, size, file_crc) or plain_size:
         raise CorruptData(
             path, offset, "the trailer does not fit the frames before it, or the file's size", CORRUPTION_ADVICE
         )
@@ -601,11 +618,11 @@ def _read_frames_and_close(file: File, path: str) -> Generator[bytes, None, None
         file.close()
 
 
-def _decompress_frame(body: bytes, plain: int, path: str, offset: int) -> bytes:
+def _decompress_frame(body: bytes, plain_size: int, path: str, offset: int) -> bytes:
     try:
-        frame = lz4.frame.LZ4FrameDecompressor().decompress(body, max_length=plain)
+        frame = lz4.frame.LZ4FrameDecompressor().decompress(body, max_length=plain_size)
     except RuntimeError as error:
         raise CorruptData(path, offset, f"a frame cannot be unpacked: {error}", CORRUPTION_ADVICE) from error
-    if len(frame) != plain:
-        raise CorruptData(path, offset, f"a frame unpacks to {len(frame)} bytes, not {plain}", CORRUPTION_ADVICE)
+    if len(frame) != plain_size:
+        raise CorruptData(path, offset, f"a frame unpacks to {len(frame)} bytes, not {plain_size}", CORRUPTION_ADVICE)
     return frame
