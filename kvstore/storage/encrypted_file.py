@@ -48,6 +48,10 @@ def _stored_chunk_bytes() -> int:
     return _CRC.size + limits.ENCRYPTED_CHUNK_BYTES + TAG_BYTES
 
 
+def _chunk_offset(number: int) -> int:
+    return _HEADER_BYTES + number * _stored_chunk_bytes()
+
+
 def is_encrypted(data: bytes) -> bool:
     """Whether `data` is the beginning of an encrypted file."""
     return data[: len(MAGIC)] == MAGIC
@@ -133,11 +137,11 @@ def _read_header(file: File, path: str) -> _Header:
 
     _, crc, length = _PREAMBLE.unpack_from(data)
     version, flags, key_id = _HEADER.unpack_from(data, _PREAMBLE.size)
-    if _crc32c(data[12:]) != crc:
+    if _crc32c(data[len(MAGIC) + _CRC.size :]) != crc:
         raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _CORRUPTION_ADVICE)
     if version != FORMAT_VERSION or flags or length != _HEADER_BYTES or not key_id:
         raise NewerFormat(
-            path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER_VERSION_ADVICE
+            path, _PREAMBLE.size, f"format version {version}, flags {flags} of an encrypted file", _NEWER_VERSION_ADVICE
         )
 
     fixed_end = _PREAMBLE.size + _HEADER.size
@@ -153,10 +157,13 @@ def _chunk_count(size: int, path: str) -> int:
 
 def _read_chunk(file: File, path: str, number: int, chunk_count: int) -> bytes:
     """A chunk's ciphertext and tag, after verifying its checksum."""
-    offset = _HEADER_BYTES + number * _stored_chunk_bytes()
+    offset = _chunk_offset(number)
     data = file.pread(_stored_chunk_bytes(), offset)
+    stored_crc = data[: _CRC.size]
     sealed = data[_CRC.size :]
-    if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunk_count - 1)) != data[: _CRC.size]:
+
+    is_last = number == chunk_count - 1
+    if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, is_last)) != stored_crc:
         raise CorruptData(
             path, offset, "an encrypted chunk has a wrong checksum, or is not where the file ends", _CORRUPTION_ADVICE
         )
@@ -178,7 +185,8 @@ class _DecryptingReader:
         size = file.size()
         self._chunk_count = _chunk_count(size, path)
         self._size = size - _HEADER_BYTES - self._chunk_count * (_CRC.size + TAG_BYTES)
-        self._cached: tuple[int, bytes] = (-1, b"")  # number and plaintext of the chunk that was read last
+        self._cached_number = -1  # of the chunk that was read last
+        self._cached_plaintext = b""
 
     def size(self) -> int:
         return self._size
@@ -197,18 +205,21 @@ class _DecryptingReader:
         return b"".join(pieces)
 
     def _chunk(self, number: int) -> bytes:
-        if self._cached[0] != number:
-            sealed = _read_chunk(self._file, self._path, number, self._chunk_count)
-            try:
-                plain = self._cipher.open(
-                    _NONCE.pack(number, number == self._chunk_count - 1), sealed, _CHUNK_ASSOCIATED_DATA
-                )
-            except BrokenSeal:
-                offset = _HEADER_BYTES + number * _stored_chunk_bytes()
-                problem = "an encrypted chunk was changed, or belongs to another place, although its checksum is right"
-                raise CorruptData(self._path, offset, problem, _CORRUPTION_ADVICE) from None
-            self._cached = (number, plain)
-        return self._cached[1]
+        """The plaintext of a chunk. Raises CorruptData."""
+        if number == self._cached_number:
+            return self._cached_plaintext
+
+        sealed = _read_chunk(self._file, self._path, number, self._chunk_count)
+        nonce = _NONCE.pack(number, number == self._chunk_count - 1)
+        try:
+            plaintext = self._cipher.open(nonce, sealed, _CHUNK_ASSOCIATED_DATA)
+        except BrokenSeal:
+            problem = "an encrypted chunk was changed, or belongs to another place, although its checksum is right"
+            raise CorruptData(self._path, _chunk_offset(number), problem, _CORRUPTION_ADVICE) from None
+
+        self._cached_number = number
+        self._cached_plaintext = plaintext
+        return plaintext
 
     def close(self) -> None:
         self._file.close()
@@ -266,13 +277,11 @@ class _EncryptingWriter:
 
     def _write_chunk(self, *, last: bool) -> None:
         number = self._chunk_count
-        sealed = self._cipher.seal(
-            _NONCE.pack(number, last), bytes(self._buffer[: limits.ENCRYPTED_CHUNK_BYTES]), _CHUNK_ASSOCIATED_DATA
-        )
+        plaintext = bytes(self._buffer[: limits.ENCRYPTED_CHUNK_BYTES])
+        sealed = self._cipher.seal(_NONCE.pack(number, last), plaintext, _CHUNK_ASSOCIATED_DATA)
+        crc = _CRC.pack(_checksum(sealed, number, last))
         try:
-            self._file.pwrite(
-                _CRC.pack(_checksum(sealed, number, last)) + sealed, _HEADER_BYTES + number * _stored_chunk_bytes()
-            )
+            self._file.pwrite(crc + sealed, _chunk_offset(number))
         except OSError as error:
             self._failed = error
             raise

@@ -594,20 +594,27 @@ class Journal:
 
         try:
             if not self._failed and not self._group.any:
-                if self._offset + self._next_write_bytes <= self._capacity:
-                    self.sync(force_commit=True)
-                if self._unmarked and (end := self._offset + form.GROUP_RECORD_BYTES) > self._capacity:
-                    # The last write has filled the segment. Without a marker, damage to it would look torn.
-                    with suppress(OSError):
-                        self._file.allocate(end)
-                        self._capacity = end
-                self._write_durability_mark()
-                with self._fail_journal_on_os_error():
-                    self._file.sync()
+                self._write_final_records()
         finally:
             self._failed = _CLOSED_REASON
             self._file.close()
             self._files.close()
+
+    def _write_final_records(self) -> None:
+        """Save the commit index if there is room for it, and mark the last group as durable."""
+        if self._offset + self._next_write_bytes <= self._capacity:
+            self.sync(force_commit=True)
+
+        mark_end = self._offset + form.GROUP_RECORD_BYTES
+        if self._unmarked and mark_end > self._capacity:
+            # The last write has filled the segment. Without a marker, damage to it would look torn.
+            with suppress(OSError):
+                self._file.allocate(mark_end)
+                self._capacity = mark_end
+        self._write_durability_mark()
+
+        with self._fail_journal_on_os_error():
+            self._file.sync()
 
     # -- writing groups
 

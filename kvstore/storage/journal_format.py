@@ -54,7 +54,7 @@ may contain no plaintext records other than GROUP records.
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import google_crc32c
 import msgpack
@@ -88,28 +88,48 @@ CORRUPTION_ADVICE: Final = (
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
 BLOCK_BYTES: Final = 4096
-_PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of all of it
-_HEADER = struct.Struct("<HHIIQ8sQQQQQ")
+
+# The header: _PREAMBLE | _HEADER | wrapped data key, if encrypted | msgpack of [vote, configuration] | zeros
+_PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length without the zeros
+_HEADER = struct.Struct("<HHIIQ8sQQQQQ")  # see `_FixedFields`
+_FIXED_FIELDS_END: Final = _PREAMBLE.size + _HEADER.size
+
+# The beginning of every record.
+_RECORD = struct.Struct("<IIB")  # checksum, length, kind
 _CRC = struct.Struct("<I")
-_RECORD = struct.Struct("<IIB")
+_LENGTH = struct.Struct("<I")
 _LENGTH_AND_KIND = struct.Struct("<IB")
-_ENTRY = struct.Struct("<IBQQ")
-_GROUP = struct.Struct("<8sQQ")
-_TERM = struct.Struct("<QB")
-_TWO_INTEGERS = struct.Struct("<QQ")
-_ONE_INTEGER = struct.Struct("<Q")
+_LENGTH_OFFSET: Final = _CRC.size  # the checksum covers the record from here on
+_KIND_OFFSET: Final = _LENGTH_OFFSET + _LENGTH.size  # the length counts from here on
+_BODY_OFFSET: Final = _RECORD.size
+
+# The bodies of records. That of CONFIGURATION is msgpack.
+_GROUP = struct.Struct("<8sQQ")  # salt, its own offset, mark
+_ENTRY_ID = struct.Struct("<QQ")  # index, term: all of TRUNCATE, and in ENTRY the command follows
+_TERM = struct.Struct("<QB")  # term, whether the node has voted; the candidate's name follows
+_COMMIT = struct.Struct("<Q")  # commit index
+
+GROUP_RECORD_BYTES: Final = _RECORD.size + _GROUP.size
+COMMIT_RECORD_BYTES: Final = _RECORD.size + _COMMIT.size
+ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _ENTRY_ID.size
+ENCRYPTION_OVERHEAD_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
+
+# The records that every write needs are packed in one call: length, kind and body.
+_pack_entry = struct.Struct("<IBQQ").pack
+_pack_group = struct.Struct("<IB8sQQ").pack
+_pack_commit = struct.Struct("<IBQ").pack
+_EMPTY_ENTRY_LENGTH: Final = ENTRY_OVERHEAD_BYTES - _KIND_OFFSET
+_GROUP_LENGTH: Final = GROUP_RECORD_BYTES - _KIND_OFFSET
+_COMMIT_LENGTH: Final = COMMIT_RECORD_BYTES - _KIND_OFFSET
 
 _crc32c = google_crc32c.value
 _extend_crc32c = google_crc32c.extend
 _pack_crc = _CRC.pack
-_pack_entry = _ENTRY.pack
-_pack_group = struct.Struct("<IB8sQQ").pack
-_pack_commit = struct.Struct("<IBQ").pack
 
-_ENTRY_FIELDS_BYTES = 1 + _TWO_INTEGERS.size
-GROUP_RECORD_BYTES: Final = _RECORD.size + _GROUP.size
-COMMIT_RECORD_BYTES: Final = _RECORD.size + _ONE_INTEGER.size
-ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _TWO_INTEGERS.size
+_NO_SALT: Final = b""  # matches no GROUP record
+
+
+# -- the header
 
 
 class WrappedKey(NamedTuple):
@@ -140,10 +160,26 @@ class SegmentHeader(NamedTuple):
     key: WrappedKey | None = None
 
 
+class _FixedFields(NamedTuple):
+    """The header's fields of a fixed size, in the order in which they are stored."""
+
+    version: int
+    flags: int
+    key_id: int
+    records_start: int
+    sequence: int
+    salt: bytes
+    previous_end: int
+    base_index: int
+    base_term: int
+    term: int
+    commit_index: int
+
+
 def encode_header(header: SegmentHeader) -> bytes:
     """Encode the header of an unencrypted segment, padded with zeros up to the offset of the first record."""
-    fixed, tail = _header_parts(header, FORMAT_VERSION, 0, 0)
-    return _header_region(fixed + tail)
+    fixed, variable, records_start = _header_parts(header, FORMAT_VERSION, key_id=0, key_bytes=0)
+    return _header_region(fixed + variable, records_start)
 
 
 def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tuple[bytes, Cipher]:
@@ -151,20 +187,25 @@ def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tu
 
     The header contains a new data key, wrapped with the key `key_id`. The wrapping also authenticates the header.
     """
-    fixed, tail = _header_parts(header, ENCRYPTED_VERSION, key_id, WRAPPED_BYTES)
-    wrapped, cipher = vault.wrap(key_id, MAGIC + fixed + tail)
-    return _header_region(fixed + wrapped + tail), cipher
+    fixed, variable, records_start = _header_parts(header, ENCRYPTED_VERSION, key_id, WRAPPED_BYTES)
+    wrapped, cipher = vault.wrap(key_id, MAGIC + fixed + variable)
+    return _header_region(fixed + wrapped + variable, records_start), cipher
 
 
-def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -> tuple[bytes, bytes]:
-    tail: bytes = msgpack.packb([header.voted_for, header.configuration.as_wire()])
-    length = _PREAMBLE.size + _HEADER.size + more + len(tail)
-    start = max(limits.SEGMENT_HEADER_BYTES, (length + 2 * BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES)
-    fixed = _HEADER.pack(
+def _header_parts(header: SegmentHeader, version: int, key_id: int, key_bytes: int) -> tuple[bytes, bytes, int]:
+    """The encoded fields of a fixed size, those of a variable size, and the offset of the first record."""
+    variable: bytes = msgpack.packb([header.voted_for, header.configuration.as_wire()])
+
+    # At least one whole block of zeros separates the header from the records.
+    length = _FIXED_FIELDS_END + key_bytes + len(variable)
+    used_blocks = (length + BLOCK_BYTES - 1) // BLOCK_BYTES
+    records_start = max(limits.SEGMENT_HEADER_BYTES, (used_blocks + 1) * BLOCK_BYTES)
+
+    fields = _FixedFields(
         version,
         header.flags,
         key_id,
-        start,
+        records_start,
         header.sequence,
         header.salt,
         header.previous_end,
@@ -173,57 +214,92 @@ def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -
         header.term,
         header.commit_index,
     )
-    return fixed, tail
+    return _HEADER.pack(*fields), variable, records_start
 
 
-def _header_region(body: bytes) -> bytes:
-    length = _PREAMBLE.size + len(body)
-    _version, _flags, _key_id, start, *_ = _HEADER.unpack_from(body)
-    rest = struct.pack("<I", length) + body
-    whole: bytes = MAGIC + _pack_crc(_crc32c(rest)) + rest
-    return whole + bytes(start - length)
+def _header_region(body: bytes, records_start: int) -> bytes:
+    """The preamble, `body`, and zeros up to the first record."""
+    checksummed = _LENGTH.pack(_PREAMBLE.size + len(body)) + body
+    header = MAGIC + _pack_crc(_crc32c(checksummed)) + checksummed
+    return header.ljust(records_start, b"\0")
 
 
 def decode_header(data: bytes, path: str, *, checks_padding: bool = True) -> tuple[SegmentHeader, int]:
     """The header in a segment's bytes, and the offset of its first record. Raises CorruptData."""
+    header_end = _verify_header(data, path)
+    fields = _decode_fixed_fields(data, path)
+    if checks_padding:
+        check_zeros(data, header_end, fields.records_start, path, "the padding after the segment header")
+
+    key_end = _FIXED_FIELDS_END + (WRAPPED_BYTES if fields.key_id else 0)
+    variable = data[key_end:header_end]
+    try:
+        voted_for, wire_configuration = msgpack.unpackb(variable)
+        configuration = Configuration.from_wire(wire_configuration)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        problem = f"the segment header is malformed: {error}"
+        raise CorruptData(path, _PREAMBLE.size, problem, CORRUPTION_ADVICE) from error
+
+    key = None
+    if fields.key_id:
+        fixed = data[_PREAMBLE.size : _FIXED_FIELDS_END]
+        key = WrappedKey(fields.key_id, wrapped=data[_FIXED_FIELDS_END:key_end], context=MAGIC + fixed + variable)
+
+    header = SegmentHeader(
+        fields.flags,
+        fields.sequence,
+        fields.salt,
+        fields.previous_end,
+        fields.base_index,
+        fields.base_term,
+        fields.term,
+        voted_for,
+        fields.commit_index,
+        configuration,
+        key,
+    )
+    return header, fields.records_start
+
+
+def _verify_header(data: bytes, path: str) -> int:
+    """Check the header's magic and checksum, and return its length without the padding. Raises CorruptData."""
     if data[: len(MAGIC)] != MAGIC:
         raise CorruptData(path, 0, "this does not begin like a journal segment", CORRUPTION_ADVICE)
-    if len(data) < _PREAMBLE.size + _HEADER.size:
+    if len(data) < _FIXED_FIELDS_END:
         raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
+
+    length: int
     _, crc, length = _PREAMBLE.unpack_from(data)
-    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
+    crc_end = len(MAGIC) + _CRC.size
+    if not _FIXED_FIELDS_END <= length <= len(data) or _crc32c(data[crc_end:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", CORRUPTION_ADVICE)
-    version, flags, key_id, start, sequence, salt, *numbers = _HEADER.unpack_from(data, _PREAMBLE.size)
-    tail_at = _PREAMBLE.size + _HEADER.size
-    known_version = ENCRYPTED_VERSION if key_id else FORMAT_VERSION
-    if version != known_version or flags & ~FLAG_STARTS_LOG:
-        raise NewerFormat(
-            path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
-        )
-    key: WrappedKey | None = None
-    if key_id:
-        fixed, wrapped = data[_PREAMBLE.size : tail_at], data[tail_at : tail_at + WRAPPED_BYTES]
-        tail_at += WRAPPED_BYTES
-        key = WrappedKey(key_id, wrapped, MAGIC + fixed + data[tail_at:length])
-    padding = data[length:start]
-    if checks_padding and padding.count(0) != len(padding):
-        offset = length + len(padding) - len(padding.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the padding after the segment header is not all zeros", CORRUPTION_ADVICE)
-    try:
-        voted_for, wire = msgpack.unpackb(data[tail_at:length])
-        configuration = Configuration.from_wire(wire)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CorruptData(path, 16, f"the segment header is malformed: {error}", CORRUPTION_ADVICE) from error
-    previous_end, base_index, base_term, term, commit_index = numbers
-    header = SegmentHeader(
-        flags, sequence, salt, previous_end, base_index, base_term, term, voted_for, commit_index, configuration, key
-    )
-    return header, start
+    return length
+
+
+def _decode_fixed_fields(data: bytes, path: str) -> _FixedFields:
+    """The fixed fields of a verified header. Raises NewerFormat for an unknown version or flag."""
+    fields = _FixedFields(*_HEADER.unpack_from(data, _PREAMBLE.size))
+    known_version = ENCRYPTED_VERSION if fields.key_id else FORMAT_VERSION
+    if fields.version != known_version or fields.flags & ~FLAG_STARTS_LOG:
+        problem = f"format version {fields.version}, flags {fields.flags}, key {fields.key_id} are not known here"
+        raise NewerFormat(path, _PREAMBLE.size, problem, _NEWER_VERSION_ADVICE)
+    return fields
+
+
+def check_zeros(data: bytes, start: int, end: int, path: str, description: str) -> None:
+    """Raise CorruptData at the first byte from `start` to `end` that is not zero."""
+    padding = data[start:end]
+    if padding.count(0) != len(padding):
+        leading_zeros = len(padding) - len(padding.lstrip(b"\0"))
+        raise CorruptData(path, start + leading_zeros, f"{description} is not all zeros", CORRUPTION_ADVICE)
+
+
+# -- encoding records
 
 
 def entry_record_prefix(command: bytes, index: int, term: int) -> bytes:
     """Encode the part of a log entry's record that precedes `command`: checksum, length, kind, index and term."""
-    head = _pack_entry(_ENTRY_FIELDS_BYTES + len(command), KIND_ENTRY, index, term)
+    head = _pack_entry(_EMPTY_ENTRY_LENGTH + len(command), KIND_ENTRY, index, term)
     return _pack_crc(_extend_crc32c(_crc32c(head), command)) + head
 
 
@@ -232,8 +308,8 @@ def group_record(salt: bytes, offset: int, mark: int) -> bytes:
 
     `offset` is its position in the segment. `mark` is the offset up to which the segment is known to be durable.
     """
-    rest = _pack_group(1 + _GROUP.size, KIND_GROUP, salt, offset, mark)
-    return _pack_crc(_crc32c(rest)) + rest
+    checksummed = _pack_group(_GROUP_LENGTH, KIND_GROUP, salt, offset, mark)
+    return _pack_crc(_crc32c(checksummed)) + checksummed
 
 
 def term_record(term: int, voted_for: str | None) -> bytes:
@@ -244,13 +320,13 @@ def term_record(term: int, voted_for: str | None) -> bytes:
 
 def truncate_record(last_index: int, last_term: int) -> bytes:
     """Encode a record that truncates the log after the entry (`last_index`, `last_term`)."""
-    return _record(KIND_TRUNCATE, _TWO_INTEGERS.pack(last_index, last_term))
+    return _record(KIND_TRUNCATE, _ENTRY_ID.pack(last_index, last_term))
 
 
 def commit_record(index: int) -> bytes:
     """Encode a record of the commit index."""
-    rest = _pack_commit(1 + _ONE_INTEGER.size, KIND_COMMIT, index)
-    return _pack_crc(_crc32c(rest)) + rest
+    checksummed = _pack_commit(_COMMIT_LENGTH, KIND_COMMIT, index)
+    return _pack_crc(_crc32c(checksummed)) + checksummed
 
 
 def configuration_record(configuration: Configuration) -> bytes:
@@ -259,16 +335,34 @@ def configuration_record(configuration: Configuration) -> bytes:
 
 
 def _record(kind: int, body: bytes) -> bytes:
-    rest = _LENGTH_AND_KIND.pack(1 + len(body), kind) + body
-    return _pack_crc(_crc32c(rest)) + rest
+    checksummed = _LENGTH_AND_KIND.pack(1 + len(body), kind) + body
+    return _pack_crc(_crc32c(checksummed)) + checksummed
+
+
+def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> bytes:
+    """Encrypt `records` into one SEALED record, and return it preceded by the plaintext GROUP record `group`.
+
+    `nonce` must never be used again.
+    """
+    if not records:
+        return group
+
+    sealed = cipher.seal(nonce, records, group)
+    head = _LENGTH_AND_KIND.pack(1 + NONCE_BYTES + len(sealed), KIND_SEALED) + nonce
+    crc = _pack_crc(_extend_crc32c(_crc32c(head), sealed))
+    return b"".join((group, crc, head, sealed))  # joined once: a group may be large
+
+
+# -- recovery: replaying a segment
 
 
 class LogState:
     """The state of the journal, rebuilt record by record during recovery.
 
-    `entries[0]` is a placeholder for the log entry that precedes the first replayed entry. For an index of the
-    log, `on_group` gets the offset of each group and the last log index before it, and `on_truncation` the last index
-    that each truncation keeps.
+    `entries[0]` is a placeholder for the log entry that precedes the first replayed entry.
+
+    Two callbacks let `Log` note where its entries are on disk. `on_group` gets the offset of each group and the last
+    log index before it. `on_truncation` gets the last index that each truncation keeps.
     """
 
     def __init__(self, header: SegmentHeader) -> None:
@@ -292,6 +386,7 @@ class LogState:
             del entries[last_index - base + 1 :]
             if entries[-1].id != (last_index, last_term):
                 return False
+
         self.truncations.append(EntryId(last_index, last_term))
         self.on_truncation(last_index)
         return True
@@ -314,36 +409,37 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
 
     Raises CorruptData for a record that has a valid checksum but contradicts the records before it.
     """
-    position = mark = last_group = start
+    position = start
+    mark = start
+    last_group = start
     size = len(data)
     entries = state.entries
-    append = entries.append
-    unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _crc32c
-    fixed, body_at = _ENTRY_FIELDS_BYTES, _RECORD.size
-    index = entries[-1].index
-    while position + body_at <= size:
-        crc, length, kind = unpack_record(data, position)
-        after = position + 8 + length
-        if not length or after > size or value(data[position + 4 : after]) != crc:
+    last_index = entries[-1].index
+
+    while position + _BODY_OFFSET <= size:
+        # As in `record_at`, but without a call and an object for each entry of the log.
+        crc, length, kind = _RECORD.unpack_from(data, position)
+        end = position + _KIND_OFFSET + length
+        if not length or end > size or _crc32c(data[position + _LENGTH_OFFSET : end]) != crc:
             break
-        if kind == KIND_ENTRY and length >= fixed:
-            found, term = unpack_two(data, position + body_at)
-            index += 1
-            if found != index:
-                raise CorruptData(
-                    path, position, f"found entry {found} where entry {index} was expected", CORRUPTION_ADVICE
-                )
-            append(LogEntry(data[position + ENTRY_OVERHEAD_BYTES : after], index, term))
+
+        if kind == KIND_ENTRY and length >= _EMPTY_ENTRY_LENGTH:
+            index, term = _ENTRY_ID.unpack_from(data, position + _BODY_OFFSET)
+            if index != last_index + 1:
+                problem = f"found entry {index} where entry {last_index + 1} was expected"
+                raise CorruptData(path, position, problem, CORRUPTION_ADVICE)
+            entries.append(LogEntry(data[position + ENTRY_OVERHEAD_BYTES : end], index, term))
+            last_index = index
         elif kind == KIND_GROUP:
             last_group = position
-            mark = read_durable_offset(data[position:after], salt, position, path)
-            state.on_group(position, index)
+            mark = read_durable_offset(data[position:end], salt, position, path)
+            state.on_group(position, last_index)
         else:
-            problem = _apply_record(state, kind, data[position + body_at : after])
-            if problem:
-                raise CorruptData(path, position, problem, CORRUPTION_ADVICE)
-            index = entries[-1].index
-        position = after
+            if error_message := _apply_record(state, kind, data[position + _BODY_OFFSET : end]):
+                raise CorruptData(path, position, error_message, CORRUPTION_ADVICE)
+            last_index = entries[-1].index  # the record may have been a truncation
+        position = end
+
     return ReplayResult(position, mark, last_group)
 
 
@@ -352,56 +448,85 @@ def read_durable_offset(record: bytes, salt: bytes, position: int, path: str) ->
 
     Raises CorruptData if the record was not written for this segment (`salt`) and this `position`.
     """
-    mark = 0
-    valid = len(record) == GROUP_RECORD_BYTES
-    if valid:
-        found_salt, offset, mark = _GROUP.unpack_from(record, _RECORD.size)
-        valid = found_salt == salt and offset == position and mark <= position
-    if not valid:
-        raise CorruptData(path, position, "this group was written for another segment or offset", CORRUPTION_ADVICE)
-    return mark
-
-
-def _set_term(state: LogState, body: bytes) -> str | None:
-    term, voted = _TERM.unpack_from(body)
-    state.term, state.voted_for = term, body[_TERM.size :].decode() if voted else None
-    return None
-
-
-def _truncate(state: LogState, body: bytes) -> str | None:
-    last_index, last_term = _TWO_INTEGERS.unpack(body)
-    if state.truncate(last_index, last_term):
-        return None
-    return f"the log is truncated after entry {last_index} of term {last_term}, which it does not hold"
-
-
-def _set_commit(state: LogState, body: bytes) -> str | None:
-    (state.commit_index,) = _ONE_INTEGER.unpack(body)
-    return None
-
-
-def _set_configuration(state: LogState, body: bytes) -> str | None:
-    state.configuration = Configuration.from_wire(msgpack.unpackb(body))
-    return None
-
-
-_RECORD_HANDLERS: dict[int, Callable[[LogState, bytes], str | None]] = {
-    KIND_TERM: _set_term,
-    KIND_TRUNCATE: _truncate,
-    KIND_COMMIT: _set_commit,
-    KIND_CONFIGURATION: _set_configuration,
-}
+    mark: int
+    if len(record) == GROUP_RECORD_BYTES:
+        stored_salt, stored_position, mark = _GROUP.unpack_from(record, _BODY_OFFSET)
+        if stored_salt == salt and stored_position == position and mark <= position:
+            return mark
+    raise CorruptData(path, position, "this group was written for another segment or offset", CORRUPTION_ADVICE)
 
 
 def _apply_record(state: LogState, kind: int, body: bytes) -> str | None:
     """Apply a term, truncation, commit or configuration record to `state`. Returns an error message, or None."""
-    apply = _RECORD_HANDLERS.get(kind)
-    if apply is None:
-        return f"a record of kind {kind} is not known here"
     try:
-        return apply(state, body)
+        if kind == KIND_COMMIT:
+            (state.commit_index,) = _COMMIT.unpack(body)
+        elif kind == KIND_TERM:
+            term, has_voted = _TERM.unpack_from(body)
+            state.voted_for = body[_TERM.size :].decode() if has_voted else None
+            state.term = term
+        elif kind == KIND_TRUNCATE:
+            last_index, last_term = _ENTRY_ID.unpack(body)
+            if not state.truncate(last_index, last_term):
+                return f"the log is truncated after entry {last_index} of term {last_term}, which it does not hold"
+        elif kind == KIND_CONFIGURATION:
+            state.configuration = Configuration.from_wire(msgpack.unpackb(body))
+        else:
+            return f"a record of kind {kind} is not known here"
     except (struct.error, ValueError, TypeError, msgpack.UnpackException) as error:
         return f"a record of kind {kind} is malformed: {error}"
+    return None
+
+
+def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: str, cipher: Cipher) -> ReplayResult:
+    """Like `replay`, for an encrypted segment."""
+    position = start
+    mark = start
+    last_group = start
+    size = len(data)
+    group = b""  # the GROUP record that authenticates the next SEALED record
+
+    while position + _BODY_OFFSET <= size:
+        crc, length, kind = _RECORD.unpack_from(data, position)
+        end = position + _KIND_OFFSET + length
+        if not length or end > size or _crc32c(data[position + _LENGTH_OFFSET : end]) != crc:
+            break
+
+        if kind == KIND_GROUP:
+            group = data[position:end]
+            last_group = position
+            mark = read_durable_offset(group, salt, position, path)
+            state.on_group(position, state.entries[-1].index)
+        elif kind == KIND_SEALED and group:
+            _decrypt_and_replay_group(cipher, data[position + _BODY_OFFSET : end], group, state, path, position)
+            group = b""
+        else:
+            problem = f"an unencrypted record of kind {kind} in an encrypted segment"
+            raise CorruptData(path, position, problem, CORRUPTION_ADVICE)
+        position = end
+
+    return ReplayResult(position, mark, last_group)
+
+
+def _decrypt_and_replay_group(
+    cipher: Cipher, body: bytes, group: bytes, state: LogState, path: str, position: int
+) -> None:
+    """Apply the records in `body`, which is that of the SEALED record at `position`. Raises CorruptData."""
+    try:
+        records = cipher.open(body[:NONCE_BYTES], body[NONCE_BYTES:], group)
+    except BrokenSeal:
+        problem = "an encrypted group was changed, or belongs to another place, although its checksum is right"
+        raise CorruptData(path, position, problem, CORRUPTION_ADVICE) from None
+
+    try:
+        replayed = replay(records, 0, _NO_SALT, state, path)
+    except CorruptData as error:
+        raise CorruptData(path, position, f"within an encrypted group: {error.problem}", CORRUPTION_ADVICE) from error
+    if replayed.end != len(records):
+        raise CorruptData(path, position, "an encrypted group does not end with a record", CORRUPTION_ADVICE)
+
+
+# -- recovery: telling corruption from a torn write
 
 
 def find_proof_of_durability(data: bytes, bad: int, salt: bytes) -> int | None:
@@ -411,92 +536,34 @@ def find_proof_of_durability(data: bytes, bad: int, salt: bytes) -> int | None:
     """
     position = find_group(data, bad, salt)
     while position is not None:
-        _, _, mark = _GROUP.unpack_from(data, position + _RECORD.size)
+        _, _, mark = _GROUP.unpack_from(data, position + _BODY_OFFSET)
         if mark > bad:
-            break
+            return position
         position = find_group(data, position, salt)
-    return position
+    return None
 
 
 def find_group(data: bytes, after: int, salt: bytes) -> int | None:
     """The offset of the first intact GROUP record that begins after the offset `after`, or None."""
-    place = data.find(salt, after + _RECORD.size + 1)
-    while place >= 0:
-        position = place - _RECORD.size
-        if data[position : position + GROUP_RECORD_BYTES] == _expected_group_record(data, position, salt):
+    salt_offset = data.find(salt, after + _BODY_OFFSET + 1)
+    while salt_offset >= 0:
+        position = salt_offset - _BODY_OFFSET  # the body begins with the salt
+        if _is_group_at(data, position, salt):
             return position
-        place = data.find(salt, place + 1)
+        salt_offset = data.find(salt, salt_offset + 1)
     return None
 
 
-def _expected_group_record(data: bytes, position: int, salt: bytes) -> bytes | None:
-    """The bytes that a valid GROUP record at `position` would have, for comparison with the actual bytes.
-
-    Its durable offset (mark) is taken from `data`. Returns None if `data` ends within the record.
-    """
-    body: Any = data[position + _RECORD.size : position + GROUP_RECORD_BYTES]
-    if len(body) < _GROUP.size:
-        return None
-    _salt, _offset, mark = _GROUP.unpack(body)
-    return group_record(salt, position, mark)
+def _is_group_at(data: bytes, position: int, salt: bytes) -> bool:
+    """Whether an intact GROUP record with this salt, and any mark, was written at `position`."""
+    record = data[position : position + GROUP_RECORD_BYTES]
+    if len(record) < GROUP_RECORD_BYTES:
+        return False
+    _, _, mark = _GROUP.unpack_from(record, _BODY_OFFSET)
+    return record == group_record(salt, position, mark)
 
 
-ENCRYPTION_OVERHEAD_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
-_NO_SALT: Final = b""
-
-
-def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> bytes:
-    """Encrypt `records` into one SEALED record, and return it preceded by the plaintext GROUP record `group`.
-
-    `nonce` must never be used again.
-    """
-    if not records:
-        return group
-    sealed = cipher.seal(nonce, records, group)
-    head = _LENGTH_AND_KIND.pack(1 + NONCE_BYTES + len(sealed), KIND_SEALED) + nonce
-    # Joined once: a group may be large.
-    return b"".join((group, _CRC.pack(_extend_crc32c(_crc32c(head), sealed)), head, sealed))
-
-
-def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: str, cipher: Cipher) -> ReplayResult:
-    """Like `replay`, for an encrypted segment."""
-    position = mark = last_group = start
-    size = len(data)
-    group = b""
-    while position + _RECORD.size <= size:
-        crc, length, kind = _RECORD.unpack_from(data, position)
-        after = position + 8 + length
-        if not length or after > size or _crc32c(data[position + 4 : after]) != crc:
-            break
-        if kind == KIND_GROUP:
-            group, last_group = data[position:after], position
-            mark = read_durable_offset(group, salt, position, path)
-            state.on_group(position, state.entries[-1].index)
-        elif kind == KIND_SEALED and group:
-            _decrypt_and_replay_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
-            group = b""
-        else:
-            raise CorruptData(
-                path, position, f"an unencrypted record of kind {kind} in an encrypted segment", CORRUPTION_ADVICE
-            )
-        position = after
-    return ReplayResult(position, mark, last_group)
-
-
-def _decrypt_and_replay_group(
-    cipher: Cipher, body: bytes, group: bytes, state: LogState, path: str, position: int
-) -> None:
-    try:
-        records = cipher.open(body[:NONCE_BYTES], body[NONCE_BYTES:], group)
-    except BrokenSeal:
-        problem = "an encrypted group was changed, or belongs to another place, although its checksum is right"
-        raise CorruptData(path, position, problem, CORRUPTION_ADVICE) from None
-    try:
-        found = replay(records, 0, _NO_SALT, state, path)
-    except CorruptData as error:
-        raise CorruptData(path, position, f"within an encrypted group: {error.problem}", CORRUPTION_ADVICE) from error
-    if found.end != len(records):
-        raise CorruptData(path, position, "an encrypted group does not end with a record", CORRUPTION_ADVICE)
+# -- reading entries that have left memory (`log`)
 
 
 def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, LogEntry]:
@@ -505,28 +572,31 @@ def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, LogEntry]:
     Raises ValueError if a record is damaged.
     """
     entries: dict[int, LogEntry] = {}
-    position, size = 0, len(data)
-    unpack_record, unpack_two, body_at = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _RECORD.size
+    position = 0
+    size = len(data)
     try:
         while position < size:
-            crc, length, kind = unpack_record(data, position)
-            after = position + 8 + length
-            if not length or _crc32c(data[position + 4 : after]) != crc:
+            crc, length, kind = _RECORD.unpack_from(data, position)
+            end = position + _KIND_OFFSET + length
+            if not length or _crc32c(data[position + _LENGTH_OFFSET : end]) != crc:
                 raise ValueError("a wrong checksum")
+
             if kind == KIND_ENTRY and cipher is None:
-                index, term = unpack_two(data, position + body_at)
-                entries[index] = LogEntry(data[position + ENTRY_OVERHEAD_BYTES : after], index, term)
+                index, term = _ENTRY_ID.unpack_from(data, position + _BODY_OFFSET)
+                entries[index] = LogEntry(data[position + ENTRY_OVERHEAD_BYTES : end], index, term)
             elif kind == KIND_SEALED and cipher is not None:
-                group, sealed_at = data[position - GROUP_RECORD_BYTES : position], position + body_at + NONCE_BYTES
-                records = cipher.open(data[position + body_at : sealed_at], data[sealed_at:after], group)
+                group = data[position - GROUP_RECORD_BYTES : position]
+                nonce_start = position + _BODY_OFFSET
+                nonce_end = nonce_start + NONCE_BYTES
+                records = cipher.open(data[nonce_start:nonce_end], data[nonce_end:end], group)
                 entries |= decode_entries(records, None)
-            position = after
+            position = end
     except (struct.error, BrokenSeal) as error:
         raise ValueError("a malformed record") from error
     return entries
 
 
-# Single records, for a reader that continues after damage (`salvage`).
+# -- single records, for a reader that continues after damage (`salvage`)
 
 
 class Record(NamedTuple):
@@ -563,9 +633,10 @@ Change = LogEntry | Truncation | NewTerm | Commit
 def record_at(data: bytes, start: int) -> Record:
     """The record that begins at the offset `start`, which may be beyond the end of `data`."""
     crc, length, kind = _RECORD.unpack(data[start : start + _RECORD.size].ljust(_RECORD.size, b"\0"))
-    end = start + 8 + length
-    is_intact = length > 0 and end <= len(data) and _crc32c(data[start + 4 : end]) == crc
-    return Record(start, end, kind, data[start + _RECORD.size : end] if is_intact else b"", is_intact)
+    end = start + _KIND_OFFSET + length
+    is_intact = length > 0 and end <= len(data) and _crc32c(data[start + _LENGTH_OFFSET : end]) == crc
+    body = data[start + _BODY_OFFSET : end] if is_intact else b""
+    return Record(start, end, kind, body, is_intact)
 
 
 def decode_changes(data: bytes, record: Record, cipher: Cipher | None, path: str) -> list[Change] | None:
@@ -574,10 +645,10 @@ def decode_changes(data: bytes, record: Record, cipher: Cipher | None, path: str
         return None
     if record.kind == KIND_GROUP:
         return []
-    if (record.kind == KIND_SEALED) != (cipher is not None):
-        return None
     if cipher is None:
-        return _decode_plain_record(record, path)
+        return None if record.kind == KIND_SEALED else _decode_plain_record(record, path)
+    if record.kind != KIND_SEALED:
+        return None
 
     group = data[record.start - GROUP_RECORD_BYTES : record.start]
     try:
@@ -597,13 +668,15 @@ def _decode_plain_record(record: Record, path: str) -> list[Change]:
     body = record.body
     with suppress(struct.error):
         if record.kind == KIND_ENTRY:
-            return [LogEntry(body[_TWO_INTEGERS.size :], *_TWO_INTEGERS.unpack_from(body))]
+            index, term = _ENTRY_ID.unpack_from(body)
+            return [LogEntry(body[_ENTRY_ID.size :], index, term)]
         if record.kind == KIND_TRUNCATE:
-            return [Truncation(EntryId(*_TWO_INTEGERS.unpack(body)))]
+            return [Truncation(EntryId(*_ENTRY_ID.unpack(body)))]
         if record.kind == KIND_TERM:
-            return [NewTerm(_TERM.unpack_from(body)[0])]
+            term, _has_voted = _TERM.unpack_from(body)
+            return [NewTerm(term)]
         if record.kind == KIND_COMMIT:
-            return [Commit(*_ONE_INTEGER.unpack(body))]
+            return [Commit(*_COMMIT.unpack(body))]
         if record.kind == KIND_CONFIGURATION:
             return []  # a copy of what the log or the snapshot holds
     raise NewerFormat(path, record.start, f"this record of kind {record.kind} is not known here", _NEWER_VERSION_ADVICE)

@@ -485,6 +485,7 @@ def recover(
     log = Log(disk, state.entries, files.segment_bytes, evicts=evicts)
     state.on_group = log.on_group_written
     state.on_truncation = log.on_truncation_written
+
     segments: list[Segment] = []
     for position, header in enumerate(headers):
         path = files.path(header.sequence)
@@ -492,18 +493,9 @@ def recover(
         cipher = ciphers[position]
         segments.append(Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher))
         _check_continues_log(header, state.entries[-1].id, path)
-        file = disk.open(path)
-        try:
-            if file.size() > limits.SEGMENT_BYTES_MAX:
-                raise CorruptData(
-                    path, file.size(), "the file is larger than any segment can be", form.CORRUPTION_ADVICE
-                )
-            data = file.pread(file.size(), 0)
-            _, start = form.decode_header(data, path)
-            log.begin_segment(path, cipher, start, header.base_index)
-        except (OSError, CorruptData):
-            file.close()
-            raise
+
+        file, data, start = _open_and_read(disk, path)
+        log.begin_segment(path, cipher, start, header.base_index)
         if position + 1 < len(headers):
             file.close()
             end = headers[position + 1].previous_end
@@ -517,6 +509,7 @@ def recover(
                 file.close()
                 raise
             end = recovered.end
+
         log.on_group_written(end, state.entries[-1].index)
         log.on_tail_replayed()
         log.evict(min(state.commit_index, state.entries[-1].index))
@@ -524,6 +517,7 @@ def recover(
             for segment in segments:
                 segment.on_log_truncated(last_kept)
         state.truncations.clear()
+
     if not has_snapshots and state.commit_index < log.first_index:
         problem = f"the segment is missing, and entries {state.commit_index + 1} to {log.first_index} are still needed"
         raise CorruptData(files.path(headers[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
@@ -532,6 +526,20 @@ def recover(
         problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1].index}"
         raise CorruptData(segments[-1].path, recovered.end, problem, form.CORRUPTION_ADVICE)
     return recovered
+
+
+def _open_and_read(disk: Disk, path: str) -> tuple[File, bytes, int]:
+    """A segment's open file, its content, and the offset of its first record. Raises CorruptData."""
+    file = disk.open(path)
+    try:
+        if file.size() > limits.SEGMENT_BYTES_MAX:
+            raise CorruptData(path, file.size(), "the file is larger than any segment can be", form.CORRUPTION_ADVICE)
+        data = file.pread(file.size(), 0)
+        _, start = form.decode_header(data, path)
+    except (OSError, CorruptData):
+        file.close()
+        raise
+    return file, data, start
 
 
 def _check_continues_log(header: form.SegmentHeader, last: EntryId, path: str) -> None:
@@ -591,11 +599,7 @@ def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: st
     replayed = _replay(data[:end], start, header.salt, state, path, cipher)
     if replayed.end != end:
         raise CorruptData(path, replayed.end, "a record that was durable has changed", form.CORRUPTION_ADVICE)
-
-    unused = data[end:]
-    if unused.count(0) != len(unused):
-        offset = len(data) - len(unused.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the padding after the last record is not all zeros", form.CORRUPTION_ADVICE)
+    form.check_zeros(data, end, len(data), path, "the padding after the last record")
 
 
 def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, cipher: Cipher | None) -> None:

@@ -555,19 +555,20 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
         raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
 
     _, crc, length = _PREAMBLE.unpack_from(data)
-    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
+    crc_end = len(MAGIC) + _CRC.size
+    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[crc_end:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", CORRUPTION_ADVICE)
 
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
-        raise NewerFormat(
-            path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
-        )
+        problem = f"format version {version}, flags {flags}, key {key_id} are not known here"
+        raise NewerFormat(path, _PREAMBLE.size, problem, _NEWER_VERSION_ADVICE)
 
     try:
         configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
     except (ValueError, msgpack.UnpackException) as error:
-        raise CorruptData(path, 16, f"the snapshot's header is malformed: {error}", CORRUPTION_ADVICE) from error
+        problem = f"the snapshot's header is malformed: {error}"
+        raise CorruptData(path, _PREAMBLE.size, problem, CORRUPTION_ADVICE) from error
     return index, term, configuration, data[:length]
 
 
@@ -591,7 +592,7 @@ def _read_frames(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
         if offset + len(frame_header) + stored_size > size or too_large:
             raise CorruptData(path, offset, "a frame reaches beyond the end, or is too large", CORRUPTION_ADVICE)
         body = file.pread(stored_size, offset + len(frame_header))
-        if _extend_crc32c(_crc32c(frame_header[4:]), body) != crc:
+        if _extend_crc32c(_crc32c(frame_header[_CRC.size :]), body) != crc:
             raise CorruptData(path, offset, "a frame has a wrong checksum", CORRUPTION_ADVICE)
 
         file_crc = _extend_crc32c(_extend_crc32c(file_crc, frame_header), body)
@@ -603,7 +604,7 @@ def _read_frames(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
         offset += len(frame_header) + stored_size
 
     trailer = file.pread(_TRAILER.size, offset + len(frame_header))
-    if len(trailer) < _TRAILER.size or _extend_crc32c(_crc32c(frame_header[4:]), trailer) != crc:
+    if len(trailer) < _TRAILER.size or _extend_crc32c(_crc32c(frame_header[_CRC.size :]), trailer) != crc:
         raise CorruptData(path, offset, "the trailer has a wrong checksum", CORRUPTION_ADVICE)
     if _TRAILER.unpack(trailer) != (frame_count, size, file_crc) or plain_size:
         raise CorruptData(
