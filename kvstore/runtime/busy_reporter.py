@@ -56,6 +56,7 @@ class BusyReporter:
         self._tls = None if tls is None else (tls.ca, tls.cert, tls.key, tls.version_min)
         self._interval_s = report_interval_s(election_s_min)
         self.tick_interval_s = self._interval_s / BUSY_TICKS_PER_INTERVAL
+
         self._child: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # None unless the child is running
         self._start_at_s = 0.0
@@ -96,6 +97,7 @@ class BusyReporter:
 
     def _start_child(self) -> None:
         self._start_at_s = self._loop.time() + BUSY_REPORTER_RESTART_S
+
         # Without site-packages (-S) it starts sooner and is smaller. The event loop's own way to start a process would
         # copy this one's page tables, which takes long with much data.
         command = [sys.executable, "-S", "-P", "-m", busy_reporter_child.__name__, str(os.getpid())]
@@ -109,19 +111,23 @@ class BusyReporter:
         except OSError as error:
             self._on_failure(f"it cannot be started: {error}")
             return
+
         self._channel.setblocking(False)
         self._loop.add_reader(self._channel, self._read_status, self._channel)
 
     def _notify_child(self) -> None:
         if self._channel is None:
             return
-        report, peers = current = self._reports.own, self._transport.reporter_addresses()
+
+        report = self._reports.own
+        peers = self._transport.reporter_addresses()
         message = TICK
-        if current != self._sent:
-            self._sent = current
+        if (report, peers) != self._sent:
+            self._sent = (report, peers)
             frame = b"" if report is None else framing.encode_message(report)
             hello = framing.encode_greeting(self._transport.reporter_hello)
             message = json.dumps(Instructions(self._interval_s, self._tls, hello.hex(), frame.hex(), peers)).encode()
+
         try:
             self._channel.send(message)
         except BlockingIOError:
@@ -139,6 +145,7 @@ class BusyReporter:
         if not message:
             self._on_failure("it has exited")
             return
+
         peer, problem = json.loads(message)
         if problem is None:
             self._connected[peer] = True
@@ -150,7 +157,7 @@ class BusyReporter:
 
     def _on_failure(self, problem: str) -> None:
         self.failures_total += 1
-        if self.failures_total.bit_count() == 1:  # ever more rarely, because it may fail every second
+        if self.failures_total.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th..., because it may fail every second
             log.warning("busy_reporter_failed", problem=problem, times=self.failures_total)
         self._kill_child()
 
@@ -160,5 +167,7 @@ class BusyReporter:
             self._channel.close()
         if self._child is not None:
             self._child.kill()
-        self._channel = self._sent = None
+
+        self._channel = None
+        self._sent = None
         self._connected = dict.fromkeys(self._transport.reporter_addresses(), False)

@@ -51,10 +51,11 @@ def read_main_thread(pid: int) -> ThreadState | None:
     """The state of the main thread of process `pid`, or None if the platform does not show it."""
     try:
         with open(f"/proc/{pid}/task/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
+            fields = file.read().rpartition(b")")[2].split()  # after the program's name, which may contain spaces
     except OSError:
         return None
-    cpu_time = int(fields[11]) + int(fields[12])
+
+    cpu_time = int(fields[11]) + int(fields[12])  # utime and stime of proc(5)
     # Most kernels also count nanoseconds. These show a thread that polls for the interpreter's lock.
     with suppress(OSError), open(f"/proc/{pid}/task/{pid}/schedstat", "rb") as file:
         cpu_time += int(file.read().split()[0])
@@ -71,7 +72,8 @@ class LongTurnDetector:
     def is_busy(self, *, has_ticked: bool) -> bool:
         """Called after each interval: whether the node has been computing without a new turn of its event loop."""
         previous = self._previous
-        state = self._previous = None if has_ticked else self._read_thread()
+        state = None if has_ticked else self._read_thread()
+        self._previous = state
         if state is None:
             return False
         return state.is_runnable or (previous is not None and state.cpu_time > previous.cpu_time)
@@ -118,11 +120,13 @@ class Reporter:
                 self._disconnect(peer, str(error))
 
     def _maintain_connections(self) -> None:
-        peers, connections = self._instructions.peers, self._connections.copy()
+        peers = self._instructions.peers
+        connections = self._connections.copy()
         ended, _, _ = select.select(connections.values(), (), (), 0)  # a peer sends nothing after the handshake
         for peer, connection in connections.items():
             if connection in ended or peer not in peers:
                 self._disconnect(peer, "the connection has ended")
+
         self._dialers = {peer: thread for peer, thread in self._dialers.items() if thread.is_alive()}
         for peer, (host, port) in peers.items():
             if peer not in self._dialers and peer not in self._connections:
@@ -178,6 +182,7 @@ class Reporter:
         except BadCertificates as error:
             if self._tls_context is None:  # otherwise it keeps the previous certificate, as the node does
                 raise ConnectionError(str(error)) from None
+
         connection = self._tls_context.wrap_socket(plain)
         if peer not in names_of(connection.getpeercert() or {}):
             connection.close()
@@ -189,10 +194,11 @@ def main() -> None:
     """Run until the node has ended. A service manager signals all processes, but the node needs this one until then."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+
     node = socket.socket(fileno=sys.stdin.fileno())
     with suppress(EOFError, ConnectionError):
-        if first := node.recv(limits.BUSY_REPORTER_MESSAGE_BYTES_MAX):
-            Reporter(node, int(sys.argv[1]), Instructions(*json.loads(first))).run()
+        if first_message := node.recv(limits.BUSY_REPORTER_MESSAGE_BYTES_MAX):
+            Reporter(node, int(sys.argv[1]), Instructions(*json.loads(first_message))).run()
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ def import_libraries() -> None:
 
 
 def _import_structlog() -> None:
-    """It imports rich, if it can, for coloured tracebacks."""
+    """Hide rich from structlog, which would import it for coloured tracebacks."""
     if "rich" in sys.modules:
         return
     sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
@@ -26,7 +26,7 @@ def _import_structlog() -> None:
 
 
 def _import_aiohttp() -> None:
-    """It parses the system's CA certificates twice, for its client. A node uses only its server."""
+    """Hide the system's CA certificates from aiohttp, which parses them twice for a client that no node uses."""
     configured = os.environ.get("SSL_CERT_FILE")
     os.environ["SSL_CERT_FILE"] = os.devnull
     try:

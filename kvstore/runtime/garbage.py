@@ -105,15 +105,22 @@ class GarbageCollector:
     def collect_all(self) -> None:
         """Scan and freeze all objects."""
         self._collected_at = (self._overhead_bytes(), self._failed_bytes())
-        before, began_s = sys.getallocatedblocks(), time.monotonic()
+        blocks_before = sys.getallocatedblocks()
+        began_s = time.monotonic()
         gc.unfreeze()
         gc.collect()
         gc.freeze()
-        after = sys.getallocatedblocks()
-        log.info("full_collection", ms=round(1000 * (time.monotonic() - began_s)), blocks=after, freed=before - after)
-        self._freed_blocks_max = max(self._freed_blocks_max, before - after)
+        blocks_after = sys.getallocatedblocks()
+        log.info(
+            "full_collection",
+            ms=round(1000 * (time.monotonic() - began_s)),
+            blocks=blocks_after,
+            freed=blocks_before - blocks_after,
+        )
+
+        self._freed_blocks_max = max(self._freed_blocks_max, blocks_before - blocks_after)
         if self._freed_blocks_max >= GC_GARBAGE_BLOCKS_MIN:
-            self._due_at_blocks = after + max(self._freed_blocks_max, after // 2)
+            self._due_at_blocks = blocks_after + max(self._freed_blocks_max, blocks_after // 2)
 
     def _overhead_bytes(self) -> int:
         self._peak_data_bytes = max(self._peak_data_bytes, self._data_bytes())

@@ -39,13 +39,16 @@ class LoopLag:
             self._timer.cancel()
 
     def _sample(self, due: float) -> None:
-        now, peaks = self._loop.time(), self._peaks
+        now = self._loop.time()
+        peaks = self._peaks
         lag = max(0.0, now - due)
         self._histogram.observe(lag)
+
         while peaks and peaks[-1][1] <= lag:
             peaks.pop()
         peaks.append((now, lag))
         while peaks[0][0] < now - LOOP_LAG_RECENT_S:
             peaks.popleft()
+
         self.start()
         self._on_sample()

@@ -55,15 +55,17 @@ class MemoryLimit(NamedTuple):
 def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
     """The machine's memory, and the lower limits of this process's control group and its parents (v1 or v2)."""
     machine = _machine_limit(root)
-    found = [machine]
+    memory_limits = [machine]
     for line in _text(root / "proc/self/cgroup").splitlines():
+        # For example "4:memory:/docker/1f" in v1, and "0::/system.slice/kv.service" in v2.
         _, controllers, group = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
         mount, limit_files, used_fields = _CGROUP_V1 if controllers else _CGROUP_V2
+
         # In a container the process's own group may be mounted as the root.
         path = Path(group.lstrip("/"))
-        for directory in (root / "sys/fs/cgroup" / mount / each for each in (path, *path.parents)):
+        for directory in (root / "sys/fs/cgroup" / mount / ancestor for ancestor in (path, *path.parents)):
             counters = _counters(directory / "memory.stat")
             limit = counters.get("hierarchical_memory_limit", machine.total_bytes)  # v1: also of hidden parents
             for name in limit_files:
@@ -71,8 +73,8 @@ def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
                     limit = min(limit, int(text))
             if limit < machine.total_bytes:
                 used = sum(counters.get(field, 0) for field in used_fields)
-                found.append(MemoryLimit("its control group", limit, max(limit - used, 0)))
-    return found
+                memory_limits.append(MemoryLimit("its control group", limit, max(limit - used, 0)))
+    return memory_limits
 
 
 def _machine_limit(root: Path) -> MemoryLimit:
@@ -110,19 +112,21 @@ def resident_bytes(pid: int) -> int:
 
 def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
     """The budget for clients' buffers in each process of a node that may use `memory` bytes in all."""
-    most = limits.BUFFER_BYTES_MAX if config.listen_etcd is None else limits.ETCD_BUFFER_BYTES_MAX
-    default = min(int(memory // (1 + config.workers) * limits.BUFFER_MEMORY_SHARE), most)
+    default_max = limits.BUFFER_BYTES_MAX if config.listen_etcd is None else limits.ETCD_BUFFER_BYTES_MAX
+    default = min(int(memory // (1 + config.workers) * limits.BUFFER_MEMORY_SHARE), default_max)
     return max(config.buffer_bytes_max or default, limits.BUFFER_BYTES_MIN)
 
 
 async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int) -> None:
-    """Give `node`, which may use `memory` bytes, the default bound."""
-    initial = recorded = _recorded_size(disk, directory)
+    """Set the default of `data_bytes_max` for `node`, which may use `memory` bytes."""
+    recorded = _recorded_size(disk, directory)
+    initial = recorded
     if initial is None:
         committed = node.engine.status().commit_index
         while node.engine.applied_index < committed:
             await asyncio.sleep(_POLL_S)
         initial = node.machine.data_bytes
+
     default = int(memory * limits.DATA_MEMORY_SHARE)
     node.quota.bytes_max = max(default, int(initial * limits.DATA_INITIAL_GROWTH))
     if node.quota.bytes_max > default:
@@ -133,6 +137,7 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
             data_bytes_max=node.quota.bytes_max,
             advice="this store is large for the node's memory; add memory or set 'data_bytes_max' on every node",
         )
+
     if recorded is None:
         try:
             await asyncio.to_thread(write_file_atomically, disk, directory, INITIAL_SIZE_FILE, [b"%d\n" % initial])

@@ -44,7 +44,7 @@ def _margin_bytes(limit: MemoryLimit) -> int:
 
 def tightest_limit(candidates: Iterable[MemoryLimit], resident_bytes: int) -> MemoryLimit | None:
     """The limit that is nearest to its margin, among those that apply to a node of `resident_bytes` (MG2)."""
-    relevant = (each for each in candidates if resident_bytes >= each.total_bytes * MEMORY_OWN_SHARE_MIN)
+    relevant = (limit for limit in candidates if resident_bytes >= limit.total_bytes * MEMORY_OWN_SHARE_MIN)
     return min(relevant, key=lambda limit: limit.available_bytes - _margin_bytes(limit), default=None)
 
 
@@ -59,6 +59,7 @@ class ShortageDetector:
         if limit is None or limit.available_bytes >= _margin_bytes(limit):
             self._shortage = None
             return False
+
         step_bytes = _margin_bytes(limit) * MEMORY_MARGIN_STEP_SHARE
         if self._shortage is None or limit.available_bytes < self._shortage.available_bytes - step_bytes:
             self._shortage = _Shortage(limit.available_bytes, data_bytes)
@@ -79,24 +80,34 @@ class MemoryGuard:
 
     def current_limits(self) -> list[MemoryLimit]:
         """All limits of the node, as they are now."""
-        found = memory.system_limits()
+        memory_limits = memory.system_limits()
         if self._bytes_max:
             available = max(self._bytes_max - self.resident_bytes(), 0)
-            found.append(MemoryLimit("'memory_bytes_max'", self._bytes_max, available))
-        return found
+            memory_limits.append(MemoryLimit("'memory_bytes_max'", self._bytes_max, available))
+        return memory_limits
 
     async def run(self) -> None:
         """Measure and report until cancelled."""
-        detector, now = ShortageDetector(), asyncio.get_running_loop().time
-        lowest_bytes, read_at, trim_at, is_small = 0, -math.inf, -math.inf, False
+        detector = ShortageDetector()
+        now = asyncio.get_running_loop().time
+        lowest_limit_bytes = 0
+        reread_at = -math.inf
+        trim_at = -math.inf
+        is_small = False
+
         while True:
             await asyncio.sleep(MEMORY_SMALL_NODE_CHECK_S if is_small else limits.MEMORY_CHECK_S)
-            resident, limit = self.resident_bytes(), None
+
+            resident = self.resident_bytes()
+            limit = None
             # A small node reads the system's figures rarely, only to notice that a limit was lowered.
-            if resident >= lowest_bytes * MEMORY_OWN_SHARE_MIN or now() >= read_at:
-                found, read_at = self.current_limits(), now() + MEMORY_LIMITS_REREAD_S
-                lowest_bytes, limit = min(each.total_bytes for each in found), tightest_limit(found, resident)
+            if resident >= lowest_limit_bytes * MEMORY_OWN_SHARE_MIN or now() >= reread_at:
+                memory_limits = self.current_limits()
+                reread_at = now() + MEMORY_LIMITS_REREAD_S
+                lowest_limit_bytes = min(candidate.total_bytes for candidate in memory_limits)
+                limit = tightest_limit(memory_limits, resident)
             is_small = limit is None
+
             is_low = detector.is_low(limit, self._node.machine.data_bytes)
             await self._node.low_memory.report(_describe(limit, resident) if is_low and limit else None)
             if is_low and now() >= trim_at:  # freed buffers may be all that is missing

@@ -66,18 +66,21 @@ class Monitor:
 
     def _check(self) -> None:
         self.start()
+
         self._node.quota.update_alarms()
         node = self._node
         update_database_alarms(node.alarms, node.name, node.machine.database_usage())
         update_table_alarm(node.alarms, node.name, node.machine.full_tables(node.clock.wall_ms()))
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
+
         for check in (self._check_peers, self._node.peer_poll.run_once, self._node.divergence.run_once):
             if check not in self._latest_runs or self._latest_runs[check].done():
                 self._latest_runs[check] = self._tasks.start(check())
 
     def _check_certificate(self, expires_s: float) -> None:
-        name, alarms = self._node.name, self._node.alarms
+        name = self._node.name
+        alarms = self._node.alarms
         if expires_s <= time.time():
             alarms.set(Alarm(CERTIFICATE_EXPIRED, name, expired_message(name, expires_s)))
         else:
@@ -96,7 +99,10 @@ class Monitor:
 
 def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str) -> None:
     """Publish the metrics of consensus, the store and the queues."""
-    engine, reads, stats, trace = node.engine, node.read_index, transport.stats, node.trace
+    engine = node.engine
+    reads = node.read_index
+    stats = transport.stats
+    trace = node.trace
     info: dict[tuple[str, ...], float] = {(node.name, cluster_id, kvstore.__version__, str(LEVEL)): 1.0}
     table: tuple[tuple[str, Callable[[], Value]], ...] = (
         ("kv_node_info", lambda: info),
@@ -307,10 +313,10 @@ def _by_database(node: Node, value: Callable[[DatabaseUsage], int]) -> dict[str,
 
 
 def _reachable(node: Node) -> dict[str, float]:
-    away = set(node.unreachable())
+    unreachable = set(node.unreachable())
     return {
         member.name: float(
-            member.name == node.name or (member.name not in away and node.engine.peer(member.name) is not None)
+            member.name == node.name or (member.name not in unreachable and node.engine.peer(member.name) is not None)
         )
         for member in node.engine.configuration.members
     }

@@ -52,18 +52,23 @@ def servers(
     """
     store.budget.bytes_max = memory.buffer_bytes_max(config, memory.node_memory_bytes(config))
     monitoring.publish_buffers(metrics, store.budget)
-    common: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
-    web: dict[str, Any] = {
+
+    common_options: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
+    web_options: dict[str, Any] = {
         "allowed_hosts": config.allowed_hosts,
         "allowed_origins": config.allowed_origins,
         "per_address": config.connections_per_address,
     }
-    made: dict[str, ProtocolServer] = {
-        "http": HttpServer(store, metrics, listen=config.listen, reports_dir=config.ui_reports_dir, **common, **web)
+
+    by_protocol: dict[str, ProtocolServer] = {
+        "http": HttpServer(
+            store, metrics, listen=config.listen, reports_dir=config.ui_reports_dir, **common_options, **web_options
+        )
     }
+
     if config.listen_redis is not None:
         per_address = min(config.connections_per_address, limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX)
-        made["redis"] = RedisServer(
+        by_protocol["redis"] = RedisServer(
             store,
             metrics,
             listen=config.listen_redis,
@@ -73,23 +78,24 @@ def servers(
             advertised=partial(config.advertised, "redis"),
             listen_sentinel=None if in_worker else config.listen_sentinel,
             advertised_sentinel=partial(config.advertised, "sentinel"),
-            **common,
+            **common_options,
         )
+
     if config.listen_etcd is not None:
         from kvstore.etcd.members import Members
         from kvstore.etcd.server import EtcdServer
 
         members = Members(cluster.consensus, cluster.cluster_id, cluster.journal_bytes)
-        made["etcd"] = EtcdServer(
+        by_protocol["etcd"] = EtcdServer(
             store,
             metrics,
             members=members,
             listen=config.listen_etcd,
             advertise=config.advertised("etcd"),
-            **common,
-            **web,
+            **common_options,
+            **web_options,
         )
-    return made
+    return by_protocol
 
 
 def authenticator(
@@ -99,7 +105,7 @@ def authenticator(
     audit: AuditSink | None,
     kind: type[Authenticator] = Authenticator,
 ) -> Authenticator:
-    """Raises LocalError for keys that cannot be used."""
+    """The authenticator of clients. Raises LocalError for JWT keys that cannot be used."""
     if config.jwt_keys and not jwt_tokens.installed():
         raise ConfigError(f"jwt_keys: needs the library PyJWT: {install_command('PyJWT')}")
     return kind(

@@ -27,10 +27,13 @@ async def check(config: ServerConfig) -> set[str]:
     listeners = config.listeners
     resolved = await _resolve_all(address.host for address in listeners.values())
     loopback = {protocol for protocol, address in listeners.items() if _is_loopback(resolved[address.host])}
+
     for protocol in sorted(loopback):
-        listen, setting = listeners[protocol], "listen" if protocol == "http" else f"listen_{protocol}"
+        listen = listeners[protocol]
+        setting = "listen" if protocol == "http" else f"listen_{protocol}"
         if listen.is_loopback:
             continue
+
         problem = (
             f"{setting}: {listen.host} is {resolved[listen.host][0]} on this machine (see /etc/hosts), a loopback "
             f"address that no other machine can reach. Set {setting} to 0.0.0.0:{listen.port} or to this machine's own "
@@ -40,6 +43,7 @@ async def check(config: ServerConfig) -> set[str]:
         if protocol == "peer" and is_direct and await _has_remote_members(config):
             raise ConfigError(problem)
         log.warning("listens_on_loopback", advice=problem)
+
     if config.peers or config.join:
         _check_advertised_peer(config)
     return loopback

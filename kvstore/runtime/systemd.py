@@ -36,16 +36,20 @@ async def report_start(
     """Send READY=1 when the start is over. Until the node can serve, `systemctl status` shows the reason."""
     now_s = asyncio.get_running_loop().time
     leaderless_s_max = max(START_LEADERLESS_S_MAX, limits.UNAVAILABLE_AFTER_ELECTIONS * election_s)
-    began_s = leader_seen_s = now_s()
-    sent = ""
+    began_s = now_s()
+    leader_seen_s = began_s
+    last_message = ""
+
     while (reason := not_ready()) is not None:
         if has_leader():
             leader_seen_s = now_s()
-        is_over = now_s() - leader_seen_s >= leaderless_s_max or now_s() - began_s >= START_CATCH_UP_S_MAX
-        message = f"STATUS=not ready: {reason}" + ("\nREADY=1" if is_over else "")
-        if message != sent:
-            send(sent := message)
+        has_waited_enough = now_s() - leader_seen_s >= leaderless_s_max or now_s() - began_s >= START_CATCH_UP_S_MAX
+        message = f"STATUS=not ready: {reason}" + ("\nREADY=1" if has_waited_enough else "")
+        if message != last_message:
+            last_message = message
+            send(message)
         await asyncio.sleep(limits.HEALTH_CHECK_S)
+
     send("STATUS=\nREADY=1")
 
 

@@ -83,8 +83,8 @@ class Refusals:
 
     def reason(self, peer: str) -> str | None:
         """Why either side currently refuses the other. A refused peer redials soon, unless its process has ended."""
-        at, reason = self._latest.get(peer, (-math.inf, ""))
-        return reason if asyncio.get_running_loop().time() - at < 3 * limits.PEER_REDIAL_S_MAX else None
+        refused_at, reason = self._latest.get(peer, (-math.inf, ""))
+        return reason if asyncio.get_running_loop().time() - refused_at < 3 * limits.PEER_REDIAL_S_MAX else None
 
 
 class RepeatLog:
@@ -195,15 +195,14 @@ class Registry:
         return None
 
     def replace_incoming(self, link: "Incoming", peer: Peer) -> str | None:
-        """Make `link` the incoming link of `peer`, aborting any earlier one. Returns the reason if refused,
-        else None.
-        """
+        """Make `link` the incoming link of `peer`, aborting any earlier one. Returns why it is refused, or None."""
         former = self.incoming.get(peer.name)
         if former is not None and not former.ended:
             if former.peer is not None and former.peer.identity != peer.identity and not self.supersedes(peer):
                 return f"{peer.name} is connected with another identity"
             former.abort()
         self.incoming[peer.name] = link
+
         dialed = self.ready.get(peer.name)
         if dialed is not None and dialed.peer is not None and peer.outdates(dialed.peer):
             dialed.abort()  # to the process before this one
@@ -261,6 +260,7 @@ class Link(asyncio.Protocol):
         if self.registry.closing:
             self.abort()
             return
+
         tune(transport.get_extra_info("socket"))
         self._deadline = self.registry.call_later(limits.HANDSHAKE_S_MAX, self.on_handshake_timeout)
         self.opened()
@@ -276,9 +276,11 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_deadline()
-        unexpected, self.ended = not self.ended, True
+        unexpected = not self.ended
+        self.ended = True
         if unexpected and self._decoder.pending:
             self.registry.stats.truncated_frames += 1
+
         try:
             if not self.registry.closing:
                 self.lost(exc, unexpected)
@@ -307,7 +309,8 @@ class Link(asyncio.Protocol):
     def complete_handshake(self, peer: Peer) -> None:
         """Record `peer` as the other end, and accept full-size frames from now on."""
         self._cancel_deadline()
-        self.name, self.peer = peer.name, peer
+        self.name = peer.name
+        self.peer = peer
         self._decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
 
     def send_greeting(self, greeting: framing.Greeting) -> None:
@@ -344,8 +347,8 @@ class Incoming(Link):
 
     def __init__(self, registry: Registry, name: str) -> None:
         super().__init__(registry, name)
-        self._keepalive: messages.Message | None = None  # the last message, if it was one
-        self._repeated_at_bytes = 0  # of the frame that follows it
+        self._keepalive: messages.Message | None = None  # the last message, if it was a keepalive
+        self._repeated_at_bytes = 0  # how much of the next frame had arrived when the keepalive was last repeated
         self._pause_timer: Timer | None = None
         self._reporter: Incoming | None = None  # the connection of this peer's busy reporter
         self._is_reporter = False
@@ -360,6 +363,7 @@ class Incoming(Link):
         if isinstance(greeting, framing.ReporterHello):
             self._on_reporter_hello(greeting)
             return
+
         peer = peer_of(greeting)
         mismatch = self.registry.certificate_mismatch(self, peer.name, dialed=False)
         reason = mismatch or self.registry.objection(greeting)
@@ -372,12 +376,14 @@ class Incoming(Link):
             self.send_greeting(msgspec.structs.replace(self.registry.greeting(), unlisted_at=unlisted_at))
             self.complete_handshake(peer)
             return
+
         self.registry.refuse(greeting, reason)
         self.ended = True
         if outdated is not None:
             self.registry.events.peer_runs_twice(peer.name, outdated)
         if reason == ANOTHER_CLUSTER:
             self.registry.report_other_cluster(peer.name, greeting)
+
         lineage = None if mismatch else self.registry.lineage()
         text = reason[: limits.HANDSHAKE_TEXT_CHARS_MAX]
         self.send_greeting(framing.Refusal(text, outdated is not None, lineage, unlisted_at))
@@ -387,20 +393,22 @@ class Incoming(Link):
     def _on_reporter_hello(self, hello: framing.ReporterHello) -> None:
         """Accept a busy reporter if its node's process is connected, and so has passed all other checks."""
         registry = self.registry
-        main = registry.incoming.get(hello.name)
+        node_link = registry.incoming.get(hello.name)
         if (
             registry.certificate_mismatch(self, hello.name, dialed=False)
-            or main is None
-            or main.ended
-            or main.peer is None
-            or (hello.cluster_id, hello.start) != (registry.hello.cluster_id, main.peer.start)
+            or node_link is None
+            or node_link.ended
+            or node_link.peer is None
+            or (hello.cluster_id, hello.start) != (registry.hello.cluster_id, node_link.peer.start)
         ):
             self.abort()  # not counted as a refusal: it happens whenever the node's own connection has just ended
             return
-        main.abort_reporter()
-        main._reporter, self._is_reporter = self, True
+
+        node_link.abort_reporter()
+        node_link._reporter = self
+        self._is_reporter = True
         self.send_greeting(hello)
-        self.complete_handshake(main.peer)
+        self.complete_handshake(node_link.peer)
 
     def abort_reporter(self) -> None:
         """End the connection of this peer's busy reporter, if there is one."""
@@ -409,7 +417,9 @@ class Incoming(Link):
         self._reporter = None
 
     def read_messages(self, peer: Peer) -> None:
-        name, deliver, decoder = peer.name, self.registry.events.peer_message, self._decoder
+        name = peer.name
+        deliver = self.registry.events.peer_message
+        decoder = self._decoder
         more = True
         while more and not self.ended:
             try:
@@ -421,6 +431,7 @@ class Incoming(Link):
             except BadMessage as error:
                 self.on_bad_frame(str(error))
                 return
+
             if self._is_reporter and type(message) is not messages.Busy:
                 self.on_bad_frame("a busy reporter has sent another message than a report")
                 return
@@ -428,6 +439,7 @@ class Incoming(Link):
             more = decoder.more
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
+
             if type(message) is messages.Pause:
                 self._end_pause()
                 self._deliver_during_pause(message, limits.PEER_PAUSE_S_MAX)
@@ -438,8 +450,8 @@ class Incoming(Link):
         """Deliver the paused peer's keepalive now, and repeatedly for `remaining_s`."""
         interval_s = pause.interval_ms / 1000
         if not self.ended and 0 < interval_s <= remaining_s:
-            again = partial(self._deliver_during_pause, pause, remaining_s - interval_s)
-            self._pause_timer = self.registry.call_later(interval_s, again)
+            deliver_again = partial(self._deliver_during_pause, pause, remaining_s - interval_s)
+            self._pause_timer = self.registry.call_later(interval_s, deliver_again)
             self.registry.events.peer_message(self.name, pause.keepalive)
 
     def _end_pause(self) -> None:
@@ -480,7 +492,8 @@ class Outgoing(Link):
     def write(self, frame: bytes) -> None:
         """Send `frame`, after what was deferred."""
         if self._deferred:
-            frame, self._deferred = b"".join((*self._deferred, frame)), []
+            frame = b"".join((*self._deferred, frame))
+            self._deferred = []
         self.transport.write(frame)
 
     def defer(self, frame: bytes) -> None:
@@ -514,6 +527,7 @@ class Outgoing(Link):
             self._on_refusal(greeting)
         else:
             self._on_hello(greeting)
+
         # Last, because an empty node that now waits for this peer must not consider itself removed.
         if greeting.unlisted_at:
             self.registry.events.peer_reports_unlisted(greeting.unlisted_at, greeting.lineage)
@@ -534,6 +548,7 @@ class Outgoing(Link):
             self.registry.refuse(greeting, reason)
             self.abort()
             return
+
         if peer.address == str(Address(*self._dialer.address)):
             peer = peer._replace(found=True)
         self.complete_handshake(peer)
@@ -559,6 +574,7 @@ class Outgoing(Link):
         ):
             self.registry.refusals.record(self.name, reason)
             self.registry.log.warn("peer_refuses_us", self.name, reason=reason)
+
         if self.peer is not None:
             self.registry.refusals.clear(self.name)
             self.registry.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)

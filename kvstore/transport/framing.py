@@ -26,12 +26,13 @@ from kvstore.transport.messages import BadMessage, Index, Message
 PROTOCOL_VERSION: Final = 1
 PROTOCOL_VERSION_MIN: Final = 1
 
-_PREFIX: Final = struct.Struct(">II")
-_HEAD: Final = struct.Struct(">IIB")
+_PREFIX: Final = struct.Struct(">II")  # length, checksum
+_HEAD: Final = struct.Struct(">IIB")  # length, checksum, flags
 _FLAG_LZ4: Final = 1
 _pack_head = _HEAD.pack
 _unpack_prefix = _PREFIX.unpack_from
 _extend = google_crc32c.extend
+# The checksum of the flags byte, by its value. Extending it saves joining the flags and the payload.
 _FLAG_CRCS: Final = tuple(google_crc32c.value(bytes((flags,))) for flags in (0, _FLAG_LZ4))
 _LZ4_RATIO_MAX: Final = 255  # a byte of an LZ4 block stands for at most 255 bytes of output
 
@@ -61,15 +62,10 @@ class Lineage(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
-    """The handshake of a peer. `protocol` is the highest version that it knows, `features` the feature level that it
-    announces, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from older versions.
-    `identity_position`: see Peer. A node with a hold announces that, so that older versions respect it too, and sends
-    the level that it knows as `features_known`; other nodes send 0 there. `unlisted_at`, in the acceptor's reply: a
-    committed log index at which the dialer's data directory is not a member, or 0. `dialed`, from the dialer: the
-    address that it has dialed. Later versions may add fields at the end.
-    """
+    """The handshake of a peer. `Peer` describes most fields. Later versions may add fields at the end."""
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
+    """The highest protocol version that the sender knows."""
     cluster_id: _Text
     name: _NodeName
     identity: _Text
@@ -78,17 +74,22 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     address: _Text = ""
     has_log: bool = True
     features: Annotated[int, msgspec.Meta(ge=1, le=limits.FEATURE_LEVEL_MAX)] = 1
+    """The announced feature level. A node with a hold announces that, so that older versions respect it too."""
     calls: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
     start: Index = 0
+    """A random number of this start; 0 from older versions."""
     etcd: _Text = ""
     redis: _Text = ""
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
     identity_position: tuple[Index, Index] | None = None
     features_known: Annotated[int, msgspec.Meta(ge=0, le=limits.FEATURE_LEVEL_MAX)] = 0
+    """From a node with a hold: the highest feature level that it knows. Other nodes send 0."""
     sentinel: _Text = ""
     lineage: Lineage | None = None
     unlisted_at: Index = 0
+    """From the acceptor: a committed log index at which the dialer's data directory is not a member, or 0."""
     dialed: _Text = ""
+    """From the dialer: the address that it has dialed."""
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
@@ -121,7 +122,7 @@ def _reject_extension(code: int, data: memoryview) -> NoReturn:
 
 _pack = msgspec.msgpack.Encoder().encode
 _unpack_greeting: Final = msgspec.msgpack.Decoder(Greeting).decode
-_NO_MESSAGE: Final = (ValueError, TypeError, OverflowError, RecursionError)
+_DECODING_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _unpack_message: Final = msgspec.msgpack.Decoder(Message, ext_hook=_reject_extension).decode
 
 
@@ -158,9 +159,10 @@ def encode_frame(payload: bytes) -> bytes:
     if len(payload) > limits.FRAME_COMPRESS_BYTES_MIN:
         if len(payload) > limits.DECOMPRESSED_BYTES_MAX:
             raise FrameTooLong(f"a message of {len(payload)} bytes")
-        packed = lz4.frame.compress(payload, store_size=True)
-        if len(packed) < len(payload):
-            flags, payload = _FLAG_LZ4, packed
+        compressed = lz4.frame.compress(payload, store_size=True)
+        if len(compressed) < len(payload):
+            flags = _FLAG_LZ4
+            payload = compressed
         if len(payload) >= limits.FRAME_BYTES_MAX:
             raise FrameTooLong(f"a frame of {len(payload)} bytes")
     return _pack_head(len(payload) + 1, _extend(_FLAG_CRCS[flags], payload), flags) + payload
@@ -170,7 +172,7 @@ def decode_message(payload: bytes) -> Message:
     """The message in `payload`, every field checked. Raises BadMessage, also for a tag that is not known."""
     try:
         return _unpack_message(payload)  # type: ignore[no-any-return]
-    except _NO_MESSAGE as error:
+    except _DECODING_ERRORS as error:
         raise BadMessage(str(error)) from error
 
 
@@ -178,7 +180,7 @@ def decode_greeting(payload: bytes) -> Greeting:
     """The handshake message in `payload`. Raises BadMessage."""
     try:
         return _unpack_greeting(payload)  # type: ignore[no-any-return]
-    except _NO_MESSAGE as error:
+    except _DECODING_ERRORS as error:
         raise BadMessage(str(error)) from error
 
 
@@ -201,12 +203,13 @@ class FrameDecoder:
         self._partial = bytearray()  # the beginning of a frame that takes _need bytes, prefix included
         self._need = _PREFIX.size
         self._broken: str | None = None
-        self.more = False  # bytes behind the last payload
+        self.more = False  # whether any bytes follow the last payload
 
     def feed(self, data: bytes) -> None:
         """Take in the next piece. Never raises."""
         if self._broken is not None:
             return
+
         if self._data:
             data = self._data[self._at :] + data
         elif self._partial:
@@ -215,28 +218,33 @@ class FrameDecoder:
                 return
             data = bytes(self._partial)
             self._partial.clear()
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def next_payload(self) -> bytes | None:
         """The next payload, decompressed, or None until more is fed. Raises BadFrame."""
         if self._broken is not None:
             raise BadFrame(self._broken)
-        data, at = self._data, self._at
+
+        data = self._data
+        start = self._at
         size = len(data)
-        if size - at < _PREFIX.size:
+        if size - start < _PREFIX.size:
             self._keep(_PREFIX.size)
             return None
-        length, crc = _unpack_prefix(data, at)
+
+        length, crc = _unpack_prefix(data, start)
         if not 0 < length <= self.frame_bytes_max:
             raise self._fail(f"a frame of {length} bytes, where 1 to {self.frame_bytes_max} are allowed")
-        end = at + _PREFIX.size + length
+        end = start + _PREFIX.size + length
         if end > size:
             self._keep(_PREFIX.size + length)
             return None
-        flags = data[at + _PREFIX.size]
+
+        flags = data[start + _PREFIX.size]
         if flags > _FLAG_LZ4:
             raise self._fail(f"flags {flags:#x}")
-        payload = data[at + _HEAD.size : end]
+        payload = data[start + _HEAD.size : end]
         if _extend(_FLAG_CRCS[flags], payload) != crc:
             raise self._fail("checksum")
         if flags:
@@ -244,8 +252,13 @@ class FrameDecoder:
                 payload = _decompress(payload, self.frame_bytes_max)
             except BadFrame as error:
                 raise self._fail(str(error)) from error
+
         self.more = end < size
-        self._data, self._at = (data, end) if self.more else (b"", 0)
+        if self.more:
+            self._at = end
+        else:
+            self._data = b""
+            self._at = 0
         return payload
 
     @property
@@ -255,25 +268,30 @@ class FrameDecoder:
 
     def _fail(self, problem: str) -> BadFrame:
         self._broken = problem
-        self._data, self._at, self._partial = b"", 0, bytearray()
+        self._data = b""
+        self._at = 0
+        self._partial = bytearray()
         return BadFrame(problem)
 
     def _keep(self, need: int) -> None:
+        """Set the unread bytes aside until `need` bytes of their frame have arrived."""
         if self._data:
             self._partial += memoryview(self._data)[self._at :]
-            self._data, self._at = b"", 0
+            self._data = b""
+            self._at = 0
         self._need = need
 
 
-def _decompress(packed: bytes, frame_bytes_max: int) -> bytes:
+def _decompress(compressed: bytes, frame_bytes_max: int) -> bytes:
     """The content of one whole LZ4 frame that states its size. Raises BadFrame."""
-    bound = limits.DECOMPRESSED_BYTES_MAX if frame_bytes_max >= limits.FRAME_BYTES_MAX else frame_bytes_max
+    # During the handshake, the small limit of a frame also applies to its content.
+    size_max = limits.DECOMPRESSED_BYTES_MAX if frame_bytes_max >= limits.FRAME_BYTES_MAX else frame_bytes_max
     try:
-        size = int(lz4.frame.get_frame_info(packed)["content_size"])
-        if not 0 < size <= min(bound, len(packed) * _LZ4_RATIO_MAX):
-            raise BadFrame(f"{len(packed)} bytes that claim to decompress to {size}")
+        size = int(lz4.frame.get_frame_info(compressed)["content_size"])
+        if not 0 < size <= min(size_max, len(compressed) * _LZ4_RATIO_MAX):
+            raise BadFrame(f"{len(compressed)} bytes that claim to decompress to {size}")
         decompressor = lz4.frame.LZ4FrameDecompressor()
-        payload: bytes = decompressor.decompress(packed, max_length=size)
+        payload: bytes = decompressor.decompress(compressed, max_length=size)
     except (RuntimeError, EOFError) as error:
         raise BadFrame(f"compression: {error}") from error
     if len(payload) != size or not decompressor.eof or decompressor.unused_data:

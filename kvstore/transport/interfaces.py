@@ -9,30 +9,36 @@ from kvstore.transport.messages import CALLS, Message
 
 
 class Peer(NamedTuple):
-    """The other end of a connection, according to its handshake. `address` is where it can be dialed; `has_log` whether
-    it knew of a log at that moment; `features` the highest feature level that its version knows
-    (kvstore.model.features), and `feature_level_max` its hold, if it has one; `calls` the version of its calls (CALLS).
-    `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`: it was reached
-    at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT for Redis clients; empty
-    without that port, and before 0.11. `priority`: its `leader_priority`. `identity_position`: (term, index) of a
-    committed entry as of which it is a member with this `identity`, or (0, 0); None before 0.11.
-    """
+    """The other end of a connection, according to its handshake."""
 
     name: str
     identity: str
     incarnation: int
+    """Counts the starts of its data directory."""
     http: str
+    """Its URL for HTTP clients."""
     address: str = ""
+    """Where it can be dialed."""
     has_log: bool = True
+    """Whether it knew of a log at the time of the handshake."""
     features: int = LEVEL
+    """The highest feature level that its version knows (`kvstore.model.features`)."""
     calls: int = CALLS
+    """The version of its calls."""
     start: int = 0
+    """A random number of this start."""
     found: bool = False
+    """Whether it was reached at the address that it advertises."""
     etcd: str = ""
+    """Its URL for etcd clients."""
     redis: str = ""
+    """HOST:PORT for Redis clients; empty without that port, and before 0.11."""
     priority: int = limits.LEADER_PRIORITY_DEFAULT
+    """Its setting `leader_priority`."""
     identity_position: tuple[int, int] | None = None
+    """(term, index) of a committed entry as of which it is a member with `identity`, or (0, 0); None before 0.11."""
     feature_level_max: int | None = None
+    """Its hold on the feature level, if it has one."""
     sentinel: str = ""
     """Like `redis`, for its Sentinel port."""
     began_ms: int | None = None

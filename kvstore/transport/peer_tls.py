@@ -56,19 +56,20 @@ class PeerTls:
 
     def objection(self, transport: asyncio.BaseTransport, name: str, *, dialed: bool) -> str | None:
         """Why the other end is not `name`, or None. A mismatch is counted."""
-        found = names_of(transport.get_extra_info("peercert"))
-        if name in found:
+        certified_names = names_of(transport.get_extra_info("peercert"))
+        if name in certified_names:
             return None
-        shown = ", ".join(each[:64] for each in found[:_NAMES_SHOWN_MAX]) or "no name"
+
+        listing = ", ".join(certified[:64] for certified in certified_names[:_NAMES_SHOWN_MAX]) or "no name"
         listener: ListenerName = "peer_dial" if dialed else "peer"
-        why = f"its certificate is for {shown}, not for {name}"
-        self._counts.refuse(listener, WRONG_NAME, why, claimed=name)
-        return why
+        reason = f"its certificate is for {listing}, not for {name}"
+        self._counts.refuse(listener, WRONG_NAME, reason, claimed=name)
+        return reason
 
     def rejected(self, error: Exception | None, peer: str) -> str | None:
         """The reason, if `error` means that `peer` rejected our certificate before it sent anything; counted."""
         if not isinstance(error, ssl.SSLError) or not is_rejection(error):
             return None
-        why = f"{REASONS[REJECTED]} ({(error.reason or '').lower().replace('_', ' ')})"
-        self._counts.refuse("peer_dial", REJECTED, why, peer=peer)
-        return why
+        reason = f"{REASONS[REJECTED]} ({(error.reason or '').lower().replace('_', ' ')})"
+        self._counts.refuse("peer_dial", REJECTED, reason, peer=peer)
+        return reason

@@ -99,6 +99,7 @@ class NameConnector:
             threading.Thread(
                 target=self._look_up, args=(asyncio.get_running_loop(),), name=f"lookup {self._host}", daemon=True
             ).start()
+
         with suppress(TimeoutError):
             async with asyncio.timeout(PEER_REFRESH_S_MAX if self._addresses else PEER_LOOKUP_S_MAX):
                 await self._lookup.wait()
@@ -128,7 +129,8 @@ class NameConnector:
         else:
             self._problem = str(result)
             if isinstance(result, socket.gaierror) and result.errno == socket.EAI_NONAME:
-                self._addresses = []
+                self._addresses = []  # the name servers work, and say that the name does not exist
+
         if self._lookup is not None:
             self._lookup.set()
             self._lookup = None
