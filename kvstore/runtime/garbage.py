@@ -37,7 +37,8 @@ log = structlog.get_logger()
 
 def peak_resident_bytes() -> int:
     """The most memory that this process has had."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)
+    unit_bytes = 1 if sys.platform == "darwin" else 1_024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
 def raise_threshold() -> None:
@@ -53,7 +54,8 @@ def _new_objects() -> int:
 
 def _new_list_elements() -> int:
     """The total length of the lists that are not frozen."""
-    # One call without bytecode, so no other thread runs meanwhile: it would fail to resize a tuple that is listed here.
+    # This is `sum(len(item) for item in gc.get_objects() if isinstance(item, list))` as one call without bytecode.
+    # So no other thread runs meanwhile: it would fail to resize a tuple that is listed here.
     new_objects = chain.from_iterable(starmap(gc.get_objects, [()]))
     return sum(map(list.__len__, filter(list.__instancecheck__, new_objects)))
 
@@ -68,7 +70,9 @@ def collect_new_objects() -> None:
 
 
 class GarbageCollector:
-    """For a process that may use `memory_bytes`. `data_bytes` estimates the memory of its state and log.
+    """Runs the collections of a process that may use `memory_bytes`.
+
+    `data_bytes` estimates the memory of its state and log.
     `failed_bytes` is the size of all failed writes: an error that is raised again can hold its request in a cycle.
     """
 
@@ -77,7 +81,11 @@ class GarbageCollector:
         self._data_bytes = data_bytes
         self._failed_bytes = failed_bytes
         self._peak_data_bytes = 0
-        self._collected_at = (self._overhead_bytes(), failed_bytes())
+
+        # As of the last full collection.
+        self._last_overhead_bytes = self._overhead_bytes()
+        self._last_failed_bytes = failed_bytes()
+
         self._freed_blocks_max = 0  # by one full collection
         self._due_at_blocks: int | None = None
 
@@ -94,8 +102,8 @@ class GarbageCollector:
 
     def is_full_collection_due(self) -> bool:
         """Whether garbage may have piled up among the frozen objects."""
-        grown = self._overhead_bytes() - self._collected_at[0]
-        failed = self._failed_bytes() - self._collected_at[1]
+        grown = self._overhead_bytes() - self._last_overhead_bytes
+        failed = self._failed_bytes() - self._last_failed_bytes
         return (
             grown >= max(self._growth_bytes_max, self._peak_data_bytes)  # the estimate of large data is less exact
             or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX
@@ -104,24 +112,24 @@ class GarbageCollector:
 
     def collect_all(self) -> None:
         """Scan and freeze all objects."""
-        self._collected_at = (self._overhead_bytes(), self._failed_bytes())
+        self._last_overhead_bytes = self._overhead_bytes()
+        self._last_failed_bytes = self._failed_bytes()
+
         blocks_before = sys.getallocatedblocks()
         began_s = time.monotonic()
         gc.unfreeze()
         gc.collect()
         gc.freeze()
         blocks_after = sys.getallocatedblocks()
-        log.info(
-            "full_collection",
-            ms=round(1000 * (time.monotonic() - began_s)),
-            blocks=blocks_after,
-            freed=blocks_before - blocks_after,
-        )
+        freed_blocks = blocks_before - blocks_after
+        duration_ms = round(1000 * (time.monotonic() - began_s))
+        log.info("full_collection", ms=duration_ms, blocks=blocks_after, freed=freed_blocks)
 
-        self._freed_blocks_max = max(self._freed_blocks_max, blocks_before - blocks_after)
+        self._freed_blocks_max = max(self._freed_blocks_max, freed_blocks)
         if self._freed_blocks_max >= GC_GARBAGE_BLOCKS_MIN:
             self._due_at_blocks = blocks_after + max(self._freed_blocks_max, blocks_after // 2)
 
     def _overhead_bytes(self) -> int:
+        """The peak memory of the process that its data does not explain."""
         self._peak_data_bytes = max(self._peak_data_bytes, self._data_bytes())
         return peak_resident_bytes() - self._peak_data_bytes

@@ -3,7 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.telemetry.metrics import Metrics
 
@@ -11,6 +11,11 @@ from kvstore.telemetry.metrics import Metrics
 LOOP_LAG_RECENT_S: Final = 300.0
 
 _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+
+
+class _Sample(NamedTuple):
+    time: float
+    lag: float
 
 
 class LoopLag:
@@ -23,10 +28,10 @@ class LoopLag:
         self._interval_s = interval_s
         self._on_sample = on_sample
         self._histogram = metrics.timer("kv_event_loop_lag_seconds", bounds=_BUCKETS)
-        self._peaks: deque[tuple[float, float]] = deque()
-        """(time, lag) of each recent sample that no later one has reached; the largest comes first."""
+        self._peaks: deque[_Sample] = deque()
+        """The recent samples whose lag is larger than that of all later ones; the largest comes first."""
         self._timer: asyncio.TimerHandle | None = None
-        metrics.watch("kv_event_loop_lag_recent_max_seconds", lambda: self._peaks[0][1] if self._peaks else 0.0)
+        metrics.watch("kv_event_loop_lag_recent_max_seconds", lambda: self._peaks[0].lag if self._peaks else 0.0)
 
     def start(self) -> None:
         """Schedule the next sample."""
@@ -44,10 +49,10 @@ class LoopLag:
         lag = max(0.0, now - due)
         self._histogram.observe(lag)
 
-        while peaks and peaks[-1][1] <= lag:
+        while peaks and peaks[-1].lag <= lag:
             peaks.pop()
-        peaks.append((now, lag))
-        while peaks[0][0] < now - LOOP_LAG_RECENT_S:
+        peaks.append(_Sample(now, lag))
+        while peaks[0].time < now - LOOP_LAG_RECENT_S:
             peaks.popleft()
 
         self.start()

@@ -65,7 +65,8 @@ def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
 
         # In a container the process's own group may be mounted as the root.
         path = Path(group.lstrip("/"))
-        for directory in (root / "sys/fs/cgroup" / mount / ancestor for ancestor in (path, *path.parents)):
+        for ancestor in (path, *path.parents):
+            directory = root / "sys/fs/cgroup" / mount / ancestor
             counters = _counters(directory / "memory.stat")
             limit = counters.get("hierarchical_memory_limit", machine.total_bytes)  # v1: also of hidden parents
             for name in limit_files:

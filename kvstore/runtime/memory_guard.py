@@ -63,7 +63,10 @@ class ShortageDetector:
         step_bytes = _margin_bytes(limit) * MEMORY_MARGIN_STEP_SHARE
         if self._shortage is None or limit.available_bytes < self._shortage.available_bytes - step_bytes:
             self._shortage = _Shortage(limit.available_bytes, data_bytes)
-        return limit.available_bytes < step_bytes or data_bytes > self._shortage.data_bytes - step_bytes
+
+        is_almost_gone = limit.available_bytes < step_bytes
+        has_data_shrunk = data_bytes <= self._shortage.data_bytes - step_bytes
+        return is_almost_gone or not has_data_shrunk
 
 
 class MemoryGuard:

@@ -314,12 +314,11 @@ def _by_database(node: Node, value: Callable[[DatabaseUsage], int]) -> dict[str,
 
 def _reachable(node: Node) -> dict[str, float]:
     unreachable = set(node.unreachable())
-    return {
-        member.name: float(
-            member.name == node.name or (member.name not in unreachable and node.engine.peer(member.name) is not None)
-        )
-        for member in node.engine.configuration.members
-    }
+
+    def is_reachable(name: str) -> bool:
+        return name == node.name or (name not in unreachable and node.engine.peer(name) is not None)
+
+    return {member.name: float(is_reachable(member.name)) for member in node.engine.configuration.members}
 
 
 def _lag(node: Node) -> dict[str, float]:

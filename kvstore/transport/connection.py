@@ -359,34 +359,53 @@ class Incoming(Link):
     def on_greeting(self, greeting: framing.Greeting) -> None:
         if isinstance(greeting, framing.Refusal):
             self.on_bad_frame("received a refusal instead of a hello")
-            return
-        if isinstance(greeting, framing.ReporterHello):
+        elif isinstance(greeting, framing.ReporterHello):
             self._on_reporter_hello(greeting)
+        else:
+            self._on_hello(greeting)
+
+    def _on_hello(self, hello: framing.Hello) -> None:
+        """Accept a peer, or refuse it at the first check that fails."""
+        registry = self.registry
+        peer = peer_of(hello)
+        if mismatch := registry.certificate_mismatch(self, peer.name, dialed=False):
+            self._refuse(hello, mismatch, shares_lineage=False)
             return
 
-        peer = peer_of(greeting)
-        mismatch = self.registry.certificate_mismatch(self, peer.name, dialed=False)
-        reason = mismatch or self.registry.objection(greeting)
-        unlisted_at = 0 if mismatch or reason == ANOTHER_CLUSTER else self.registry.unlisted_at(peer)
-        outdated = None if reason is not None else self.registry.outdated(peer)
-        reason = reason or outdated or self.registry.replace_incoming(self, peer)
-        if reason is None:
-            if greeting.dialed == self.registry.hello.address:
-                self.registry.confirmed_address = greeting.dialed
-            self.send_greeting(msgspec.structs.replace(self.registry.greeting(), unlisted_at=unlisted_at))
+        objection = registry.objection(hello)
+        unlisted_at = 0 if objection == ANOTHER_CLUSTER else registry.unlisted_at(peer)
+        if objection:
+            self._refuse(hello, objection, unlisted_at)
+        elif outdated := registry.outdated(peer):
+            self._refuse(hello, outdated, unlisted_at, is_outdated=True)
+        elif conflict := registry.replace_incoming(self, peer):
+            self._refuse(hello, conflict, unlisted_at)
+        else:
+            if hello.dialed == registry.hello.address:
+                registry.confirmed_address = hello.dialed
+            self.send_greeting(msgspec.structs.replace(registry.greeting(), unlisted_at=unlisted_at))
             self.complete_handshake(peer)
-            return
 
-        self.registry.refuse(greeting, reason)
+    def _refuse(
+        self,
+        hello: framing.Hello,
+        reason: str,
+        unlisted_at: int = 0,
+        *,
+        is_outdated: bool = False,
+        shares_lineage: bool = True,
+    ) -> None:
+        """Report a refusal to this node and to the sender of `hello`, and close the connection."""
+        self.registry.refuse(hello, reason)
         self.ended = True
-        if outdated is not None:
-            self.registry.events.peer_runs_twice(peer.name, outdated)
+        if is_outdated:
+            self.registry.events.peer_runs_twice(hello.name, reason)
         if reason == ANOTHER_CLUSTER:
-            self.registry.report_other_cluster(peer.name, greeting)
+            self.registry.report_other_cluster(hello.name, hello)
 
-        lineage = None if mismatch else self.registry.lineage()
+        lineage = self.registry.lineage() if shares_lineage else None
         text = reason[: limits.HANDSHAKE_TEXT_CHARS_MAX]
-        self.send_greeting(framing.Refusal(text, outdated is not None, lineage, unlisted_at))
+        self.send_greeting(framing.Refusal(text, is_outdated, lineage, unlisted_at))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 

@@ -31,7 +31,7 @@ _HEAD: Final = struct.Struct(">IIB")  # length, checksum, flags
 _FLAG_LZ4: Final = 1
 _pack_head = _HEAD.pack
 _unpack_prefix = _PREFIX.unpack_from
-_extend = google_crc32c.extend
+_extend_crc32c = google_crc32c.extend
 # The checksum of the flags byte, by its value. Extending it saves joining the flags and the payload.
 _FLAG_CRCS: Final = tuple(google_crc32c.value(bytes((flags,))) for flags in (0, _FLAG_LZ4))
 _LZ4_RATIO_MAX: Final = 255  # a byte of an LZ4 block stands for at most 255 bytes of output
@@ -137,7 +137,7 @@ def encode_message(message: Message) -> bytes:
     size = len(payload)
     if size > limits.FRAME_COMPRESS_BYTES_MIN:
         return encode_frame(payload)
-    return _pack_head(size + 1, _extend(_FLAG_CRCS[0], payload), 0) + payload
+    return _pack_head(size + 1, _extend_crc32c(_FLAG_CRCS[0], payload), 0) + payload
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
@@ -165,7 +165,7 @@ def encode_frame(payload: bytes) -> bytes:
             payload = compressed
         if len(payload) >= limits.FRAME_BYTES_MAX:
             raise FrameTooLong(f"a frame of {len(payload)} bytes")
-    return _pack_head(len(payload) + 1, _extend(_FLAG_CRCS[flags], payload), flags) + payload
+    return _pack_head(len(payload) + 1, _extend_crc32c(_FLAG_CRCS[flags], payload), flags) + payload
 
 
 def decode_message(payload: bytes) -> Message:
@@ -193,15 +193,15 @@ class FrameDecoder:
     again.
     """
 
-    __slots__ = ("_at", "_broken", "_data", "_need", "_partial", "frame_bytes_max", "more")
+    __slots__ = ("_broken", "_data", "_needed_bytes", "_partial", "_position", "frame_bytes_max", "more")
 
     def __init__(self, frame_bytes_max: int = limits.FRAME_BYTES_MAX) -> None:
         """`frame_bytes_max` bounds flags and payload of a frame; it may be changed between two frames."""
         self.frame_bytes_max = frame_bytes_max
-        self._data = b""  # pieces that hold at least one whole frame, read up to _at
-        self._at = 0
-        self._partial = bytearray()  # the beginning of a frame that takes _need bytes, prefix included
-        self._need = _PREFIX.size
+        self._data = b""  # pieces that hold at least one whole frame, read up to _position
+        self._position = 0
+        self._partial = bytearray()  # the beginning of a frame that takes _needed_bytes bytes, prefix included
+        self._needed_bytes = _PREFIX.size
         self._broken: str | None = None
         self.more = False  # whether any bytes follow the last payload
 
@@ -211,15 +211,15 @@ class FrameDecoder:
             return
 
         if self._data:
-            data = self._data[self._at :] + data
+            data = self._data[self._position :] + data
         elif self._partial:
             self._partial += data
-            if len(self._partial) < self._need:
+            if len(self._partial) < self._needed_bytes:
                 return
             data = bytes(self._partial)
             self._partial.clear()
         self._data = data
-        self._at = 0
+        self._position = 0
 
     def next_payload(self) -> bytes | None:
         """The next payload, decompressed, or None until more is fed. Raises BadFrame."""
@@ -227,10 +227,10 @@ class FrameDecoder:
             raise BadFrame(self._broken)
 
         data = self._data
-        start = self._at
+        start = self._position
         size = len(data)
         if size - start < _PREFIX.size:
-            self._keep(_PREFIX.size)
+            self._keep_partial_frame(_PREFIX.size)
             return None
 
         length, crc = _unpack_prefix(data, start)
@@ -238,14 +238,14 @@ class FrameDecoder:
             raise self._fail(f"a frame of {length} bytes, where 1 to {self.frame_bytes_max} are allowed")
         end = start + _PREFIX.size + length
         if end > size:
-            self._keep(_PREFIX.size + length)
+            self._keep_partial_frame(_PREFIX.size + length)
             return None
 
         flags = data[start + _PREFIX.size]
         if flags > _FLAG_LZ4:
             raise self._fail(f"flags {flags:#x}")
         payload = data[start + _HEAD.size : end]
-        if _extend(_FLAG_CRCS[flags], payload) != crc:
+        if _extend_crc32c(_FLAG_CRCS[flags], payload) != crc:
             raise self._fail("checksum")
         if flags:
             try:
@@ -255,31 +255,31 @@ class FrameDecoder:
 
         self.more = end < size
         if self.more:
-            self._at = end
+            self._position = end
         else:
             self._data = b""
-            self._at = 0
+            self._position = 0
         return payload
 
     @property
     def pending(self) -> int:
         """Bytes that were fed and not yet handed out."""
-        return len(self._data) - self._at + len(self._partial)
+        return len(self._data) - self._position + len(self._partial)
 
     def _fail(self, problem: str) -> BadFrame:
         self._broken = problem
         self._data = b""
-        self._at = 0
+        self._position = 0
         self._partial = bytearray()
         return BadFrame(problem)
 
-    def _keep(self, need: int) -> None:
+    def _keep_partial_frame(self, need: int) -> None:
         """Set the unread bytes aside until `need` bytes of their frame have arrived."""
         if self._data:
-            self._partial += memoryview(self._data)[self._at :]
+            self._partial += memoryview(self._data)[self._position :]
             self._data = b""
-            self._at = 0
-        self._need = need
+            self._position = 0
+        self._needed_bytes = need
 
 
 def _decompress(compressed: bytes, frame_bytes_max: int) -> bytes:

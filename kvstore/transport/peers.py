@@ -368,7 +368,8 @@ class _Dialer:
 
     def connected(self, peer: Peer) -> None:
         """The handshake with `peer` is done."""
-        self._registry.stats.reconnects += self._connected_at is not None
+        if self._connected_at is not None:
+            self._registry.stats.reconnects += 1
         self._connected_at = asyncio.get_running_loop().time()
         for trouble in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
             self._registry.log.reset(trouble, self.name)
