@@ -51,6 +51,7 @@ def candidates(nodes: Sequence[Node]) -> list[int]:
         raise ValueError("there is no node to choose")
     if any(node.weight < 0 for node in nodes):
         raise ValueError("a weight is 0 or more")
+
     alive = [index for index, node in enumerate(nodes) if node.alive] or list(range(len(nodes)))
     return [index for index in alive if nodes[index].weight] or alive
 
@@ -68,7 +69,7 @@ def least_connections(nodes: Sequence[Node], last: int) -> int:
         candidates(nodes),
         key=lambda index: (
             (nodes[index].connections + 1) / max(nodes[index].weight, 1),
-            (index - last - 1) % count,
+            (index - last - 1) % count,  # the distance after `last`, wrapping around
         ),
     )
 
@@ -81,10 +82,11 @@ def smooth_weighted(nodes: Sequence[Node], credit: Mapping[str, int]) -> tuple[i
     """
     indices = candidates(nodes)
     weights = {index: max(nodes[index].weight, 1) for index in indices}
-    after = {nodes[index].name: credit.get(nodes[index].name, 0) + weights[index] for index in indices}
-    chosen = max(indices, key=lambda index: (after[nodes[index].name], -index))
-    after[nodes[chosen].name] -= sum(weights.values())
-    return chosen, after
+    new_credit = {nodes[index].name: credit.get(nodes[index].name, 0) + weights[index] for index in indices}
+
+    chosen = max(indices, key=lambda index: (new_credit[nodes[index].name], -index))
+    new_credit[nodes[chosen].name] -= sum(weights.values())
+    return chosen, new_credit
 
 
 def rendezvous(nodes: Sequence[Node], address: bytes) -> int:

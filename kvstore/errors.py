@@ -126,63 +126,90 @@ class KvError(Exception):
 class BadRequest(KvError):
     """A malformed key, level, body or bound."""
 
-    code, status, exit_code, title = "bad_request", 400, 7, "Bad request"
+    code = "bad_request"
+    status = 400
+    exit_code = 7
+    title = "Bad request"
     default_outcome = "not_applied"
 
 
 class Unauthenticated(KvError):
     """The caller is not authenticated: no token, an invalid or expired one, or a wrong user or password."""
 
-    code, status, exit_code, title = "unauthenticated", 401, 6, "Unauthenticated"
+    code = "unauthenticated"
+    status = 401
+    exit_code = 6
+    title = "Unauthenticated"
     default_outcome = "not_applied"
 
 
 class Forbidden(KvError):
     """The caller lacks the permission. It does not reveal whether the target exists."""
 
-    code, status, exit_code, title = "forbidden", 403, 6, "Forbidden"
+    code = "forbidden"
+    status = 403
+    exit_code = 6
+    title = "Forbidden"
     default_outcome = "not_applied"
 
 
 class NotFound(KvError):
     """The key does not exist."""
 
-    code, status, exit_code, title = "key_not_found", 404, 1, "Key not found"
+    code = "key_not_found"
+    status = 404
+    exit_code = 1
+    title = "Key not found"
     default_outcome = "not_applied"
 
 
 class RouteNotFound(KvError):
     """No such path in the API."""
 
-    code, status, exit_code, title = "route_not_found", 404, 7, "No such route"
+    code = "route_not_found"
+    status = 404
+    exit_code = 7
+    title = "No such route"
     default_outcome = "not_applied"
 
 
 class MethodNotAllowed(KvError):
     """The path exists, the method does not."""
 
-    code, status, exit_code, title = "method_not_allowed", 405, 7, "Method not allowed"
+    code = "method_not_allowed"
+    status = 405
+    exit_code = 7
+    title = "Method not allowed"
     default_outcome = "not_applied"
 
 
 class AuthNotFound(KvError):
     """No such user, role or permission."""
 
-    code, status, exit_code, title = "auth_not_found", 404, 1, "No such user, role or permission"
+    code = "auth_not_found"
+    status = 404
+    exit_code = 1
+    title = "No such user, role or permission"
     default_outcome = "not_applied"
 
 
 class AuthRefused(KvError):
     """Users or roles cannot be changed, or auth cannot be enabled, as requested; the detail says why."""
 
-    code, status, exit_code, title = "auth_refused", 409, 4, "Change of users or roles refused"
+    code = "auth_refused"
+    status = 409
+    exit_code = 4
+    title = "Change of users or roles refused"
     default_outcome = "not_applied"
 
 
 class IdempotencyConflict(KvError):
     """Another request was sent under this idempotency key, or under this sequence of the session."""
 
-    code, status, exit_code, title = "idempotency_conflict", 409, 7, "Idempotency conflict"
+    code = "idempotency_conflict"
+    status = 409
+    exit_code = 7
+    title = "Idempotency conflict"
     default_outcome = "not_applied"
 
 
@@ -191,55 +218,79 @@ class IdempotencyExpired(KvError):
     now, and may or may not have taken effect before.
     """
 
-    code, status, exit_code, title = "idempotency_expired", 409, 5, "Idempotency expired"
+    code = "idempotency_expired"
+    status = 409
+    exit_code = 5
+    title = "Idempotency expired"
 
 
 class MembershipRefused(KvError):
     """The membership change is impossible or unsafe now; the detail says why."""
 
-    code, status, exit_code, title = "membership_refused", 409, 4, "Change of members refused"
+    code = "membership_refused"
+    status = 409
+    exit_code = 4
+    title = "Change of members refused"
     default_outcome = "not_applied"
 
 
 class LeaseNotFound(KvError):
     """The lease has expired, was revoked, or never existed."""
 
-    code, status, exit_code, title = "lease_not_found", 404, 1, "No such lease"
+    code = "lease_not_found"
+    status = 404
+    exit_code = 1
+    title = "No such lease"
     default_outcome = "not_applied"
 
 
 class StreamNotFound(KvError):
     """No such stream, or no such group of consumers."""
 
-    code, status, exit_code, title = "stream_not_found", 404, 1, "No such stream or group"
+    code = "stream_not_found"
+    status = 404
+    exit_code = 1
+    title = "No such stream or group"
     default_outcome = "not_applied"
 
 
 class GroupExists(KvError):
     """The stream already has a group of this name."""
 
-    code, status, exit_code, title = "group_exists", 409, 1, "Group exists"
+    code = "group_exists"
+    status = 409
+    exit_code = 1
+    title = "Group exists"
     default_outcome = "not_applied"
 
 
 class EventIdLow(KvError):
     """The id of a new event is not above that of the last one."""
 
-    code, status, exit_code, title = "event_id_low", 409, 7, "Event id too low"
+    code = "event_id_low"
+    status = 409
+    exit_code = 7
+    title = "Event id too low"
     default_outcome = "not_applied"
 
 
 class EventNotPending(KvError):
     """A transaction acknowledges an event that is not pending, for example because another consumer has done so."""
 
-    code, status, exit_code, title = "event_not_pending", 409, 1, "Event not pending"
+    code = "event_not_pending"
+    status = 409
+    exit_code = 1
+    title = "Event not pending"
     default_outcome = "not_applied"
 
 
 class WrongType(KvError):
     """The name holds a list, hash, set or sorted set of the Redis protocol."""
 
-    code, status, exit_code, title = "wrong_type", 409, 1, "Wrong type"
+    code = "wrong_type"
+    status = 409
+    exit_code = 1
+    title = "Wrong type"
     default_outcome = "not_applied"
 
 
@@ -248,7 +299,10 @@ class Compacted(KvError):
     if known.
     """
 
-    code, status, exit_code, title = "compacted", 410, 7, "Compacted"
+    code = "compacted"
+    status = 410
+    exit_code = 7
+    title = "Compacted"
     default_outcome = "not_applied"
     revision: int | None = None
 
@@ -268,7 +322,10 @@ class PreconditionFailed(KvError):
     `revision`: the key's mod_revision, or 0 if it is absent; None if the node did not send it.
     """
 
-    code, status, exit_code, title = "precondition_failed", 412, 1, "Precondition failed"
+    code = "precondition_failed"
+    status = 412
+    exit_code = 1
+    title = "Precondition failed"
     default_outcome = "not_applied"
     revision: int | None = None
 
@@ -279,14 +336,20 @@ class PreconditionFailed(KvError):
 class TooLarge(KvError):
     """A value or body above its bound."""
 
-    code, status, exit_code, title = "too_large", 413, 7, "Too large"
+    code = "too_large"
+    status = 413
+    exit_code = 7
+    title = "Too large"
     default_outcome = "not_applied"
 
 
 class KeyTooLong(KvError):
     """A key above its bound; the same code as TooLarge, with the status for a long address."""
 
-    code, status, exit_code, title = "too_large", 414, 7, "Key too long"
+    code = "too_large"
+    status = 414
+    exit_code = 7
+    title = "Key too long"
     default_outcome = "not_applied"
 
 
@@ -295,7 +358,10 @@ class Overloaded(KvError):
     there is no room for more idempotency keys of writes at level ONE; the write would be accepted without one.
     """
 
-    code, status, exit_code, title = "overloaded", 429, 4, "Overloaded"
+    code = "overloaded"
+    status = 429
+    exit_code = 4
+    title = "Overloaded"
     default_outcome = "not_applied"
     default_retry_after_s = 1.0  # a peer's refusal has no Retry-After
     names_full: bool = False
@@ -309,7 +375,10 @@ class StreamFull(KvError):
     theirs.
     """
 
-    code, status, exit_code, title = "stream_full", 429, 4, "Stream full"
+    code = "stream_full"
+    status = 429
+    exit_code = 4
+    title = "Stream full"
     default_outcome = "not_applied"
     default_retry_after_s = 1.0
 
@@ -317,7 +386,10 @@ class StreamFull(KvError):
 class TooManyTries(KvError):
     """Too many failed logins, for this user or from this address."""
 
-    code, status, exit_code, title = "too_many_tries", 429, 6, "Too many tries"
+    code = "too_many_tries"
+    status = 429
+    exit_code = 6
+    title = "Too many tries"
     default_outcome = "not_applied"
     default_retry_after_s = 5.0
 
@@ -334,26 +406,34 @@ class InternalError(KvError):
 class Divergence(KvError):
     """Replicas hold different content at one revision. An alarm is raised, and no value is returned."""
 
-    code, status, exit_code, title = "divergence", 500, 8, "Replicas differ"
+    code = "divergence"
+    status = 500
+    exit_code = 8
+    title = "Replicas differ"
 
 
 class Unavailable(KvError):
     """Refused before anything was proposed, or known to be discarded: nothing was applied."""
 
-    code, status, exit_code, title = "no_leader", 503, 4, "Unavailable"
+    code = "no_leader"
+    status = 503
+    exit_code = 4
+    title = "Unavailable"
     default_outcome = "not_applied"
 
 
 class NoQuorum(Unavailable):
     """A majority of the voters cannot be reached."""
 
-    code, title = "no_quorum", "No quorum"
+    code = "no_quorum"
+    title = "No quorum"
 
 
 class NoLeader(Unavailable):
     """A majority is reachable, but has not elected a leader yet."""
 
-    code, title = "no_leader", "No leader"
+    code = "no_leader"
+    title = "No leader"
 
 
 class NodeOutdated(NoLeader):
@@ -365,43 +445,54 @@ class NodeOutdated(NoLeader):
 class MembersUnreachable(Unavailable):
     """Level ALL, and a voter is known to be unreachable."""
 
-    code, title = "members_unreachable", "Members unreachable"
+    code = "members_unreachable"
+    title = "Members unreachable"
 
 
 class Discarded(Unavailable):
     """An entry of another term was committed where this write had been appended: it can never take effect."""
 
-    code, title = "discarded", "Discarded"
+    code = "discarded"
+    title = "Discarded"
 
 
 class NotAVoter(Unavailable):
     """Level ONE needs a voter, and the node is a learner or was removed."""
 
-    code, title = "not_a_voter", "Not a voter"
+    code = "not_a_voter"
+    title = "Not a voter"
 
 
 class UpgradeIncomplete(Unavailable):
     """The operation needs a higher feature level, but a member is too old, holds the level or is down: `missing`."""
 
-    code, title = "upgrade_incomplete", "Upgrade incomplete"
+    code = "upgrade_incomplete"
+    title = "Upgrade incomplete"
 
 
 class AuthChanged(Unavailable):
     """Users or roles kept changing during the request, or auth was enabled meanwhile. It was not executed."""
 
-    code, title = "auth_changed", "Users or roles changed"
+    code = "auth_changed"
+    title = "Users or roles changed"
 
 
 class DeadlineExceeded(KvError):
     """The deadline passed. A write may still take effect (`unknown`), or did but missed its level (`committed`)."""
 
-    code, status, exit_code, title = "timeout", 504, 5, "Deadline exceeded"
+    code = "timeout"
+    status = 504
+    exit_code = 5
+    title = "Deadline exceeded"
 
 
 class StorageFull(KvError):
     """A majority lacks room on disk, or stored data has reached its bound; reads and deletes go on."""
 
-    code, status, exit_code, title = "storage_full", 507, 4, "Storage full"
+    code = "storage_full"
+    status = 507
+    exit_code = 4
+    title = "Storage full"
     default_outcome = "not_applied"
 
 
@@ -462,12 +553,14 @@ class UnknownFeatureLevel(LocalError):
         self.level = level
 
 
-def _leaves(cls: type[KvError]) -> list[type[KvError]]:
-    return [cls] + [leaf for sub in cls.__subclasses__() for leaf in _leaves(sub)]
+def _class_tree(cls: type[KvError]) -> list[type[KvError]]:
+    """`cls` and all its descendants, each before its subclasses."""
+    return [cls] + [descendant for subclass in cls.__subclasses__() for descendant in _class_tree(subclass)]
 
 
+# Of classes that share a code and a status, the most general one wins. The two base classes do not count.
 _BY_CODE: dict[tuple[str, int], type[KvError]] = {
-    (cls.code, cls.status): cls for cls in reversed(_leaves(KvError)) if cls is not Unavailable
+    (cls.code, cls.status): cls for cls in reversed(_class_tree(KvError)) if cls is not Unavailable
 } | {("internal", 500): InternalError}
 
 
@@ -491,6 +584,7 @@ def from_problem(body: dict[str, Any]) -> KvError:
         receipt=body.get("receipt"),
         request_id=body.get("request_id"),
     )
+
     error.outcome = outcome if outcome in ("not_applied", "unknown", "committed") else None
     if isinstance(error, (Compacted, PreconditionFailed)) and isinstance(revision := body.get("revision"), int):
         error.revision = revision

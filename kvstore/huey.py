@@ -29,6 +29,7 @@ _logger: Final = logging.getLogger("huey.kvstore")
 
 # How often, within one visibility timeout, deadlines are extended and checked.
 _CHECKS_PER_TIMEOUT: Final = 4
+# Moves jobs from the schedule KEYS[1] to the list KEYS[2]. ARGV: the time, and the most jobs and bytes to move.
 _RESERVE_DUE: Final = """
 local jobs, bytes = {}, 0
 for _, job in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[2])) do
@@ -52,6 +53,7 @@ class ReliableStorage(RedisStorage):
             raise ConfigurationError("this version of huey does not acknowledge jobs: install 'huey>=3.5.5'")
         if not isinstance(visibility_timeout, int | float) or not 1 <= visibility_timeout < math.inf:
             raise ConfigurationError(f"'visibility_timeout' is {visibility_timeout!r}: give 1 or more seconds")
+
         super().__init__(name, **options)
         self.visibility_timeout = visibility_timeout
         self.check_interval = visibility_timeout / _CHECKS_PER_TIMEOUT
@@ -92,14 +94,19 @@ class ReliableStorage(RedisStorage):
             return
         if not self.conn.set(self.checked_key, 1, nx=True, px=int(self.check_interval * 1000)):
             return
+
         now = time.time()
         deadlines = dict(self.conn.zrange(self.deadlines_key, 0, -1, withscores=True))
         lists = (self.running_key, self.due_key)
         reserved = {_digest(job): (key, job) for key in lists for job in self._newest_first(key)}
-        if new := reserved.keys() - deadlines.keys():
-            self.conn.zadd(self.deadlines_key, dict.fromkeys(new, time.time() + self.visibility_timeout), nx=True)
+
+        if without_deadline := reserved.keys() - deadlines.keys():
+            self.conn.zadd(
+                self.deadlines_key, dict.fromkeys(without_deadline, time.time() + self.visibility_timeout), nx=True
+            )
         if finished := deadlines.keys() - reserved.keys():
             self.conn.zrem(self.deadlines_key, *finished)
+
         for digest, (key, job) in reserved.items():
             if deadlines.get(digest, math.inf) <= now:
                 self._removal(key, job).rpush(self.queue_key, job).execute()
@@ -127,6 +134,7 @@ class ReliableHuey(RedisHuey):
         """Extend the job's deadline while it runs. huey's worker acknowledges the job if this returns."""
         if task.receipt is None:
             return super().execute(task, timestamp)
+
         finished = threading.Event()
         threading.Thread(target=self._extend_deadline, args=(task, finished), daemon=True).start()
         try:
@@ -143,6 +151,7 @@ class ReliableHuey(RedisHuey):
         storage = self.storage
         if not isinstance(storage, ReliableStorage):  # immediate mode
             return super().read_schedule(timestamp)
+
         storage.requeue_abandoned()
         timestamp = timestamp or datetime.now(UTC if self.utc else None).replace(tzinfo=None)
         while jobs := storage.reserve_due(timestamp):

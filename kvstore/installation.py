@@ -28,6 +28,7 @@ def check(versions: dict[str, str], *, has_client_files: bool) -> None:
     installed = " and ".join(f"{name} {version}" for name, version in versions.items())
     wheels = "." if _FULL in versions else "./client-wheel ./testing-wheel"
     repair = f"In a copy of the repository, run: pip uninstall -y {' '.join(versions)} && pip install {wheels}"
+
     if versions.keys() == {_KIT}:
         raise ImportError(f"{installed} needs {_CLIENT} of the same version. {repair}")
     if len(set(versions.values())) > 1:

@@ -96,9 +96,11 @@ def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.
     signal.signal(signal.SIGHUP, lambda *_: None)
+
     wanted = limits.OPEN_FILES_WANTED + (limits.HTTP_CONNECTIONS_MAX if config.listen_etcd else 0)
-    if (files := raise_limit(wanted)) < wanted:
-        log.warning("few_open_files", limit=files, wanted=wanted, advice="raise the hard limit")
+    if (open_files_max := raise_limit(wanted)) < wanted:
+        log.warning("few_open_files", limit=open_files_max, wanted=wanted, advice="raise the hard limit")
+
     watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)
     watchdog.daemon = True
     try:
@@ -132,14 +134,16 @@ def _explained(error: OSError | KvError, data_dir: str) -> str:
             f"the member at join has refused this node ({error}). Set join_token_file (--join-token-file) to a file "
             "with a current token of any user, from 'kv token'"
         )
-    number = error.errno if isinstance(error, OSError) else None
-    if isinstance(error, StorageFull) or number in DISK_FULL_ERRNOS:
+
+    error_number = error.errno if isinstance(error, OSError) else None
+    if isinstance(error, StorageFull) or error_number in DISK_FULL_ERRNOS:
         return (
             f"{error}: there is no room on the disk of {data_dir} (df -h {data_dir}), and a start writes a little "
             "there; remove something else from that disk, and start the node again"
         )
+
     path = str(getattr(error, "filename", None) or "")
-    if number in (errno.EACCES, errno.EPERM) and os.path.abspath(path).startswith(os.path.abspath(data_dir)):
+    if error_number in (errno.EACCES, errno.EPERM) and os.path.abspath(path).startswith(os.path.abspath(data_dir)):
         user = f"{os.geteuid()}:{os.getegid()}"
         return (
             f"{error}: it belongs to another user; was the node started as root once? Give it back, as root, and start "
@@ -168,7 +172,9 @@ class Server:
         self._stopped: asyncio.Future[int] = self._loop.create_future()
         self._metrics = MainMetrics() if config.workers else Metrics()
         self._slow = protocols.slow_requests(config)
+
         self._closers: list[Callable[[], Any]] = []
+        """Called by `close`, last first."""
         self._reloaders: list[Callable[[], None]] = []
         """Called on SIGHUP."""
         self._protocols: dict[str, protocols.ProtocolServer] = {}
@@ -185,33 +191,41 @@ class Server:
                 log.warning("key_readable_by_everybody", key=path, advice="chmod 600")
         tls = protocols.certificates(config)
         loopback = await reachability.check(config)
+
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         vault, keys_digest = await asyncio.to_thread(open_vault, key_source) if key_source else (NO_KEYS, b"")
         bootstrap = bootstrap_of(config)
         if must_join(config, OsDisk()):
             bootstrap = await fetch_bootstrap(config, partial(_fetch_cluster, config))
         opened = open_directory(OsDisk(), config.data_dir, bootstrap, random.SystemRandom(), vault=vault)
+
         member = LocalMember(config, opened, partial(self._create_node, opened), random.Random())
         self._closers.append(member.close)
+
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
         if config.open_to_all and not authenticator.enabled and config.listeners.keys() - loopback - {"peer"}:
             log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
+
         await self._start_node(opened.identity, member, tls, etcd_url)
         if self._workers is not None:
             self._workers.start()
+
         if key_source:
             self._start_key_reloads(key_source, vault, keys_digest)
         self._start_background_work(opened.identity, vault, tls)
         for journal in (opened.journal, opened.hints):
             self._run_until_closed(guard_journal(journal, self._node.failed))
         self._set_up_process()
-        engine, election_s = self._node.engine, config.election_ms_max / 1000
+
+        engine = self._node.engine
+        election_s = config.election_ms_max / 1000
         self._run_until_closed(
             systemd.notify_when_started(authenticator.not_ready, lambda: engine.leader is not None, election_s)
         )
+
         addresses = {name: str(Address(*server.address)) for name, server in self._protocols.items()}
         if isinstance(redis := self._protocols.get("redis"), RedisServer) and redis.sentinel_listener is not None:
             addresses["sentinel"] = str(Address(*redis.sentinel_listener.address))
@@ -229,13 +243,16 @@ class Server:
         )
 
     def _create_node(self, opened: DataDirectory, on_members: OnMembers) -> Node:
-        loop, metrics = self._loop, self._metrics
+        loop = self._loop
+        metrics = self._metrics
         executor = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._closers.append(lambda: executor.shutdown(wait=False, cancel_futures=True))
+
         disk = DiskThread(loop, metrics.journal_sync_seconds.observe)
         hints_disk = DiskThread(loop, metrics.hint_sync_seconds.observe)
         metrics.watch("kv_journal_sync_latest_max_seconds", disk.longest_recent_sync_s)
         self._closers += (disk.close, hints_disk.close)
+
         self._node = Node(
             opened=opened,
             settings=_raft_settings(self._config),
@@ -253,6 +270,7 @@ class Server:
             ),
             feature_level_max=self._config.feature_level_max or None,
         )
+
         self._closers.append(self._node.close)
         on_essential_failure(loop, self._node.failed)
         metrics.watch("kv_slow_requests_total", lambda: self._slow.total)
@@ -265,9 +283,11 @@ class Server:
             audit = AuditLog(config.audit_log, config.audit_kinds, config.name)
             self._closers.insert(0, audit.close)  # runs last: closing the node ends requests, which are logged
             monitoring.publish_audit(self._metrics, audit)
+
         authenticator = protocols.authenticator(config, self._node, self._node.clock, audit)
         self._closers.append(authenticator.close)
         monitoring.publish_auth(self._metrics, self._node, authenticator)
+
         if config.auth_required and awaits_auth(self._node.auth):
             password = first_start.read_root_password(config.root_password_file)
             self._run_until_closed(
@@ -292,14 +312,18 @@ class Server:
         monitoring.publish_keys(self._metrics, vault, keys, node)
 
     async def _start_protocols(self, identity: Identity, gate: Authenticator, tls: CertificateReloader | None) -> str:
-        """Listens for clients. Returns the URL of the etcd API, empty without one."""
-        config, node, metrics = self._config, self._node, self._metrics
+        """Listen for clients. Returns the URL of the etcd API, or "" without one."""
+        config = self._config
+        node = self._node
+        metrics = self._metrics
         cluster = protocols.ClusterInfo(identity.cluster_id, node.engine, lambda: node.journal_bytes)
         self._protocols = protocols.servers(config, node, cluster, metrics, gate, tls, self._slow)
+
         if isinstance(metrics, MainMetrics):
             listeners = {name: server.listener for name, server in self._protocols.items()}
             self._workers = Pool(config, node, identity.cluster_id, listeners, gate, metrics)
             self._reloaders.append(self._workers.reload)
+
         etcd_url = ""
         for server in self._protocols.values():
             if isinstance(server, HttpServer | RedisServer):
@@ -312,8 +336,9 @@ class Server:
     async def _start_node(
         self, identity: Identity, member: LocalMember, tls: CertificateReloader | None, etcd_url: str
     ) -> None:
-        """Takes part in the cluster."""
-        config, node = self._config, self._node
+        """Start the node, connect it to its peers, and publish its metrics."""
+        config = self._config
+        node = self._node
         http_address = config.advertised("http", self._protocols["http"].address[1])
         http_url = f"{'http' if tls is None else 'https'}://{http_address}"
         hello = member.hello(http_url)._replace(etcd=etcd_url)
@@ -321,14 +346,17 @@ class Server:
             hello = hello._replace(
                 redis=str(redis.sentinel.address), sentinel=str(redis.sentinel.sentinel_address or "")
             )
+
         transport = member.start(hello, None if tls is None else PeerTls(tls))
         monitoring.publish_node(self._metrics, node, transport, identity.cluster_id)
         monitoring.publish_settings(self._metrics, config)
         monitoring.publish_disk(self._metrics, node, config)
+
         if config.data_bytes_max:
             node.quota.bytes_max = config.data_bytes_max
         else:
             self._run_until_closed(memory.set_default_bound(node, OsDisk(), config.data_dir, self._memory_bytes()))
+
         await member.connect(partial(_fetch_cluster, config))
         self._watch_event_loop(transport, tls)
 
@@ -337,11 +365,13 @@ class Server:
         self._run_until_closed(loss_monitor.run(), essential=False)
 
     def _watch_event_loop(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
-        reports, files = self._node.engine.busy_reports, None if tls is None else tls.files
+        reports = self._node.engine.busy_reports
+        files = None if tls is None else tls.files
         reporter = BusyReporter(reports, transport, files, self._config.election_ms_min / 1000)
         reporter.start()
         self._closers.append(reporter.close)
         monitoring.publish_busy_reports(self._metrics, reporter, reports)
+
         # They share a timer, because waking up is most of what an idle node costs.
         lag = LoopLag(self._loop, self._metrics, reporter.tick_interval_s, reporter.tick)
         lag.start()
@@ -357,18 +387,22 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
+
         trimming = memory.return_free_memory(
             lambda: node.estimated_memory_bytes, lambda: node.compaction.installed_total
         )
         self._run_until_closed(trimming, essential=False)
+
         guard = MemoryGuard(node, self._config.memory_bytes_max, self._workers.process_ids if self._workers else list)
         monitoring.publish_memory(self._metrics, guard)
         self._run_until_closed(guard.run(), essential=False)
+
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
 
             data_bytes_max = self._config.data_bytes_max or int(self._memory_bytes() * limits.DATA_MEMORY_SHARE)
             self._run_until_closed(raise_history_bounds(node, data_bytes_max), essential=False)
+
         if node.is_waiting_to_join:
             self._run_until_closed(self._log_join_instructions())
         if node.engine.waits_for:
@@ -386,6 +420,7 @@ class Server:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._stop, EXIT_OK)
         self._loop.add_signal_handler(signal.SIGHUP, self._reload)
+
         sys.setswitchinterval(SWITCH_S)
         garbage.raise_threshold()
         collector = garbage.GarbageCollector(
@@ -429,11 +464,12 @@ class Server:
         """
         workers = () if self._workers is None else (self._workers,)
         await asyncio.gather(*(part.close() for part in (*workers, *self._protocols.values())))
+
         while self._closers:
             try:
-                done = self._closers.pop()()
-                if isawaitable(done):
-                    await done
+                result = self._closers.pop()()
+                if isawaitable(result):
+                    await result
             except OSError as error:  # a failing disk must not keep other parts running, or change the exit code
                 log.error("close_failed", error=str(error))
 
@@ -448,6 +484,7 @@ async def _fetch_cluster(config: ServerConfig, endpoints: list[str]) -> ClusterV
             token = first_line(head).strip()
         except NotText as error:
             raise ConfigError(f"join_token_file: {config.join_token_file} {error}") from None
+
     tls = Tls(config.tls_ca, config.tls_cert, config.tls_key, config.tls_version_min) if config.tls else None
     async with AsyncClient(endpoints, tls=tls, token=token) as client:
         return await client.cluster()

@@ -80,6 +80,7 @@ NOT_A_VOTER: Final = WriteFailure(
     "the node was removed or is fenced; or level one, and it is a learner or has had no contact with its peers yet",
     "it is refused before it is stored",
 )
+
 # Appended to the hint log.
 NOT_SYNCED: Final = WriteFailure(
     DeadlineExceeded,
@@ -87,6 +88,7 @@ NOT_SYNCED: Final = WriteFailure(
     "level one, and the node's disk did not sync the write in time; it may still take effect",
     "it is handed over once the sync ends",
 )
+
 # Appended by a leader.
 AUTH_CHANGED: Final = WriteFailure(
     AuthChanged,
@@ -127,6 +129,7 @@ NOT_IN_TIME: Final = WriteFailure(
     "the write was not committed in time; it may still take effect",
     "it is in the leader's log",
 )
+
 # Forwarded to the leader by another node.
 NOT_REPEATED: Final = WriteFailure(
     Discarded,
@@ -146,6 +149,7 @@ LEADER_GONE: Final = WriteFailure(
     "the connection to the leader ended before its response arrived; the write may have taken effect",
     "the leader may have appended it before",
 )
+
 # Passed to the main process of a node by a worker.
 MAIN_SILENT: Final = WriteFailure(
     DeadlineExceeded,
@@ -159,6 +163,7 @@ FAULT: Final = WriteFailure(
     "the node failed while the write was in flight; see its log",
     "it may have been appended by then",
 )
+
 # Committed.
 LEVEL_NOT_MET: Final = WriteFailure(
     DeadlineExceeded,
@@ -195,9 +200,9 @@ FAILURES: Final = (
 )
 
 
-def error(failure: WriteFailure, detail: str | None = None, **known: Any) -> KvError:
-    """The error for `failure`. `detail` replaces the table's text; `known` are further fields of the error."""
-    return failure.error(detail or failure.what, outcome=failure.outcome, **known)
+def error(failure: WriteFailure, detail: str | None = None, **fields: Any) -> KvError:
+    """The error for `failure`. `detail` replaces the table's text; `fields` are passed on to the error."""
+    return failure.error(detail or failure.what, outcome=failure.outcome, **fields)
 
 
 def table() -> str:

@@ -57,10 +57,12 @@ class AuditLog(AuditSink):
         self.written_total = 0
         self._path = path
         self._node = node
+
         self._waiting: deque[bytes] = deque()
         self._batch_begun = threading.Event()
         self._batch_complete = threading.Event()
         self._closing = False
+
         self._file = self._open()  # fails before the node serves
         self._size = self._file.tell()
         self._failure_logged = False
@@ -72,12 +74,14 @@ class AuditLog(AuditSink):
         if waiting >= limits.AUDIT_WAITING_MAX:
             self.lost_total += 1
             return
+
         now_ms = time.time_ns() // 1_000_000
         record = {"time": _time_text(now_ms), "node": self._node, **entry}
         if keys:
             record["keys"] = list(map(key_text, keys[: limits.AUDIT_KEYS_MAX]))
             if len(keys) > limits.AUDIT_KEYS_MAX:
                 record["keys_total"] = len(keys)
+
         self._waiting.append(_line(record))
         if not self._batch_begun.is_set():
             self._batch_begun.set()
@@ -100,10 +104,12 @@ class AuditLog(AuditSink):
             self._batch_complete.wait(_BATCH_S)
             self._batch_begun.clear()
             self._batch_complete.clear()
+
             closing = self._closing  # read before the queue, which then has every entry that preceded `close`
             lines = [self._waiting.popleft() for _ in range(len(self._waiting))]
             while lines:
                 del lines[: self._write_some(lines)]
+
         with contextlib.suppress(OSError, ValueError):
             self._file.close()
 
@@ -112,14 +118,15 @@ class AuditLog(AuditSink):
         try:
             if self._size and self._size + len(lines[0]) > limits.AUDIT_FILE_BYTES_MAX:
                 self._rotate()
-            ends = list(accumulate(map(len, lines)))
-            count = max(1, bisect_right(ends, limits.AUDIT_FILE_BYTES_MAX - self._size))
+            line_ends = list(accumulate(map(len, lines)))
+            count = max(1, bisect_right(line_ends, limits.AUDIT_FILE_BYTES_MAX - self._size))
             self._size += self._file.write(b"".join(lines[:count]))
             self._file.flush()
         except (OSError, ValueError) as error:
             self.lost_total += len(lines)
             self._reopen_after(error)
             return len(lines)
+
         self.written_total += count
         self._failure_logged = False
         return count

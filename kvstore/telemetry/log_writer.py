@@ -35,6 +35,7 @@ class DroppingHandler(logging.Handler):
         except Exception:
             self.handleError(record)
             return
+
         with self._changed:
             if self._queued_bytes >= limits.LOG_QUEUE_BYTES_MAX:
                 self.dropped_total += 1
@@ -59,14 +60,18 @@ class DroppingHandler(logging.Handler):
                 if not self._lines:
                     return
                 line = self._lines[0]
-            written = self._write(line)
+
+            is_written = self._write(line)
+
             dropped = 0
             with self._changed:
                 self._queued_bytes -= len(self._lines.popleft())
-                self.dropped_total += not written
-                if written and not self._lines:
-                    dropped, self._unreported = self._unreported, 0
+                self.dropped_total += not is_written
+                if is_written and not self._lines:
+                    dropped = self._unreported
+                    self._unreported = 0
                 self._changed.notify_all()
+
             if dropped:
                 self._on_resume(dropped)
 

@@ -26,31 +26,34 @@ def set_up(*, level: str = "info", format: LogFormat = "auto", stream: TextIO | 
     Raises ValueError for a level that `logging` does not know.
     """
     out = sys.stderr if stream is None else stream
-    console = format == "console" or (format == "auto" and out.isatty())
-    shared: list[structlog.typing.Processor] = [
+    is_console = format == "console" or (format == "auto" and out.isatty())
+    common_processors: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
-    last: list[structlog.typing.Processor]
-    if console:
-        last = [structlog.dev.ConsoleRenderer(colors=out.isatty()), _visible]
+    renderers: list[structlog.typing.Processor]
+    if is_console:
+        renderers = [structlog.dev.ConsoleRenderer(colors=out.isatty()), _visible]
     else:
-        last = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+        renderers = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+
     handler = _handler(out)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=shared, processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last]
+            foreign_pre_chain=common_processors,
+            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
         )
     )
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
+
     structlog.configure(
         processors=[
             structlog.stdlib.filter_by_level,
-            *shared,
+            *common_processors,
             structlog.stdlib.PositionalArgumentsFormatter(),
             structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
         ],
@@ -74,8 +77,11 @@ def _handler(out: TextIO) -> logging.Handler:
 
 def dropped_lines() -> int:
     """The number of log lines that this process has dropped."""
-    return sum(each.dropped_total for each in logging.getLogger().handlers if isinstance(each, DroppingHandler))
+    return sum(
+        handler.dropped_total for handler in logging.getLogger().handlers if isinstance(handler, DroppingHandler)
+    )
 
 
 def _visible(_logger: Any, _method: str, line: Any) -> str:
+    """Replace the control characters in a rendered line by escape sequences."""
     return _CONTROLS.sub(lambda match: match[0].encode("unicode_escape").decode(), str(line))

@@ -21,7 +21,7 @@ class RedisMeter:
                 self._seconds[kind, level] = metrics.timer("kv_redis_wait_seconds", (kind, level), REQUEST_BUCKETS)
 
     def done(self, which: tuple[str, str], count: int = 1) -> None:
-        """Counts `count` answers."""
+        """Count `count` replies. `which` is a key of `counts`, such as (command, "ok")."""
         self.total += count
         counts = self.counts
         counts[which] = counts.get(which, 0) + count

@@ -93,10 +93,12 @@ def agent_exposition(values: Mapping[str, Callable[[], Value | Histograms]], acc
 
     Raises KeyError for a name without a row in `AGENT_ROWS`.
     """
-    registry, watches = CollectorRegistry(), _Sources()
-    watches.by_name = {name: _Source(AGENT_ROWS[name], read) for name, read in values.items()}
+    registry = CollectorRegistry()
+    sources = _Sources()
+    sources.by_name = {name: _Source(AGENT_ROWS[name], read) for name, read in values.items()}
     ProcessCollector(registry=registry)
-    registry.register(watches)
+    registry.register(sources)
+
     encode, content_type = choose_encoder(accept)
     return encode(registry), content_type
 
@@ -161,7 +163,7 @@ class HttpMeter:
         self.route = route
         self.kind = kind
         self.service = service_of(route)
-        self._cells: dict[tuple[int, str, str], Seconds] = {}
+        self._cells: dict[tuple[int, str, str], Seconds] = {}  # by status, level and outcome
 
     def done(self, status: int, level: str, seconds: float, outcome: str = "") -> None:
         """Count one answered request.
@@ -171,7 +173,9 @@ class HttpMeter:
         """
         cell = self._cells.get((status, level, outcome))
         if cell is None:
-            cell = self._cells[status, level, outcome] = Seconds()
+            cell = Seconds()
+            self._cells[status, level, outcome] = cell
+        # `Seconds.observe`, without the cost of a call.
         cell.counts[bisect_left(REQUEST_BUCKETS, seconds)] += 1
         cell.total += seconds
 
@@ -217,8 +221,11 @@ class _Meters(Collector):
                 by_service.setdefault((meter.service, meter.method, str(status)), Seconds()).add(cell)
                 if level and meter.kind:
                     by_outcome.setdefault((meter.kind, level, outcome), Seconds()).add(cell)
+
         yield _family(ROWS["kv_http_requests_total"], by_status)
-        yield _family(ROWS["request_count_total"], {labels: each.count for labels, each in by_service.items()})
+        yield _family(
+            ROWS["request_count_total"], {labels: durations.count for labels, durations in by_service.items()}
+        )
         for name, by_labels in (
             ("kv_http_request_seconds", by_route),
             ("kv_request_seconds", by_outcome),
@@ -263,28 +270,34 @@ class Metrics:
         self.pages = SharedPages()
         self.recent: deque[Sample] = deque(maxlen=limits.METRICS_RECENT_SAMPLES_MAX)
         """Samples of the last few minutes, so that a newly opened chart shows history; see `Recording`."""
+
         ProcessCollector(registry=self.registry)
         PlatformCollector(registry=self.registry)
         self._meters = _Meters()
         self.registry.register(self._meters)
         self._timers = _Timers()
         self.registry.register(self._timers)
+
         self.journal_sync_seconds = self.timer("kv_journal_sync_seconds")
         self.hint_sync_seconds = self.timer("kv_intent_sync_seconds")
         self.commit_seconds = self.timer("kv_commit_seconds", bounds=REQUEST_BUCKETS)
+
         self._sources = _Sources()
         self.registry.register(self._sources)
+
         self.requests = RequestCounts()
         self.requests.add_protocol("http", self._meters.requests)
         self.watch("kv_requests_total", self.requests.totals)
         self.watch("kv_python_allocated_blocks", sys.getallocatedblocks)
+
         syncs = self.journal_sync_seconds
         self._sync_counts = deque([tuple(syncs.counts)], maxlen=limits.METRICS_RECENT_SYNC_SAMPLES_MAX)
         self.watch("kv_journal_sync_recent_p99_seconds", lambda: syncs.quantile_since(self._sync_counts[0], 0.99))
 
     def timer(self, name: str, labels: tuple[str, ...] = (), bounds: tuple[float, ...] = _SYNC_BUCKETS) -> Seconds:
         """A histogram of seconds, for these values of its labels, which must come from a bounded set."""
-        timer = self._timers.timers.setdefault(name, {})[labels] = Seconds(bounds)
+        timer = Seconds(bounds)
+        self._timers.timers.setdefault(name, {})[labels] = timer
         return timer
 
     def http_meter(self, method: str, route: str, kind: str = "") -> HttpMeter:

@@ -20,7 +20,7 @@ protocol_log = structlog.get_logger("kvstore.protocol")
 class Trace(Protocol):
     """A callback that records a protocol event."""
 
-    def __call__(self, event: str, **about: Any) -> None:
+    def __call__(self, event: str, **details: Any) -> None:
         """See ProtocolTrace.note."""
 
 
@@ -42,16 +42,17 @@ class ProtocolTrace:
     def __len__(self) -> int:
         return len(self._events)
 
-    def note(self, event: str, **about: Any) -> None:
-        """Record `event`. `about` has small JSON values: names and numbers, no keys."""
+    def note(self, event: str, **details: Any) -> None:
+        """Record `event`. `details` has small JSON values: names and numbers, no keys."""
         self._seq += 1
-        self._events.append((self._seq, self._wall_ms(), event, about))
+        self._events.append((self._seq, self._wall_ms(), event, details))
         self.counts[event] += 1
         if event == "leadership_ended":
-            self.reasons[about["reason"]] += 1
-        protocol_log.debug(event, **about)
+            self.reasons[details["reason"]] += 1
+
+        protocol_log.debug(event, **details)
         for listener in self.listeners:
-            listener(event, about)
+            listener(event, details)
 
     def lines(self, since: int, limit: int) -> bytes:
         """Up to `limit` events from number `since` on, as JSON lines."""
@@ -63,13 +64,13 @@ class ProtocolTrace:
                     "time": datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds"),
                     "node": self._node,
                     "event": event,
-                    **about,
+                    **details,
                 }
             ).encode()
             + b"\n"
-            for seq, ms, event, about in selected
+            for seq, ms, event, details in selected
         )
 
 
-def untraced(event: str, **about: Any) -> None:
+def untraced(event: str, **details: Any) -> None:
     """Discard the event."""

@@ -22,7 +22,8 @@ class SharedPages:
     async def get(self, key: Hashable, render: Callable[[], Awaitable[bytes]]) -> bytes:
         """The result of `render`, or of that of a concurrent request with an equal `key`."""
         if (task := self._queued.get(key)) is None:
-            task = self._queued[key] = self._tasks.start(self._render(key, render), awaited=True)
+            task = self._tasks.start(self._render(key, render), awaited=True)
+            self._queued[key] = task
         page = await asyncio.shield(task)
         await slices.take(limits.SLICE_SMALL_ITEMS_MAX, len(page))  # for sending it
         return page

@@ -19,19 +19,23 @@ class SlowRequests:
         self.threshold_s = threshold_s
         self.total = 0
         self._second = 0
-        self._written = 0
-        self._left_out = 0
+        self._written = 0  # lines in `_second`
+        self._left_out = 0  # since the last line
 
-    def note(self, event: str, seconds: float, **about: Any) -> None:
+    def note(self, event: str, seconds: float, **details: Any) -> None:
         """Record that `event` took `seconds`, which is above the threshold."""
         self.total += 1
+
         second = int(time.monotonic())
         if second != self._second:
-            self._second, self._written = second, 0
+            self._second = second
+            self._written = 0
         if self._written >= SLOW_REQUESTS_LOGGED_PER_S_MAX:
             self._left_out += 1
             return
+
         self._written += 1
         if self._left_out:
-            about["left_out"], self._left_out = self._left_out, 0
-        slow_log.warning(event, ms=round(seconds * 1_000, 1), **about)
+            details["left_out"] = self._left_out
+            self._left_out = 0
+        slow_log.warning(event, ms=round(seconds * 1_000, 1), **details)

@@ -76,23 +76,26 @@ class PeerTransport:
         keepalive: Callable[[str], Message | None] = lambda _peer: None,
         on_refusal: Callable[[str], None] = lambda _name: None,
     ) -> None:
-        """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
-        `peers` are the others.
+        """Raises ValueError if `hello` exceeds the bounds of a handshake.
 
-        `authorize` returns why a peer is refused, or None, for incoming and outgoing connections. `admits_unknown`
-        returns whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` and
-        `identity_position` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of
-        dialing. With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected.
-        `supersedes` returns whether a peer displaces a connected one with its name but another identity. The result of
-        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`).
-        `on_refusal` is called with the name of a known peer each time that either side refuses the other.
-        `connector` opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is
-        one now. Raises ValueError if `hello` exceeds the bounds of a handshake.
+        - `listen` may name port 0 (see `address`), or be None if the method `listen` is called later.
+        - `peers` are the other nodes.
+        - `authorize` returns why a peer is refused, or None, for incoming and outgoing connections.
+        - `admits_unknown` returns whether to admit an unknown node of this cluster, and may add it as a peer.
+        - `supersedes` returns whether a peer displaces a connected one with its name but another identity.
+        - `has_log` and `identity_position` are sent in every handshake, and `unlisted_at` to each peer that dials
+          this node (see `framing.Hello`).
+        - `on_incoming` is called for each peer that has connected.
+        - `on_refusal` is called with the name of a known peer each time that either side refuses the other.
+        - `keepalive` returns the keepalive for a peer, if there is one now.
+        - `connector` opens the connections to a host and port. With `tls`, every connection uses that.
+        - `call_later` replaces the loop's own, and `rng` gives the jitter of dialing.
         """
         self._keepalive = keepalive
         # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
         self._connector = lru_cache(limits.PEERS_MAX)(connector)
         self._rng = rng or random.Random()
+
         greeting = framing.validate_hello(
             framing.Hello(
                 framing.PROTOCOL_VERSION,
@@ -130,6 +133,7 @@ class PeerTransport:
             tls,
             other_clusters,
         )
+
         self._tls_listener = None if tls is None else tls.listener(self._accept)
         self._ready = self._registry.ready
         self._listen = listen
@@ -186,16 +190,19 @@ class PeerTransport:
     async def close(self) -> None:
         """Stop listening and dialing and abort every connection, leaving no task, timer or socket. Idempotent."""
         self._registry.closing = True
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
         if self._tls_listener is not None:
             await self._tls_listener.close()
+
         for dialer in self._dialers.values():
             dialer.stop()
         self._dialers.clear()
         for link in list(self._registry.links):
             link.abort()
+
         await self._tasks.wait()
         while self._registry.links:
             await next(iter(self._registry.links)).closed.wait()
@@ -209,14 +216,17 @@ class PeerTransport:
         """
         if name == self._registry.hello.name:
             raise ValueError(f"{name} is this node itself")
+
         addresses = (address, *others)
         former = self._dialers.get(name)
         if former is not None:
             if former.keeps_addresses(addresses):
                 return
             former.stop()
+
         self._registry.known.add(name)
-        dialer = self._dialers[name] = _Dialer(self._registry, name, addresses, self._connector, self._tasks, self._rng)
+        dialer = _Dialer(self._registry, name, addresses, self._connector, self._tasks, self._rng)
+        self._dialers[name] = dialer
         if self._started and not self._registry.closing:
             dialer.start()
 
@@ -227,7 +237,8 @@ class PeerTransport:
 
     async def probe(self, name: str, address: config.Address) -> None:
         """Exchange lineages with `name`, which is not a peer, if it runs at `address`. Does nothing without TLS."""
-        registry, connector = self._registry, self._connector(*address)
+        registry = self._registry
+        connector = self._connector(*address)
         if registry.tls is not None:
             with suppress(OSError, HandshakeFailed):
                 async with asyncio.timeout(limits.HANDSHAKE_S_MAX):
@@ -251,7 +262,7 @@ class PeerTransport:
                 link.abort()
 
     def send(self, peer: str, message: Message) -> bool:
-        """See Transport.send. Raises wire.FrameTooLong for a message that no peer would accept."""
+        """See Transport.send. Raises FrameTooLong for a message that no peer would accept."""
         link = self._ready.get(peer)
         if link is None:
             return False
@@ -259,14 +270,17 @@ class PeerTransport:
         transport = link.transport
         if transport.is_closing():
             return False
+
         size = len(frame)
         if transport.get_write_buffer_size() + size > limits.PEER_BUFFER_BYTES_MAX:
             self._registry.stats.buffers_overrun += 1
             self._registry.log.warn("peer_buffer_overrun", peer)
             link.abort()
             return False
-        notice = type(message) is messages.Append and message.seq == messages.NO_MESSAGE
-        if type(message) in _CONTACTS and not notice and size <= limits.KEEPALIVE_EVERY_BYTES:
+
+        # Put keepalives between bulk data (point 6 at the head of this module).
+        is_commit_notice = type(message) is messages.Append and message.seq == messages.NO_MESSAGE
+        if type(message) in _CONTACTS and not is_commit_notice and size <= limits.KEEPALIVE_EVERY_BYTES:
             link.bulk_bytes = 0
         else:
             link.bulk_bytes += size
@@ -274,7 +288,8 @@ class PeerTransport:
                 link.bulk_bytes = 0
                 if (keepalive := self._keepalive(peer)) is not None:
                     frame = framing.encode_message(keepalive) + frame
-        if notice or type(message) is messages.Return:
+
+        if is_commit_notice or type(message) is messages.Return:
             link.defer(frame)  # a commit notice and the responses to forwarded writes often coincide
         else:
             link.write(frame)
@@ -333,6 +348,7 @@ class _Dialer:
         self.stopped = False
         self._registry = registry
         self._tasks = tasks
+
         self._link: Outgoing | None = None
         self._task: asyncio.Task[None] | None = None
         self._pause_s = limits.PEER_REDIAL_S_MIN
@@ -358,9 +374,7 @@ class _Dialer:
             self._pause_over.set()
 
     def keeps_addresses(self, addresses: tuple[Address, ...]) -> bool:
-        """Whether this dialer can serve `addresses`: they are unchanged, or it is connected to one (and
-        adopts them).
-        """
+        """Whether this dialer can serve `addresses`: they are unchanged, or it is connected to one and adopts them."""
         connected = self._link is not None and not self._link.ended and self.address in addresses
         if connected:
             self._addresses = addresses
@@ -371,9 +385,10 @@ class _Dialer:
         if self._connected_at is not None:
             self._registry.stats.reconnects += 1
         self._connected_at = asyncio.get_running_loop().time()
-        for trouble in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
-            self._registry.log.reset(trouble, self.name)
+        for event in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
+            self._registry.log.reset(event, self.name)
         self._registry.refusals.clear(self.name)
+
         self._registry.log.change("peer_connected", self.name, incarnation=peer.incarnation)
         self._registry.events.peer_connected(peer)
 
@@ -390,9 +405,10 @@ class _Dialer:
             await self._pause()
 
     async def _connect(self) -> None:
-        connector, tls = self._connector(*self.address), self._registry.tls
-        within_s = await connector.resolve()
-        async with asyncio.timeout(within_s) as timeout:
+        connector = self._connector(*self.address)
+        tls = self._registry.tls
+        timeout_s = await connector.resolve()
+        async with asyncio.timeout(timeout_s) as timeout:
             if tls is None:
                 await connector.connect(self._new_link)
             else:
@@ -407,12 +423,12 @@ class _Dialer:
 
     def _record_error(self, error: Exception) -> None:
         problem = "timed out" if isinstance(error, TimeoutError) else str(error)
-        refused = {}
+        log_fields = {}
         if isinstance(error, ssl.SSLError):
             # A running process whose certificate is refused counts like one that sends a refusal.
             self._registry.refusals.record(self.name, problem)
-            refused["reason"] = problem
-        self._registry.log.warn("peer_dial_failed", self.name, address=self.address, problem=problem, **refused)
+            log_fields["reason"] = problem
+        self._registry.log.warn("peer_dial_failed", self.name, address=self.address, problem=problem, **log_fields)
 
     async def _wait_until_closed(self) -> None:
         assert self._link is not None
@@ -429,12 +445,13 @@ class _Dialer:
         if not self._registry.closing:
             self._registry.events.peer_dial_failed(self.name)
 
-        at = self._addresses.index(self.address) if self.address in self._addresses else -1
-        self.address = self._addresses[(at + 1) % len(self._addresses)]
+        position = self._addresses.index(self.address) if self.address in self._addresses else -1
+        self.address = self._addresses[(position + 1) % len(self._addresses)]
 
     async def _pause(self) -> None:
         pause_s = self._pause_s * self._rng.uniform(0.5, 1.0)
         self._pause_s = min(max(self._pause_s * 2, limits.PEER_REDIAL_S_MIN), limits.PEER_REDIAL_S_MAX)
+
         self._pause_over = asyncio.Event()
         timer = self._registry.call_later(pause_s, self._pause_over.set)
         try:

@@ -44,7 +44,9 @@ class Dispatcher:
         self._counts: Counter[tuple[Target | None, str]] = Counter()
         """By process and protocol. None is the main process."""
         self._redis_clients: OrderedDict[str, Target | None] = OrderedDict()
+        """The process of each client address, least recently used first."""
         self._waiting: list[tuple[str, socket.socket, str]] | None = []
+
         self._timer = asyncio.get_running_loop().call_later(limits.WORKERS_AWAITED_S_MAX, self.open)
         for protocol, listener in listeners.items():
             listener.divert = partial(self._dispatch, protocol)
@@ -52,7 +54,8 @@ class Dispatcher:
     def open(self) -> None:
         """Dispatches the connections that wait, and later ones at once. Idempotent."""
         self._timer.cancel()
-        waiting, self._waiting = self._waiting or [], None
+        waiting = self._waiting or []
+        self._waiting = None
         for connection in waiting:
             self._dispatch(*connection)
 
@@ -67,7 +70,9 @@ class Dispatcher:
         del self._passed[worker]
         for protocol in self._listeners:
             del self._counts[worker, protocol]
-        self._redis_clients = OrderedDict(each for each in self._redis_clients.items() if each[1] is not worker)
+        self._redis_clients = OrderedDict(
+            (address, process) for address, process in self._redis_clients.items() if process is not worker
+        )
 
     def connections(self, worker: Target) -> int:
         """How many connections `worker` has."""
@@ -86,6 +91,7 @@ class Dispatcher:
         if self._waiting is not None and len(self._waiting) < limits.HTTP_BACKLOG_CONNECTIONS:
             self._waiting.append((protocol, client, address))
             return
+
         listener = self._listeners[protocol]
         # Beyond a limit, this process refuses the connection in its protocol.
         worker = self._choose(protocol, address) if listener.has_room(address) else None
@@ -103,6 +109,7 @@ class Dispatcher:
         candidates: Sequence[Target | None] = workers if len(workers) > 1 else [*workers, None]
         if protocol != "redis":
             return self._least_loaded(protocol, candidates)
+
         clients = self._redis_clients
         if address not in clients or clients[address] not in (*workers, None):
             clients[address] = self._least_loaded(protocol, candidates)

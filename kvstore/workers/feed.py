@@ -104,6 +104,7 @@ class Feed:
         self._unanswered_heartbeats = 0  # a loading worker gets none; its request shows that it is alive
         if self._initial_messages is None:
             self._initial_messages = self._subscribe()
+
         chunk_bytes = 0
         for message in self._initial_messages:
             self.link.send(message)
@@ -119,6 +120,7 @@ class Feed:
         snapshot_frames, entries, hints = self._node.subscribe(self)
         if (auth_change := self._node.awaited_auth_change) is not None:
             yield pack("await_auth_change", *auth_change)
+
         if snapshot_frames is not None:
             for frame in snapshot_frames:
                 yield pack("frame", frame)
@@ -127,6 +129,7 @@ class Feed:
             yield pack("entry", index, term, command)
         for key, hint in hints:
             yield pack("hint_added", key, hint)
+
         while self._backlog:
             message = self._backlog.popleft()
             self._backlog_bytes -= len(message)

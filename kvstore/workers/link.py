@@ -48,7 +48,10 @@ class _Request:
     __slots__ = ("bucket", "link", "number", "read", "respond")
 
     def __init__(self, link: "Link", number: int, respond: Respond, read: bool, deadline: float) -> None:
-        self.link, self.number, self.respond, self.read = link, number, respond, read
+        self.link = link
+        self.number = number
+        self.respond = respond
+        self.read = read
         self.bucket = link.deadlines.add_waiter(self, deadline)
 
     def done(self) -> bool:
@@ -79,6 +82,7 @@ class Link(asyncio.Protocol):
         """May add messages to those that are about to be sent."""
         self.on_fault: Callable[[Exception], object] = lambda error: log.error("worker_link_failed", exc_info=error)
         """Called with the exception of a handler."""
+
         self._loop = loop
         self._handlers: dict[str, Callable[..., object]] = {}
         self._tasks = Tasks("worker link", loop)
@@ -138,10 +142,12 @@ class Link(asyncio.Protocol):
             respond(NoLeader("the node's main process has ended; try another node", read=read))
             return
         if self.unsent_bytes > limits.WORKER_REQUESTS_BYTES_MAX:
-            waiting = f"{limits.WORKER_REQUESTS_BYTES_MAX:,} bytes of requests wait for the node's main process already"
-            respond(Overloaded(waiting, read=read))
+            problem = f"{limits.WORKER_REQUESTS_BYTES_MAX:,} bytes of requests wait for the node's main process already"
+            respond(Overloaded(problem, read=read))
             return
-        number = self._last_number = self._last_number + 1
+
+        self._last_number += 1
+        number = self._last_number
         self.send(self._packer.pack((name, number, arguments)))
         self.requests[number] = _Request(self, number, respond, read, deadline)
 
@@ -179,21 +185,26 @@ class Link(asyncio.Protocol):
 
     def flush(self) -> None:
         """Sends what is queued."""
-        self._flush_scheduled = True
+        self._flush_scheduled = True  # so that what `before_flush` sends schedules no further flush
         try:
             self.before_flush()
         finally:
             self._flush_scheduled = False
+
         if self._queued and self._transport is not None and not self._transport.is_closing():
-            queued, self._queued, self._queued_bytes = self._queued, [], 0
+            queued = self._queued
+            self._queued = []
+            self._queued_bytes = 0
             self._transport.write(self._packer.pack_array_header(len(queued)) + b"".join(queued))
 
     def close(self, reason: str) -> None:
         """Ends the link. Requests that wait for a response fail. Idempotent."""
         if self.closed.done():
             return
+
         self.closed.set_result(reason)
-        self._queued, self._queued_bytes = [], 0
+        self._queued = []
+        self._queued_bytes = 0
         if self._transport is not None:
             self._transport.abort()
         for request in list(self.requests.values()):

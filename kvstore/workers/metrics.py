@@ -70,7 +70,8 @@ class _CombinedMetrics(Metrics):
 
     def __init__(self) -> None:
         super().__init__()
-        self._own, self.registry = self.registry, CollectorRegistry()
+        self._own = self.registry
+        self.registry = CollectorRegistry()
         self.registry.register(_Families(self.combined))
 
     def own(self) -> list[Family]:
@@ -130,4 +131,4 @@ class WorkerMetrics(_CombinedMetrics):
         self._of_node = await self._link.call("metrics", timeout_s=_TIMEOUT_S)
 
     async def recent_samples(self) -> list[Sample]:
-        return [Sample(*each) for each in await self._link.call("recent_metrics", timeout_s=_TIMEOUT_S)]
+        return [Sample(*sample) for sample in await self._link.call("recent_metrics", timeout_s=_TIMEOUT_S)]

@@ -39,12 +39,12 @@ class Worker:
     """One process, from its start to its end. Implements `kvstore.workers.dispatch.Target`."""
 
     def __init__(self, node: Node, loop: asyncio.AbstractEventLoop) -> None:
-        """Raises OSError."""
-        self._stream, stream = socket.socketpair()
-        with stream:
-            self._connections, connections = socket.socketpair(type=socket.SOCK_DGRAM)
-            with connections:
-                descriptors = stream.fileno(), connections.fileno()
+        """Start the process. Raises OSError."""
+        self._stream, child_stream = socket.socketpair()
+        with child_stream:
+            self._connections, child_connections = socket.socketpair(type=socket.SOCK_DGRAM)
+            with child_connections:
+                descriptors = child_stream.fileno(), child_connections.fileno()
                 self.process = subprocess.Popen(
                     [sys.executable, "-P", *ARGUMENTS, *map(str, descriptors)],
                     stdin=subprocess.DEVNULL,
@@ -52,6 +52,7 @@ class Worker:
                     env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 )
         self._connections.setblocking(False)
+
         self._loop = loop
         self.link = Link(loop)
         self.feed = Feed(node, self.link, loop)
@@ -77,7 +78,7 @@ class Worker:
         return True
 
     def drain(self) -> None:
-        """Lets it finish its requests and exit."""
+        """Let the worker finish its requests and exit."""
         if not self.serving:
             self.link.close("it was stopped while it started")
         elif not self.draining:
@@ -112,6 +113,7 @@ class Pool:
         self._listeners = listeners
         self._authenticator = authenticator
         self._metrics = metrics
+
         self._loop = asyncio.get_running_loop()
         self._dispatcher = Dispatcher(listeners)
         self._workers: dict[int, Worker] = {}
@@ -121,6 +123,7 @@ class Pool:
         self._tasks = Tasks("worker pool", self._loop, essential=True)
         self._stopping = asyncio.Event()
         self._restarts_total = 0
+
         metrics.collect_reports = self._collect_reports
         for name, read in (
             ("kv_workers", lambda: config.workers),
@@ -138,7 +141,7 @@ class Pool:
             self._tasks.start(self._keep_running(number))
 
     def process_ids(self) -> list[int]:
-        """Those of the running workers."""
+        """The process ids of the running workers."""
         return [worker.process.pid for worker in self._workers.values()]
 
     def reload(self) -> None:
@@ -153,6 +156,7 @@ class Pool:
         for worker in self._workers.values():
             worker.drain()
         self._dispatcher.open()
+
         await self._tasks.wait(limits.WORKER_STOP_S_MAX)
         for worker in self._workers.values():
             worker.link.close("it did not stop in time")
@@ -169,6 +173,7 @@ class Pool:
                 served = False
                 log.error("worker_cannot_start", worker=number, error=str(error))
             self._started(number)
+
             pause_s = limits.WORKER_RESTART_S_MIN if served else min(2 * pause_s, limits.WORKER_RESTART_S_MAX)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
@@ -176,7 +181,8 @@ class Pool:
 
     async def _run(self, number: int) -> bool:
         """Runs one process to its end. Returns whether it got as far as serving."""
-        worker = self._workers[number] = Worker(self._node, self._loop)
+        worker = Worker(self._node, self._loop)
+        self._workers[number] = worker
         self._dispatcher.add(worker)
         try:
             self._set_up(number, worker)
@@ -187,6 +193,7 @@ class Pool:
             del self._workers[number]
             self._dispatcher.remove(worker)
             self._metrics.retire(worker)
+
         if worker.draining:
             log.info("worker_stopped", worker=number, pid=worker.process.pid)
         elif not self._stopping.is_set():
@@ -203,7 +210,8 @@ class Pool:
             self._metrics.reports[worker] = report
             worker.link.close("it has drained")
 
-        link, config = worker.link, self._config
+        link = worker.link
+        config = self._config
         link.handle(
             serving=serving,
             terminate=worker.drain,
@@ -213,11 +221,13 @@ class Pool:
         )
         link.serve(check_password=self._authenticator.authenticate_password, hash_password=self._hash_password)
         self._metrics.serve(link)
+
         settings = {field.name: getattr(config, field.name) for field in fields(config)} | _NOT_FOR_WORKERS
         addresses = {protocol: listener.address for protocol, listener in self._listeners.items()}
         link.notify("start", kvstore.__version__, settings, number, self._cluster_id, addresses)
 
     def _started(self, number: int) -> None:
+        """A worker serves, or has failed. Once that holds for all, dispatch the connections that have waited."""
         self._starting.discard(number)
         if not self._starting:
             self._dispatcher.open()
@@ -242,7 +252,7 @@ class Pool:
                 if not worker.link.closed.done():
                     self._metrics.reports[worker] = report
 
-        await asyncio.gather(*(collect(each) for each in self._workers.values() if each.accepts))
+        await asyncio.gather(*(collect(worker) for worker in self._workers.values() if worker.accepts))
 
     def _connections(self) -> dict[str, float]:
         return {str(number): self._dispatcher.connections(worker) for number, worker in self._workers.items()}

@@ -76,6 +76,7 @@ def run(link_descriptor: int, connections_descriptor: int) -> NoReturn:
     garbage.raise_threshold()
     loop = uvloop.new_event_loop()
     on_essential_failure(loop, lambda _error: _exit(1))  # the main process starts another worker
+
     status = 1
     try:
         loop.run_until_complete(_Process(loop, _socket(connections_descriptor)).run(_socket(link_descriptor)))
@@ -111,6 +112,7 @@ class _Process:
     async def run(self, stream: socket.socket) -> None:
         link = self._link
         await self._loop.connect_accepted_socket(lambda: link, stream)
+
         serving = self._tasks.start(self._serve(), awaited=True)
         ends: list[asyncio.Future[Any]] = [serving, link.closed]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -119,29 +121,35 @@ class _Process:
         else:
             await asyncio.sleep(_LAST_RESPONSES_S)
 
-    def _on_start(self, version: str, settings: dict[str, Any], *more: Any) -> None:
+    def _on_start(self, version: str, settings: dict[str, Any], *other_parameters: Any) -> None:
         if version != kvstore.__version__:
             problem = f"the node runs version {version}, but {kvstore.__version__} is installed; restart the node"
             self._parameters.set_exception(LocalError(problem))
             return
+
         config = msgspec.convert(settings, ServerConfig)
         set_up_logging(level=config.log_level, format=config.log_format)
-        self._parameters.set_result((config, Replica(config.name, self._link, self._loop, SystemClock()), *more))
+        self._parameters.set_result(
+            (config, Replica(config.name, self._link, self._loop, SystemClock()), *other_parameters)
+        )
 
     async def _serve(self) -> None:
         link = self._link
         config, replica, number, cluster_id, addresses = await self._parameters
         structlog.contextvars.bind_contextvars(worker=number)
+
         metrics = await self._start_protocols(config, replica, cluster_id, addresses)
         await replica.loaded
         self._set_up_process(config, replica)
+
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
         trimming = self._tasks.start(memory.return_free_memory(lambda: replica.machine.size_bytes))
+
         await self._draining.wait()
         trimming.cancel()
-        self._receive_connections()
+        self._receive_connections()  # those that were passed just before the drain
         await asyncio.gather(*(server.close() for server in self._servers.values()))
         link.notify("drained", metrics.own())
         await link.closed
@@ -149,13 +157,15 @@ class _Process:
     async def _start_protocols(
         self, config: ServerConfig, replica: Replica, cluster_id: str, addresses: dict[str, tuple[str, int]]
     ) -> WorkerMetrics:
-        metrics, slow = WorkerMetrics(self._link), protocols.slow_requests(config)
+        metrics = WorkerMetrics(self._link)
+        slow = protocols.slow_requests(config)
         audit = _AuditForwarder(config.audit_kinds, self._link) if config.audit_log else None
         clock = SteadyClock(replica.host_clock, lambda: replica.machine.clock_drift_ms_max)
         gate = protocols.authenticator(config, replica, clock, audit, WorkerAuthenticator)
         replica.token_renewals.observers.append(lambda _new: replica.token_renewals.drop_expired(gate.now_s()))
         tls = protocols.certificates(config)
         self._link.handle(reload=lambda: None if tls is None else tls.refresh_now())
+
         metrics.watch("kv_slow_requests_total", lambda: slow.total)
         metrics.watch("kv_log_lines_dropped_total", dropped_lines)
         metrics.watch("kv_auth_refused_total", lambda: gate.denied_total)
@@ -165,6 +175,7 @@ class _Process:
         if tls is not None:
             monitoring.publish_handshakes(metrics, tls)
             tls.start()
+
         cluster = protocols.ClusterInfo(cluster_id, replica.consensus, lambda: replica.consensus.journal_bytes)
         self._servers = protocols.servers(config, replica, cluster, metrics, gate, tls, slow, in_worker=True)
         for protocol, server in self._servers.items():
@@ -178,6 +189,7 @@ class _Process:
                 message, descriptors, _, _ = socket.recv_fds(self._connections, _MESSAGE_BYTES_MAX, 1)
             except OSError:
                 return
+
             protocol, _, address = message.decode().partition(" ")
             on_closed = partial(self._link.notify, "connection_closed", protocol, address)
             if descriptors:

@@ -44,7 +44,7 @@ log = structlog.get_logger("kvstore.workers")
 
 T = TypeVar("T")
 
-_new: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__
 _DEFAULT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _CUT_OFF: Final = "this worker has lost contact with the node's main process"
 
@@ -62,7 +62,8 @@ class ConsensusView:
         self.term = 0
         self.configuration = Configuration(0, ())
         self.full = False
-        self.journal_bytes = self.data_bytes_max = 0
+        self.journal_bytes = 0
+        self.data_bytes_max = 0
         self.not_ready: str | None = _CUT_OFF
         self.why_unhealthy: str | None = _CUT_OFF
         self.may_be_outdated = True
@@ -73,17 +74,23 @@ class ConsensusView:
     def update(self, wire: Any) -> None:
         """Takes a `NodeStatus`."""
         status = _parse(wire, NodeStatus)
-        self.not_ready, self.why_unhealthy = status.not_ready, status.why_unhealthy
+        self.not_ready = status.not_ready
+        self.why_unhealthy = status.why_unhealthy
         self.may_be_outdated = status.may_be_outdated
-        self._status, self._peers = status.consensus, status.peers
-        self.full, self.journal_bytes, self.data_bytes_max = status.full, status.journal_bytes, status.data_bytes_max
-        self.leader, self.term = self._status.leader, self._status.term
+        self._status = status.consensus
+        self._peers = status.peers
+        self.full = status.full
+        self.journal_bytes = status.journal_bytes
+        self.data_bytes_max = status.data_bytes_max
+        self.leader = self._status.leader
+        self.term = self._status.term
         self.configuration = Configuration.from_wire(status.configuration)
 
     def outdate(self) -> None:
         """No report has arrived for too long."""
         self.leader = None
-        self.not_ready = self.why_unhealthy = _CUT_OFF
+        self.not_ready = _CUT_OFF
+        self.why_unhealthy = _CUT_OFF
         self.may_be_outdated = True
 
     def status(self) -> Status:
@@ -100,7 +107,8 @@ class _Backup:
     """A backup that the main process holds open. Implements `kvstore.node.store.Backup`."""
 
     def __init__(self, link: Link, number: int) -> None:
-        self.index = self.size = 0
+        self.index = 0
+        self.size = 0
         self._link = link
         self._number = number
         self._closed = False
@@ -131,9 +139,11 @@ class Replica(AppliedState):
         self.loaded: asyncio.Future[None] = loop.create_future()
         self.consensus = ConsensusView(name, lambda: self.machine.applied_index)
         self.failed_write_bytes = 0
+
         self._loader: MachineLoader | None = None
         self._overlay = Overlay()
         self._stamp = ZERO_STAMP
+
         # The requests of this loop iteration, by what they must have in common to be sent as one.
         self._reads: dict[tuple[Level, int], list[Pending]] = {}
         self._writes: dict[tuple[Level, int, int, bool, int], list[Pending]] = {}
@@ -141,6 +151,7 @@ class Replica(AppliedState):
         self._write_numbers = itertools.count(1)
         self._backup_numbers = itertools.count(1)
         self._missed_heartbeats = 0
+
         link.before_flush = self._send_requests
         link.closed.add_done_callback(self._on_closed)
         link.handle(
@@ -160,6 +171,7 @@ class Replica(AppliedState):
             token_renewals=self.token_renewals.merge,
         )
         link.serve(abandoned_places=self._abandoned_places)
+
         self.subscriber_counts.observers.append(self._send_subscribers)
         self.token_renewals.observers.append(partial(link.notify, "token_renewals"))
         link.notify("load")
@@ -213,20 +225,29 @@ class Replica(AppliedState):
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         """See `kvstore.node.store.Writer`."""
-        size, plain, idempotent = 0, True, True
+        size = 0
+        all_plain = True
+        all_idempotent = True
         for op in ops:
             size += op_bytes(op)
-            plain = plain and type(commands.plain(op)) in PUT_AND_DELETE
-            idempotent = idempotent and commands.is_repeatable(op)
-        pending.ops, pending.level, pending.deadline, pending.count, pending.size = ops, level, deadline, len(ops), size
+            all_plain = all_plain and type(commands.plain(op)) in PUT_AND_DELETE
+            all_idempotent = all_idempotent and commands.is_repeatable(op)
+
+        pending.ops = ops
+        pending.level = level
+        pending.deadline = deadline
+        pending.count = len(ops)
+        pending.size = size
+
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
-        alone = id(pending) if not plain or (context is not None and context.traceparent) else 0
+        own_group_id = id(pending) if not all_plain or (context is not None and context.traceparent) else 0
         if self._overlay.newest_position and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
-            alone = id(pending)  # its wait must not delay the writes of other keys
-        group = level, int(deadline / DEADLINE_TOLERANCE_S), self._auth_revision, idempotent, alone
-        self._writes.setdefault(group, []).append(pending)
+            own_group_id = id(pending)  # its wait must not delay the writes of other keys
+
+        group_key = level, int(deadline / DEADLINE_TOLERANCE_S), self._auth_revision, all_idempotent, own_group_id
+        self._writes.setdefault(group_key, []).append(pending)
         self.link.flush_soon()
 
     def _overlaps_hints(self, level: Level, footprint: Footprint) -> bool:
@@ -238,7 +259,11 @@ class Replica(AppliedState):
 
     def _send_requests(self) -> None:
         while self._writes or self._reads:  # a request that is refused at once may cause the next
-            writes, reads, self._writes, self._reads = self._writes, self._reads, {}, {}
+            writes = self._writes
+            reads = self._reads
+            self._writes = {}
+            self._reads = {}
+
             for (level, _, auth_revision, _, _), group in writes.items():
                 for part in parts(group, lambda pending: (pending.count, pending.size)):
                     self._send_writes(part, level, auth_revision)
@@ -247,9 +272,11 @@ class Replica(AppliedState):
 
     def _send_writes(self, group: list[Pending], level: Level, auth_revision: int) -> None:
         ops = commands.encode_ops([op for pending in group for op in pending.ops])
-        deadline, context = group[-1].deadline, group[0].context() if len(group) == 1 else None
+        deadline = group[-1].deadline
+        context = group[0].context() if len(group) == 1 else None
         number = next(self._write_numbers)
         self._sent_writes[number] = group
+
         arguments = number, ops, level, deadline - self._loop.time(), auth_revision, context
         self.link.request(
             "write", arguments, partial(self._written, number), deadline=deadline + limits.WORKER_GRACE_S, read=False
@@ -265,12 +292,16 @@ class Replica(AppliedState):
         results: list[SubmitResult]
         if isinstance(outcome, KvError):
             outcome.level = group[0].level
-            results, acks = [copy.copy(outcome) for pending in group for _ in pending.ops], NO_ACKS
+            results = [copy.copy(outcome) for pending in group for _ in pending.ops]
+            acks = NO_ACKS
         else:
-            results = [_new(OpResult, each) if type(each) is tuple else _other_result(each) for each in outcome[0]]
+            results = [
+                _new_tuple(OpResult, each) if type(each) is tuple else _other_result(each) for each in outcome[0]
+            ]
             acks = NO_ACKS if outcome[1] is None else Acks(*outcome[1])
         if acks is NO_ACKS:
             self.failed_write_bytes += sum(pending.size for pending in group)
+
         first = 0
         for pending in group:
             try:
@@ -288,7 +319,9 @@ class Replica(AppliedState):
 
     def ensure_fresh(self, pending: Pending, level: Level, deadline: float) -> None:
         """See NodeStore, and rule WK2."""
-        pending.owner, pending.level, pending.deadline = self, level, deadline
+        pending.owner = self
+        pending.level = level
+        pending.deadline = deadline
         if level is Level.ALL:
             arguments = "get", (pending.key,), level, deadline - self._loop.time()
             done = partial(self._freshened, [pending])
@@ -313,6 +346,7 @@ class Replica(AppliedState):
         if error is not None or not self._overlay.newest_position:
             self._freshened(group, error)
             return
+
         for read in group:
             if self._overlaps_hints(read.level, read.footprint()):
                 self._request_freshness(read.level, read.deadline, read.footprint(), partial(self._freshened, [read]))
@@ -337,8 +371,8 @@ class Replica(AppliedState):
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See NodeStore."""
         deadline = self._loop.time() + timeout_s
-        reached = query.min_revision is None or query.min_revision <= self.machine.revision
-        if level is not Level.ALL and reached and query.max_staleness_s is None:
+        has_revision = query.min_revision is None or query.min_revision <= self.machine.revision
+        if level is not Level.ALL and has_revision and query.max_staleness_s is None:
             await self._fresh(level, query.footprint, timeout_s)
         else:
             conditions = query.key, query.min_revision, query.max_staleness_s, tuple(query.footprint)
@@ -361,7 +395,9 @@ class Replica(AppliedState):
         """See NodeStore."""
         machine = self.machine
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
-        return _new(ReadAnswer, (record, machine.revision, machine.applied_index, self.consensus.leader, self._stamp))
+        return _new_tuple(
+            ReadAnswer, (record, machine.revision, machine.applied_index, self.consensus.leader, self._stamp)
+        )
 
     async def watch(
         self,
