@@ -99,9 +99,9 @@ class KvError(Exception):
     @property
     def retry_safe(self) -> bool:
         """True when sending the same request again cannot apply it twice and might succeed."""
-        return (self.status in (429, 503, 507) and self.outcome in (None, "not_applied")) or (
-            self.status == 504 and self.outcome is None
-        )
+        if self.status == 504:
+            return self.outcome is None  # only a read: a write that has timed out may have taken effect
+        return self.status in (429, 503, 507) and self.outcome in (None, "not_applied")
 
     def to_problem(self) -> dict[str, Any]:
         """The body of the response (RFC 9457), with every member present, even if null."""

@@ -193,7 +193,12 @@ class Server:
         loopback = await reachability.check(config)
 
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
-        vault, keys_digest = await asyncio.to_thread(open_vault, key_source) if key_source else (NO_KEYS, b"")
+        if key_source:
+            vault, keys_digest = await asyncio.to_thread(open_vault, key_source)
+        else:
+            vault = NO_KEYS
+            keys_digest = b""
+
         bootstrap = bootstrap_of(config)
         if must_join(config, OsDisk()):
             bootstrap = await fetch_bootstrap(config, partial(_fetch_cluster, config))
@@ -205,7 +210,8 @@ class Server:
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
-        if config.open_to_all and not authenticator.enabled and config.listeners.keys() - loopback - {"peer"}:
+        exposed_protocols = config.listeners.keys() - loopback - {"peer"}
+        if config.open_to_all and not authenticator.enabled and exposed_protocols:
             log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
 
@@ -225,7 +231,9 @@ class Server:
         self._run_until_closed(
             systemd.notify_when_started(authenticator.not_ready, lambda: engine.leader is not None, election_s)
         )
+        self._log_serving(opened, tls)
 
+    def _log_serving(self, opened: DataDirectory, tls: CertificateReloader | None) -> None:
         addresses = {name: str(Address(*server.address)) for name, server in self._protocols.items()}
         if isinstance(redis := self._protocols.get("redis"), RedisServer) and redis.sentinel_listener is not None:
             addresses["sentinel"] = str(Address(*redis.sentinel_listener.address))
@@ -393,7 +401,8 @@ class Server:
         )
         self._run_until_closed(trimming, essential=False)
 
-        guard = MemoryGuard(node, self._config.memory_bytes_max, self._workers.process_ids if self._workers else list)
+        worker_ids = self._workers.process_ids if self._workers else lambda: []
+        guard = MemoryGuard(node, self._config.memory_bytes_max, worker_ids)
         monitoring.publish_memory(self._metrics, guard)
         self._run_until_closed(guard.run(), essential=False)
 
@@ -466,8 +475,9 @@ class Server:
         await asyncio.gather(*(part.close() for part in (*workers, *self._protocols.values())))
 
         while self._closers:
+            close_part = self._closers.pop()
             try:
-                result = self._closers.pop()()
+                result = close_part()
                 if isawaitable(result):
                     await result
             except OSError as error:  # a failing disk must not keep other parts running, or change the exit code

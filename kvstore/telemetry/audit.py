@@ -108,7 +108,8 @@ class AuditLog(AuditSink):
             closing = self._closing  # read before the queue, which then has every entry that preceded `close`
             lines = [self._waiting.popleft() for _ in range(len(self._waiting))]
             while lines:
-                del lines[: self._write_some(lines)]
+                handled = self._write_some(lines)
+                del lines[:handled]
 
         with contextlib.suppress(OSError, ValueError):
             self._file.close()

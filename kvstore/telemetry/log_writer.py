@@ -66,8 +66,9 @@ class DroppingHandler(logging.Handler):
             dropped = 0
             with self._changed:
                 self._queued_bytes -= len(self._lines.popleft())
-                self.dropped_total += not is_written
-                if is_written and not self._lines:
+                if not is_written:
+                    self.dropped_total += 1
+                elif not self._lines:
                     dropped = self._unreported
                     self._unreported = 0
                 self._changed.notify_all()

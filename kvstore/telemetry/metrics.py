@@ -85,7 +85,8 @@ class _Sources(Collector):
                 # One failing metric must not hide the others.
                 _log.warning("metric_unreadable", metric=row.name, error=repr(error))
                 continue
-            yield (_histogram if row.kind == "histogram" else _family)(row, cast(Any, value))
+            to_metric = _histogram if row.kind == "histogram" else _family
+            yield to_metric(row, cast(Any, value))
 
 
 def agent_exposition(values: Mapping[str, Callable[[], Value | Histograms]], accept: str) -> tuple[bytes, str]:
@@ -142,7 +143,8 @@ class Seconds:
     def quantile_since(self, earlier: Sequence[int], share: float) -> float:
         """The lower bound of the bucket with this quantile of what was observed since `counts` were `earlier`."""
         totals = list(accumulate(now - then for now, then in zip(self.counts, earlier, strict=True)))
-        return (0.0, *self._bounds)[bisect_left(totals, share * totals[-1])]
+        lower_bounds = (0.0, *self._bounds)
+        return lower_bounds[bisect_left(totals, share * totals[-1])]
 
     def buckets(self) -> list[tuple[str, float]]:
         """The cumulative count for each upper bound."""
@@ -202,7 +204,9 @@ class _Meters(Collector):
     def requests(self) -> Iterator[Requests]:
         """The request counts of all meters, excluding monitoring requests."""
         for meter in self.meters:
-            for status, _, _, cell in () if is_monitoring(meter.route) else meter:
+            if is_monitoring(meter.route):
+                continue
+            for status, _, _, cell in meter:
                 yield Requests(meter.kind or "other", outcome_of(status), cell.count)
 
     def describe(self) -> Iterable[Metric]:

@@ -8,7 +8,7 @@ import json
 from collections import Counter, deque
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import structlog
 
@@ -24,13 +24,20 @@ class Trace(Protocol):
         """See ProtocolTrace.note."""
 
 
+class _Event(NamedTuple):
+    seq: int
+    wall_ms: int
+    name: str
+    details: dict[str, Any]
+
+
 class ProtocolTrace:
     """Bounded: the newest TRACE_EVENTS_MAX events, numbered from 1, so that a reader sees what it has missed."""
 
     def __init__(self, node: str, wall_ms: Callable[[], int]) -> None:
         self._node = node
         self._wall_ms = wall_ms
-        self._events: deque[tuple[int, int, str, dict[str, Any]]] = deque(maxlen=TRACE_EVENTS_MAX)
+        self._events: deque[_Event] = deque(maxlen=TRACE_EVENTS_MAX)
         self._seq = 0
         self.counts: Counter[str] = Counter()
         """The number of events, by kind."""
@@ -45,7 +52,7 @@ class ProtocolTrace:
     def note(self, event: str, **details: Any) -> None:
         """Record `event`. `details` has small JSON values: names and numbers, no keys."""
         self._seq += 1
-        self._events.append((self._seq, self._wall_ms(), event, details))
+        self._events.append(_Event(self._seq, self._wall_ms(), event, details))
         self.counts[event] += 1
         if event == "leadership_ended":
             self.reasons[details["reason"]] += 1
@@ -56,20 +63,13 @@ class ProtocolTrace:
 
     def lines(self, since: int, limit: int) -> bytes:
         """Up to `limit` events from number `since` on, as JSON lines."""
-        selected = [each for each in self._events if each[0] >= since][:limit]
-        return b"".join(
-            json.dumps(
-                {
-                    "seq": seq,
-                    "time": datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds"),
-                    "node": self._node,
-                    "event": event,
-                    **details,
-                }
-            ).encode()
-            + b"\n"
-            for seq, ms, event, details in selected
-        )
+        selected = [event for event in self._events if event.seq >= since][:limit]
+        return b"".join(map(self._line, selected))
+
+    def _line(self, event: _Event) -> bytes:
+        time = datetime.fromtimestamp(event.wall_ms / 1000, UTC).isoformat(timespec="milliseconds")
+        record = {"seq": event.seq, "time": time, "node": self._node, "event": event.name, **event.details}
+        return json.dumps(record).encode() + b"\n"
 
 
 def untraced(event: str, **details: Any) -> None:

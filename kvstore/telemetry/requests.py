@@ -24,7 +24,11 @@ def is_monitoring(route: str) -> bool:
 
 def outcome_of(status: int) -> str:
     """The outcome of an HTTP status, or of an error of another protocol that has this status in HTTP."""
-    return "ok" if status < 400 else "refused" if status == 429 else "rejected" if status < 500 else "failed"
+    if status < 400:
+        return "ok"
+    if status == 429:
+        return "refused"
+    return "rejected" if status < 500 else "failed"
 
 
 class RequestCounts:

@@ -167,8 +167,10 @@ class Link(asyncio.Protocol):
         return outcome
 
     def _respond(self, number: int, outcome: Any) -> None:
-        failed = isinstance(outcome, KvError)
-        self.send(self._packer.pack((None, number, outcome, None) if failed else (None, number, outcome)))
+        if isinstance(outcome, KvError):
+            self.send(self._packer.pack((None, number, outcome, None)))
+        else:
+            self.send(self._packer.pack((None, number, outcome)))
 
     def send(self, message: bytes) -> None:
         """Queues a packed message."""
@@ -227,7 +229,7 @@ class Link(asyncio.Protocol):
                 for name, number, body, *failed in messages:
                     if self.closed.done():
                         return
-                    if name is None:
+                    if name is None:  # a response, with a fourth item if the request has failed
                         if (request := self.requests.get(number)) is not None:
                             request.complete(error_from_wire(body) if failed else body)
                     elif number:

@@ -12,42 +12,59 @@ from kvstore.telemetry.metrics import Metrics, Sample
 from kvstore.workers.link import Link
 
 Family = tuple[str, str, str, Sequence[tuple[str, dict[str, str], float]]]
-"""Name, documentation, type and samples, as they are sent on a link."""
+"""Name, documentation, type and samples, as they are sent on a link. A sample has a name, labels and a value."""
+_Series = tuple[str, tuple[tuple[str, str], ...]]
+"""The name and the labels of a sample."""
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _PER_PROCESS_PREFIXES: Final = ("process_", "python_", "kv_python_", "kv_journal_", "kv_intent_", "kv_commit_")
 """Families that every `Metrics` has, and that are not added up."""
 _MAXIMUM: Final = frozenset({"kv_watch_lag_revisions"})
+"""Families that have the highest value of any process, instead of the sum."""
 
 
 def to_wire(families: Iterable[Metric]) -> list[Family]:
     """`families` in the form for a link."""
-    return [(each.name, each.documentation, each.type, [sample[:3] for sample in each.samples]) for each in families]
+    wire: list[Family] = []
+    for family in families:
+        samples = [(sample.name, sample.labels, sample.value) for sample in family.samples]
+        wire.append((family.name, family.documentation, family.type, samples))
+    return wire
 
 
 def value_of(families: Iterable[Family], name: str) -> float:
     """The value of a family without labels; 0 if it is absent."""
-    return next((samples[0][2] for family, _, _, samples in families if family == name and samples), 0.0)
+    for family_name, _, _, samples in families:
+        if family_name == name and samples:
+            _, _, value = samples[0]
+            return value
+    return 0.0
 
 
 def _merge(own: Iterable[Family], others: Iterable[Family]) -> list[Family]:
     """`own`, with the samples of `others` added."""
-    heads: dict[str, tuple[str, str]] = {}
-    values: dict[str, dict[tuple[str, tuple[tuple[str, str], ...]], float]] = {}
-    for name, documentation, kind, samples in (
-        *own,
-        *(each for each in others if not each[0].startswith(_PER_PROCESS_PREFIXES)),
-    ):
-        heads.setdefault(name, (documentation, kind))
-        family = values.setdefault(name, {})
-        for sample, labels, value in samples:
-            series = sample, tuple(labels.items())
-            before = family.get(series, 0.0)
-            family[series] = max(before, value) if name in _MAXIMUM else before + value
-    return [
-        (name, *heads[name], [(sample, dict(labels), value) for (sample, labels), value in family.items()])
-        for name, family in values.items()
-    ]
+    families = list(own)
+    for family in others:
+        name, *_ = family
+        if not name.startswith(_PER_PROCESS_PREFIXES):
+            families.append(family)
+
+    descriptions: dict[str, tuple[str, str]] = {}
+    totals_by_family: dict[str, dict[_Series, float]] = {}
+    for name, documentation, kind, samples in families:
+        descriptions.setdefault(name, (documentation, kind))
+        totals = totals_by_family.setdefault(name, {})
+        for sample_name, labels, value in samples:
+            series = sample_name, tuple(labels.items())
+            total = totals.get(series, 0.0)
+            totals[series] = max(total, value) if name in _MAXIMUM else total + value
+
+    merged: list[Family] = []
+    for name, totals in totals_by_family.items():
+        documentation, kind = descriptions[name]
+        samples = [(sample_name, dict(labels), total) for (sample_name, labels), total in totals.items()]
+        merged.append((name, documentation, kind, samples))
+    return merged
 
 
 class _Families(Collector):
@@ -95,8 +112,11 @@ class MainMetrics(_CombinedMetrics):
 
     def retire(self, worker: object) -> None:
         """Keeps the counts of a worker that has ended, so that no counter of the node falls."""
-        counted = [family for family in self.reports.pop(worker, ()) if family[2] != "gauge"]
-        self._retired = _merge(self._retired, counted)
+        report = self.reports.pop(worker, ())
+        counters = [
+            (name, documentation, kind, samples) for name, documentation, kind, samples in report if kind != "gauge"
+        ]
+        self._retired = _merge(self._retired, counters)
 
     def combined(self) -> list[Family]:
         return _merge(self.own(), [family for report in (self._retired, *self.reports.values()) for family in report])

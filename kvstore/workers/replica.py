@@ -242,10 +242,11 @@ class Replica(AppliedState):
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
-        own_group_id = id(pending) if not all_plain or (context is not None and context.traceparent) else 0
+        is_alone = not all_plain or (context is not None and context.traceparent)
         if self._overlay.newest_position and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
-            own_group_id = id(pending)  # its wait must not delay the writes of other keys
+            is_alone = True  # its wait must not delay the writes of other keys
 
+        own_group_id = id(pending) if is_alone else 0
         group_key = level, int(deadline / DEADLINE_TOLERANCE_S), self._auth_revision, all_idempotent, own_group_id
         self._writes.setdefault(group_key, []).append(pending)
         self.link.flush_soon()
@@ -279,7 +280,11 @@ class Replica(AppliedState):
 
         arguments = number, ops, level, deadline - self._loop.time(), auth_revision, context
         self.link.request(
-            "write", arguments, partial(self._written, number), deadline=deadline + limits.WORKER_GRACE_S, read=False
+            "write",
+            arguments,
+            partial(self._on_write_response, number),
+            deadline=deadline + limits.WORKER_GRACE_S,
+            read=False,
         )
 
     async def _abandoned_places(self, number: int) -> list[int] | None:
@@ -287,7 +292,7 @@ class Replica(AppliedState):
         group = self._sent_writes.get(number)
         return None if group is None else sorted(await abandoned_places(group))
 
-    def _written(self, number: int, outcome: Any) -> None:
+    def _on_write_response(self, number: int, outcome: Any) -> None:
         group = self._sent_writes.pop(number)
         results: list[SubmitResult]
         if isinstance(outcome, KvError):
@@ -295,10 +300,11 @@ class Replica(AppliedState):
             results = [copy.copy(outcome) for pending in group for _ in pending.ops]
             acks = NO_ACKS
         else:
+            wire_results, wire_acks = outcome
             results = [
-                _new_tuple(OpResult, each) if type(each) is tuple else _other_result(each) for each in outcome[0]
+                _new_tuple(OpResult, wire) if type(wire) is tuple else _other_result(wire) for wire in wire_results
             ]
-            acks = NO_ACKS if outcome[1] is None else Acks(*outcome[1])
+            acks = NO_ACKS if wire_acks is None else Acks(*wire_acks)
         if acks is NO_ACKS:
             self.failed_write_bytes += sum(pending.size for pending in group)
 
@@ -324,12 +330,16 @@ class Replica(AppliedState):
         pending.deadline = deadline
         if level is Level.ALL:
             arguments = "get", (pending.key,), level, deadline - self._loop.time()
-            done = partial(self._freshened, [pending])
+            done = partial(self._complete_reads, [pending])
             self.link.request("wait_until_fresh", arguments, done, deadline=deadline + limits.WORKER_GRACE_S, read=True)
-        elif (group := self._reads.get(like := (level, int(deadline / DEADLINE_TOLERANCE_S)))) is not None:
+            return
+
+        group_key = level, int(deadline / DEADLINE_TOLERANCE_S)
+        group = self._reads.get(group_key)
+        if group is not None:
             group.append(pending)
         else:
-            self._reads[like] = [pending]
+            self._reads[group_key] = [pending]
             self.link.flush_soon()
 
     def _send_reads(self, group: list[Pending], level: Level) -> None:
@@ -344,16 +354,18 @@ class Replica(AppliedState):
     def _on_group_fresh(self, group: list[Pending], error: KvError | None) -> None:
         """Only now is the overlay known to be current (rule WK1). A read that overlaps it waits once more, alone."""
         if error is not None or not self._overlay.newest_position:
-            self._freshened(group, error)
+            self._complete_reads(group, error)
             return
 
         for read in group:
             if self._overlaps_hints(read.level, read.footprint()):
-                self._request_freshness(read.level, read.deadline, read.footprint(), partial(self._freshened, [read]))
+                self._request_freshness(
+                    read.level, read.deadline, read.footprint(), partial(self._complete_reads, [read])
+                )
             else:
-                self._freshened([read], None)
+                self._complete_reads([read], None)
 
-    def _freshened(self, group: list[Pending], error: KvError | None) -> None:
+    def _complete_reads(self, group: list[Pending], error: KvError | None) -> None:
         for pending in group:
             try:
                 if error is None:
@@ -425,7 +437,8 @@ class Replica(AppliedState):
 
     def observe_stamp(self, stamp: Stamp) -> None:
         """See NodeStore. The notification precedes the request that brought the stamp."""
-        if stamp[:2] > self._stamp[:2] and self.link.unsent_bytes <= limits.WORKER_REQUESTS_BYTES_MAX:
+        is_later = stamp[:2] > self._stamp[:2]  # by time and counter, whichever node has made it
+        if is_later and self.link.unsent_bytes <= limits.WORKER_REQUESTS_BYTES_MAX:
             self.link.notify("observe_stamp", stamp)
 
     @property

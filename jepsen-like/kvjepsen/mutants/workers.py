@@ -15,7 +15,7 @@ def worker_reads_early() -> Patch:
     """A worker serves reads before it has reached the read index."""
 
     def send_reads(self: Replica, group: list[Pending], _level: Level) -> None:
-        self._freshened(group, None)
+        self._complete_reads(group, None)
 
     return mock.patch.object(Replica, "_send_reads", send_reads)
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from kvstore import limits
-from kvstore.errors import Divergence, KvError, Unavailable, _leaves
+from kvstore.errors import Divergence, KvError, Unavailable, _class_tree
 from kvstore.http import batch, openapi
 from kvstore.http.routes import ROUTES
 from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, default_settings
@@ -48,7 +48,7 @@ def test_every_header_is_documented(header: str) -> None:
 
 # Which other subclasses exist depends on what has been imported; they never appear in a response.
 RESPONSE_ERRORS = [
-    cls for cls in _leaves(KvError) if cls.__module__ == KvError.__module__ and cls not in (KvError, Unavailable)
+    cls for cls in _class_tree(KvError) if cls.__module__ == KvError.__module__ and cls not in (KvError, Unavailable)
 ]
 
 

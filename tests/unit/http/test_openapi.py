@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from schemathesis.specs.openapi.definitions import OPENAPI_31_VALIDATOR
 
-from kvstore.errors import BadRequest, Compacted, KvError, Overloaded, Unavailable, _leaves
+from kvstore.errors import BadRequest, Compacted, KvError, Overloaded, Unavailable, _class_tree
 from kvstore.http import openapi, parse
 from kvstore.http.answer import ProblemBody
 from kvstore.http.routes import ROUTES, Route, by_path
@@ -161,7 +161,7 @@ def test_every_error_class_is_documented() -> None:
         for code in problem["code"]["enum"]
     }
     # No route documents method_not_allowed.
-    routed = [cls for cls in _leaves(KvError) if cls is not KvError and cls.code not in _CODES_WITHOUT_ROUTE]
+    routed = [cls for cls in _class_tree(KvError) if cls is not KvError and cls.code not in _CODES_WITHOUT_ROUTE]
     assert documented == {(cls.status, cls.code) for cls in routed}
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore import limits
-from kvstore.errors import KvError, Unavailable, _leaves
+from kvstore.errors import KvError, Unavailable, _class_tree
 from kvstore.redis import page
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
@@ -55,7 +55,9 @@ def test_keys_of_extracts_each_commands_keys() -> None:
 
 def test_every_error_has_a_documented_prefix() -> None:
     leaves = [
-        cls for cls in _leaves(KvError) if cls not in (KvError, Unavailable) and cls.__module__ == KvError.__module__
+        cls
+        for cls in _class_tree(KvError)
+        if cls not in (KvError, Unavailable) and cls.__module__ == KvError.__module__
     ]
     leaves.append(Unavailable)  # it is also raised as it is, by a node that cannot serve
     assert set(error_replies.PREFIXES) == set(leaves)
