@@ -35,22 +35,26 @@ class ProposalAppender:
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
             context.update_free_space_flags()
-        full = lead.storage_full
-        if context.full and not full:
+        is_majority_full = lead.storage_full
+        if context.full and not is_majority_full:
             return  # they wait for the next leader (R16)
-        uncommitted = context.journal.bytes_since(context.core.commit_index)
-        if not full:
-            if uncommitted < context.burst_bytes and not lead.is_own_disk_behind():
+
+        uncommitted_bytes = context.journal.bytes_since(context.core.commit_index)
+        if not is_majority_full:
+            if uncommitted_bytes < context.burst_bytes and not lead.is_own_disk_behind():
                 self._append(full=False, bytes_max=limits.STEP_BYTES_MAX)
         elif lead.reserve_used or context.reserve_used:
-            self._append(full=True, bytes_max=0)
-        elif not uncommitted:
+            self._append(full=True, bytes_max=0)  # refuses every proposal
+        elif not uncommitted_bytes:
             self._append(full=True, bytes_max=context.burst_bytes)
 
     def _append(self, *, full: bool, bytes_max: int) -> None:
-        core, journal = self._context.core, self._context.journal
-        index, size = journal.last_index, 0
+        core = self._context.core
+        journal = self._context.journal
+        index = journal.last_index
+        size = 0
         self.requested = False
+
         for command, done in self._host.proposals(full=full):
             size += len(command)
             if full and not self._fits_reserve(command, size, bytes_max):

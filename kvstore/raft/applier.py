@@ -29,15 +29,18 @@ class Applier:
 
     def apply_slice(self) -> None:
         """Apply the next committed entries, up to a limit on their number and on the time spent; none in a pause."""
-        core, host = self._context.core, self._host
+        core = self._context.core
+        host = self._host
         first = core.applied_index + 1
         last = min(core.commit_index, core.applied_index + limits.APPLY_SLICE_ENTRIES_MAX)
         if last < first:
             return
+
         began_s = now_s = self._clock.monotonic()
         if self._pause_steps and began_s < self._pause_until_s:
             self._pause_steps -= 1
             return
+
         for command, index, term in self._context.journal.log.read(first, last + 1 - first):
             result = None
             if command[:1] == REGULAR_ENTRY:
@@ -50,6 +53,8 @@ class Applier:
             now_s = self._clock.monotonic()
             if now_s > began_s + limits.APPLY_SLICE_S_MAX:
                 break
+
         if now_s - began_s >= _LONG_SLICE_S_MIN:
-            self._pause_steps, self._pause_until_s = _PAUSE_STEPS_MAX, now_s + _PAUSE_S_MAX
+            self._pause_steps = _PAUSE_STEPS_MAX
+            self._pause_until_s = now_s + _PAUSE_S_MAX
         host.on_applied(core.applied_index)

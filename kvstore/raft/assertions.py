@@ -46,9 +46,11 @@ def check_configuration_change(before: Configuration, after: Configuration) -> N
 
 def check_log(context: Context, commit_before: int) -> None:
     """The indices are in order after the messages of a step, which began with the commit index `commit_before`."""
-    core, journal = context.core, context.journal
+    core = context.core
+    journal = context.journal
     last = journal.entries[-1]
     commit = core.commit_index
+
     if commit < commit_before:
         fail(f"the commit index has gone back from {commit_before} to {commit}")
     if not core.applied_index <= commit <= last.index:

@@ -30,13 +30,17 @@ class LogCompaction:
 
     def install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
         """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
-        core, journal = self._context.core, self._context.journal
+        core = self._context.core
+        journal = self._context.journal
+
         # A log that matches the snapshot must keep its later entries: this node may have acknowledged them.
         if journal.log.term_at(info.index) != info.term:
             journal.reset(info.index, info.term, info.configuration)
             self._configuration.on_configuration_replaced()
+
         # The snapshot does not show whether this node's proposals are among the entries that it covers.
         self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)
+
         replace_state()
         core.applied_index = info.index
         core.commit_index = max(core.commit_index, info.index)
@@ -46,13 +50,16 @@ class LogCompaction:
 
     def compact(self, info: SnapshotInfo, lead: Leadership | None, *, has_spare_room: bool) -> None:
         """Drop entries that this node's snapshot `info` covers, except recent ones and those that followers need."""
-        context, journal = self._context, self._context.journal
+        context = self._context
+        journal = self._context.journal
         keep_bytes = context.settings.log_keep_bytes
+
         # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
         covered = min(info.index, context.core.applied_index)
+
         if lead is not None and not context.full:
             live_bytes_max = info.size + CATCH_UP_LOG_SNAPSHOT_INTERVALS * context.settings.snapshot_log_bytes
             absent_bytes_max = int(info.size * ABSENCE_LOG_SNAPSHOT_SHARE) if has_spare_room else 0
-            if (needed := lead.oldest_index_followers_need(live_bytes_max, absent_bytes_max)) is not None:
-                keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
+            if (needed_after := lead.oldest_index_followers_need(live_bytes_max, absent_bytes_max)) is not None:
+                keep_bytes = max(keep_bytes, journal.bytes_since(needed_after) - journal.bytes_since(covered))
         journal.compact(covered, keep_bytes)

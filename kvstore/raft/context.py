@@ -22,7 +22,7 @@ class RaftSettings(NamedTuple):
     """The Raft settings of one node. They never affect the result of applying an entry.
 
     Times are in seconds, sizes in bytes. `bootstrap_incomplete` lets a new cluster hold its first election while some
-    initial members are missing. `lean_steps` enables the fast path of `kvstore.raft.step`; it is turned off only to
+    founders are missing. `lean_steps` enables the fast path of `kvstore.raft.step`; it is turned off only to
     compare the two paths. With `snapshot_log_grows`, `snapshot_log_bytes` is only the minimum for a small state.
     """
 
@@ -68,18 +68,22 @@ class Context:
         self.settings = settings
         self.journal = journal
         self.snapshots = snapshots
+
         self.transport: Transport  # set when the member starts
         self.core: Core
         self.tokens: TokenClock
+
         self.now_s = 0.0
         self.dropped_total = 0
         self.trace: Trace = untraced
-        self.full = False
+
+        self.full = False  # for this and the next, see `update_free_space_flags`
         self.reserve_used = False
         self.stalled = False  # the journal cannot be synced for lack of space
         self.stopped = False
         # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
+
         self.syncs = SyncLatency()
         self.held: list[HeldMessage] = []
         self._partial_reply: HeldMessage | None = None  # the last reply that acknowledged less than was received
@@ -145,15 +149,16 @@ class Context:
 
         waiting = self.held
         self.held = []
-        for place, held in enumerate(waiting):
+        for position, held in enumerate(waiting):
             if held.term != self.core.term:
                 continue  # a later leader may have replaced the entries that it acknowledges
+
             message = held.message
             if type(message) is AppendReply:
                 is_synced = message.index <= journal.durable_index and message.commit_durable <= journal.durable_commit
                 if message.success and not is_synced:
                     if self._sync_ends_soon():
-                        self.held += waiting[place:]  # the leader relies on the order of replies
+                        self.held += waiting[position:]  # the leader relies on the order of replies
                         return
                     # The leader must not take a slow disk for a lost follower. It gets another reply after the sync.
                     self._partial_reply = held

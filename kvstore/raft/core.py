@@ -106,7 +106,8 @@ class _Outbox(Transport):
 
     def take(self, expected_type: str | None) -> list[_Sent]:
         """Remove and return the collected messages. Raises EngineFault if one is not of the expected type."""
-        sent, self._sent = self._sent, []
+        sent = self._sent
+        self._sent = []
         for _, message in sent:
             if message["type"] != expected_type:
                 raise EngineFault(f"unexpected message from PySyncObj: {message['type']}")
@@ -246,6 +247,7 @@ class Core(SyncObj):
         self._election_s = (election_s_min, election_s_max)
         self._peers: dict[str, _Peer] = {}
         self._outbox = _Outbox()
+
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesPeriod=heartbeat_s,
@@ -256,6 +258,7 @@ class Core(SyncObj):
             useFork=False,
         )
         super().__init__(_Peer(name), [], conf, transport=self._outbox)
+
         self._poller = _NoPoller()
         self._SyncObj__raftLog = _LibraryLog(store)
         self._SyncObj__raftCurrentTerm = store.term
@@ -300,6 +303,7 @@ class Core(SyncObj):
         global _now_s
         _now_s = self.now_s
         call(*arguments)
+
         if self._elected:
             self._elected = False
             super()._SyncObj__onBecomeLeader()
@@ -399,8 +403,8 @@ class Core(SyncObj):
         names = {*voters, *learners}
         for removed in self._peers.keys() - names:
             del self._peers[removed]
-        for new in sorted(names - self._peers.keys()):
-            self._peers[new] = _Peer(new)
+        for added in sorted(names - self._peers.keys()):
+            self._peers[added] = _Peer(added)
         self._SyncObj__otherNodes = {self._peers[name] for name in voters}
         self._SyncObj__readonlyNodes = {self._peers[name] for name in learners}
 

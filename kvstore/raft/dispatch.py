@@ -32,8 +32,10 @@ class Dispatcher:
             elif self._first_election.must_wait:
                 self._context.count_dropped_message()
                 return
+
         if not core.knows(peer):
             core.add_unknown_peer(peer)
+
         match message:
             case wire.Append():
                 assertions.check_single_leader(self._context, peer, message.term)

@@ -2,18 +2,18 @@
 
 **The first election** of a new cluster (rule M6 of `membership`) limits when a node with an empty directory may vote.
 
-An initial member with an empty directory cannot tell whether the cluster is new, or whether it has lost its disk,
+A founder with an empty directory cannot tell whether the cluster is new, or whether it has lost its disk,
 with its votes and acknowledged entries. If two of three members lost their disks, restarted with their old flags and
 voted, they would found a second, empty cluster although the third still has the log.
 
 So a node whose directory is empty neither votes nor campaigns until
 
-- every other initial member has reported, in a handshake since this start, that it has no log either: then none of
+- every other founder has reported, in a handshake since this start, that it has no log either: then none of
   them holds a committed entry, and they may found the cluster; or
 - a leader has reached it: then the cluster was founded without this directory. The node records that durably. Like
   any joining node, it takes part in elections once its log lists its directory (M7).
 
-A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
+A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all founders have lost
 their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
 operator asserts that the unreachable members have no log. A member counts as unreachable if no handshake with it has
 taken place within `UNREACHABLE_AFTER_S`. Any other member must still report that it has no log, even if it fails later.
@@ -40,7 +40,7 @@ RECONNECT_ROUND_TRIPS: Final = 4
 
 
 class FirstElection:
-    """Keeps a node with an empty directory from voting until all other initial members have reported an empty log.
+    """Keeps a node with an empty directory from voting until all other founders have reported an empty log.
 
     `record_join` durably marks the directory as one that has joined an existing cluster.
     """
@@ -50,9 +50,10 @@ class FirstElection:
         self._context = context
         self._record_join = record_join
         self._incomplete = incomplete
-        empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
-        self._missing = set(journal.configuration.voters) - {context.name} if empty else set()
-        self._founds = empty
+
+        is_empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
+        self._missing = set(journal.configuration.voters) - {context.name} if is_empty else set()
+        self._founds = is_empty
         self._may_have_logs: set[str] = set()  # members that were reachable, and have not reported an empty log
         self._skips_unreachable_from_s = math.inf
 
@@ -63,7 +64,7 @@ class FirstElection:
 
     @property
     def is_founder(self) -> bool:
-        """Whether this node and all other initial members started with empty data directories, as a new cluster.
+        """Whether this node and all other founders started with empty data directories, as a new cluster.
 
         If so, this node cannot have voted before. Otherwise it may be a member that has lost its disk, and with it the
         record of its votes.
@@ -132,14 +133,17 @@ class Elections:
     def __init__(self, context: Context, first_election: FirstElection) -> None:
         self._context = context
         self._first_election = first_election
+
         self.leader_message_s = float("-inf")
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
         self._has_leader_disconnected = False  # since its last message
         self._incarnations: dict[str, int] = {}  # from each peer's last handshake
+
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
         self._deferred = False  # to a voter with a higher priority, since the last message of a leader
+
         self._transfer_term = 0
         self._votes: set[str] = set()
         self._votes_term = 0
@@ -181,7 +185,7 @@ class Elections:
             self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def on_founders_connected(self) -> None:
-        """Start the first election early, because all initial members of the new cluster are now connected (M6)."""
+        """Start the first election early, because all founders of the new cluster are now connected (M6)."""
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def campaign_for_transfer(self) -> None:
@@ -202,8 +206,10 @@ class Elections:
         term = context.core.term
         if term == term_before:
             return
+
         assertions.check_candidate(context)
         assertions.check_election(context, votes=frozenset())
+
         last_term, last_index = context.journal.last_term_and_index
         request = VoteRequest(term, last_index, last_term, pre=False, transfer=term == self._transfer_term)
         for voter in voters:
@@ -213,31 +219,35 @@ class Elections:
         """Start a pre-vote if the election deadline has passed. The real election starts only if it is won (R8)."""
         context = self._context
         core = context.core
+
         # A pre-vote counts only in the step that wins it, and not if a rival has begun its term in that same step.
         has_won = self._pre_vote_won and self._pre_term == core.term + 1
         self._pre_vote_won = False
         if core.role == LEADER or context.now_s < core.election_deadline:
             return
+
         # As long as the deadline stays expired, `campaign_if_due` starts the real election.
         if context.voters == (context.name,) and context.is_electable:
             return
         if has_won:
             return
+
         # Without a pre-vote, an isolated node would raise its term at each timeout, and later depose the leader.
-        former = core.leader
+        former_leader = core.leader
         core.postpone_election()
         core.forget_leader()
         if not context.is_electable or self._first_election.must_wait:
             return
-        if self._awaits_slow_disks() or self._defers_to_priority(former):
+        if self._awaits_slow_disks() or self._defers_to_priority(former_leader):
             return
+
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
         context.trace("pre_vote", term=self._pre_term)
-        term, index = context.journal.last_term_and_index
+        last_term, last_index = context.journal.last_term_and_index
         for peer in context.voters:
             if peer != context.name:
-                context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
+                context.send(peer, VoteRequest(self._pre_term, last_index, last_term, pre=True, transfer=False))
 
     def _awaits_slow_disks(self) -> bool:
         """Whether the current election may still succeed, once its votes are durable. A new one would discard them."""
@@ -279,6 +289,7 @@ class Elections:
             context.count_dropped_message()
             context.trace("vote_ignored", term=message.term, of=peer, pre=message.pre)
             return
+
         if message.pre:
             self._on_pre_vote_request(peer, message)
         elif message.term < core.term:
@@ -292,7 +303,8 @@ class Elections:
 
     def _on_pre_vote_request(self, peer: str, message: VoteRequest) -> None:
         context = self._context
-        core, journal = context.core, context.journal
+        core = context.core
+        journal = context.journal
         candidate_last = (message.last_term, message.last_index)
         if not journal.is_term_durable:
             # A new term would discard the vote that is being synced. If syncs take longer than an election timeout,
@@ -333,6 +345,7 @@ class Elections:
             return  # no pre-vote is running
         if term != self._pre_term or term != core.term + 1:
             return  # it is about another election than the one that this node would start
+
         self._pre_votes.add(peer)
         if rules.is_majority(self._pre_votes, self._context.voters):
             self._pre_votes.clear()
@@ -350,6 +363,7 @@ class Elections:
         if peer not in context.voters:
             context.count_dropped_message()
             return
+
         if self._votes_term != term:
             self._votes_term = term
             self._votes = set()

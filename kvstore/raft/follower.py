@@ -46,12 +46,12 @@ def _is_valid_command(command: bytes) -> bool:
 
 def _is_well_formed(message: Append) -> bool:
     """Whether all entries of an append are valid, with terms in ascending order and none above the leader's term."""
-    before = message.prev_term
+    previous_term = message.prev_term
     for term, command in message.entries:
-        if not before <= term <= message.term or not _is_valid_command(command):
+        if not previous_term <= term <= message.term or not _is_valid_command(command):
             return False
-        before = term
-    return before <= message.term
+        previous_term = term
+    return previous_term <= message.term
 
 
 def _has_configuration(entries: list[LogEntry]) -> bool:
@@ -85,10 +85,12 @@ class Follower:
         self._on_leader_message = on_leader_message
         self._reconfigure = reconfigure
         self._install = install
+
         self._incoming: SnapshotReceiver | None = None
         self._incoming_id = _SnapshotId(0, 0, 0)
+        # The last term whose leader has proved its log, and the last whose leader has sent a snapshot (`log_verified`).
         self._verified_term = self._replaced_term = -1
-        self._keepalive_from_s = float("-inf")  # when the next may be answered
+        self._keepalive_from_s = float("-inf")  # when the next keepalive may be answered
         self._commit_to_sync = 0
         self.staleness = StalenessTracker()
 
@@ -108,12 +110,13 @@ class Follower:
 
     def _check_divergence(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
         """Raise Diverged if the given part of the leader's log contradicts the entries committed on this node (R12)."""
-        core, log = self._context.core, self._context.journal.log
-        at = rules.find_divergence(log, core.commit_index, index, term, entries)
-        if at is not None:
+        core = self._context.core
+        log = self._context.journal.log
+        conflict = rules.find_divergence(log, core.commit_index, index, term, entries)
+        if conflict is not None:
             raise Diverged(
-                f"the log of the leader {peer} differs at index {at} from what {self._context.name} has committed, "
-                f"up to index {core.commit_index}"
+                f"the log of the leader {peer} differs at index {conflict} from what {self._context.name} has "
+                f"committed, up to index {core.commit_index}"
             )
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
@@ -127,23 +130,26 @@ class Follower:
             return False
         if self._incoming is not None or self.must_sync_commit_index:
             return False
+
         last_entry = self._context.journal.entries[-1]
-        term, leader = core.term, core.leader
+        term = core.term
+        leader = core.leader
         if self._verified_term != term or last_entry.term != term:
             return False  # the log may still conflict with the leader's
-        last = last_entry.index
+
+        last_index = last_entry.index
         for peer, message in inbox:
             if peer != leader:
                 return False
             if type(message) is Append:
-                if message.term != term or message.prev_index != last:
+                if message.term != term or message.prev_index != last_index:
                     return False
                 if message.sync_commit or message.reserve:
                     return False
                 for entry_term, command in message.entries:
                     if entry_term != term or command[:1] != REGULAR_ENTRY:
                         return False
-                    last += 1
+                    last_index += 1
             elif type(message) is not ReadRound or message.term != term:
                 return False
         return True
@@ -164,6 +170,7 @@ class Follower:
         context = self._context
         if term != context.core.term:
             return
+
         assertions.check_single_leader(context, peer, term)
         self._record_contact(peer, term)
         if context.now_s >= self._keepalive_from_s:
@@ -173,7 +180,8 @@ class Follower:
     def append(self, peer: str, message: Append) -> None:
         """Handle an AppendEntries request: check it with `rules.normalise_append`, append its entries and reply."""
         context = self._context
-        core, journal = context.core, context.journal
+        core = context.core
+        journal = context.journal
         if message.term < core.term:
             # A deposed leader could overwrite committed entries. The reply makes it step down (R9).
             reply = AppendReply(
@@ -216,6 +224,7 @@ class Follower:
             core.extend(fit.entries, fit.commit)
         else:
             self._replace_tail(peer, message.term, fit)
+
         # A configuration counts from the moment it is in the log. If this node waited for its commit, it could campaign
         # with one that is two changes old, whose majorities need not overlap with the present ones (M1).
         is_configuration_truncated = journal.configuration.index > fit.prev_index
@@ -237,6 +246,7 @@ class Follower:
         self._check_divergence(peer, message.prev_index, message.prev_term, message.entries)
         if isinstance(fit, rules.RejectedAppend):
             return fit
+
         committed = rules.entry_at(self._context.journal.entries, self._context.core.commit_index)
         if message.prev_index + len(message.entries) < committed.index:
             # The logs could still differ after this append. The rejection makes the leader send that part.
@@ -270,9 +280,9 @@ class Follower:
             raise EngineFault(f"PySyncObj refused an append that fits, from index {fit.prev_index} on")
 
     def _record_freshness(self, message: Append) -> None:
-        made_s = self._context.tokens.decode(message.echo, self._context.now_s)
-        if made_s is not None and message.majority_age_us < UNKNOWN_MAJORITY_AGE_US:
-            self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
+        echoed_s = self._context.tokens.decode(message.echo, self._context.now_s)
+        if echoed_s is not None and message.majority_age_us < UNKNOWN_MAJORITY_AGE_US:
+            self.staleness.record(message.commit_index, echoed_s - message.majority_age_us / 1e6)
 
     def _has_room_for(self, entries: list[LogEntry], reserve: bool) -> bool:
         """Whether the journal has disk space for `entries`. Appending without space would stall this node.
@@ -283,19 +293,22 @@ class Follower:
         This also updates the free-space flags that are reported to the leader. After a refusal the flags always report
         a full disk; otherwise the leader would not resend the refused entries.
         """
-        context, journal = self._context, self._context.journal
+        context = self._context
+        journal = self._context.journal
         size = 0
         for entry in entries:
             size += form.ENTRY_OVERHEAD_BYTES + len(entry.command)
         if journal.fits_current_segment(size + context.burst_bytes):
             context.full = context.reserve_used = False
             return True
+
         if entries and reserve:
             self.abort_snapshot()  # the leader has given up that transfer, whose file may hold the reserve's space
         fits = not entries or journal.has_room(size)
         context.update_free_space_flags()
         if fits:
             return True
+
         context.full = True
         if not reserve:
             return False
@@ -323,6 +336,7 @@ class Follower:
         if message.term < core.term:
             context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, index=0, offset=0, done=False))
             return
+
         self._record_contact(peer, message.term)
         self._check_divergence(peer, message.index, message.index_term)
         if message.index <= core.commit_index:
@@ -336,6 +350,7 @@ class Follower:
             reply = SnapshotReply(core.term, message.seq, message.index, offset=0, done=False, room=False)
             context.send_after_sync(peer, reply)
             return
+
         self._replaced_term = message.term
         offset = 0
         room = True
@@ -345,6 +360,7 @@ class Follower:
             # Report it instead of stalling, which would also delay the step's other held messages.
             self.abort_snapshot()
             room = False
+
         done = offset == message.size
         context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, offset, done, room))
 

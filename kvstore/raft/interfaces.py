@@ -174,11 +174,11 @@ class Engine(Protocol):
 
     @property
     def is_founder(self) -> bool:
-        """Whether this node and all other initial members started with empty data directories, as a new cluster."""
+        """Whether this node and all other founders started with empty data directories, as a new cluster."""
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The initial members that must report an empty log before this node may vote in the first election."""
+        """The founders that must report an empty log before this node may vote in the first election."""
 
     @property
     def full(self) -> bool:

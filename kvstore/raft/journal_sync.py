@@ -52,17 +52,20 @@ class JournalSync:
             self._synced()  # the only voter commits by its own sync, at the next step
 
     def _start_background_sync(self, *, waits: bool) -> None:
-        context, began = self._context, self._clock.monotonic()
-        done = partial(self._on_background_sync_done, began)
+        context = self._context
+        began_s = self._clock.monotonic()
+        done = partial(self._on_background_sync_done, began_s)
         wait_s = SYNC_WAIT_S_MAX if waits else 0.0
+
         self._in_step = True
         try:
             # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
             context.journal.sync_in_background(self._executor, done, wait_s, reserve=True)
         finally:
             self._in_step = False
+
         if context.journal.background_sync:
-            context.syncs.begin(began)
+            context.syncs.begin(began_s)
         elif context.journal.failed:
             context.journal.check()
 

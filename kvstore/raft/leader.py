@@ -67,6 +67,7 @@ class Leadership:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.term = context.core.term
+
         self.progress: dict[str, Progress] = {}
         self.peers: list[str] = []
         self._followers: list[tuple[str, Progress]] = []  # the items of `progress`
@@ -75,22 +76,27 @@ class Leadership:
         self._voters_total = 0
         # Replication starts at this leader's own first entry.
         self._track_members(context.journal.last_index)
+
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self.is_heartbeat_due = True  # every follower gets an append in the next step
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
+
         self.reads = ReadRounds(context)
         self._round_to_all_at = -_NEVER
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
+
         self.thrifty = ThriftyReplication(context)
         self._seq = 0
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
+
         self._sent_commit = 0
         self._last_index = context.journal.last_index
         self._appended_s = -_NEVER
         self._append_gap_s = _NEVER  # the time between the last two steps that appended entries
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
+
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
-        self._frees_room = False
+        self._frees_room = False  # sent as `Append.reserve`
         self._keepalive_received_s = -_NEVER
         self.cannot_commit = False  # why this leadership ends (R16)
 
@@ -100,7 +106,8 @@ class Leadership:
             progress.drop_snapshot()
         for read_done in self.reads.abort():
             read_done(0, NoLeader("the node that was to confirm the read is no longer the leader", read=True))
-        waiting, self.level_all_waiters = self.level_all_waiters, []
+        waiting = self.level_all_waiters
+        self.level_all_waiters = []
         for _, all_done in waiting:
             all_done(NoLeader("the leader changed"))
 
@@ -131,9 +138,11 @@ class Leadership:
             return False  # only a full step checks the quorum
         if self.level_all_waiters:
             return False
+
         for _, progress in self._followers:
             if not progress.room or progress.snapshot is not None:
                 return False
+
         for peer, message in inbox:
             if type(message) is AppendReply:
                 if not message.success or not message.room:
@@ -156,6 +165,7 @@ class Leadership:
         for name in context.others:
             if name not in self.progress:
                 self.progress[name] = Progress(next_index, context.now_s)
+
         self._followers = list(self.progress.items())
         self.peers = [name for name in context.voters if name != context.name]
         self._voters = [self.progress[name] for name in self.peers]
@@ -194,7 +204,8 @@ class Leadership:
 
     def is_prompt(self, peer: str) -> bool:
         """Whether the disk and the link of `peer` keep up. Behind a congested link it answers only old appends."""
-        context, progress = self._context, self.progress[peer]
+        context = self._context
+        progress = self.progress[peer]
         return progress.syncs_promptly and context.now_s - progress.confirmed_s <= context.settings.election_s_min
 
     def silence_s(self, peer: str) -> float:
@@ -206,9 +217,9 @@ class Leadership:
         now_s = self._context.now_s
         since_s = now_s - self._context.settings.election_s_min
         return {
-            peer: now_s - each.last_message_s
-            for peer, each in self._followers
-            if each.busy_s > max(since_s, each.last_message_s)
+            peer: now_s - progress.last_message_s
+            for peer, progress in self._followers
+            if progress.busy_s > max(since_s, progress.last_message_s)
         }
 
     def has_replied(self, peer: str) -> bool:
@@ -224,7 +235,7 @@ class Leadership:
         context = self._context
         since_s = context.now_s - late_s
         confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
-        if max(confirmed_s, self._keepalive_received_s, *(each.busy_s for each in self._voters)) >= since_s:
+        if max(confirmed_s, self._keepalive_received_s, *(progress.busy_s for progress in self._voters)) >= since_s:
             return False
         return context.journal.bytes_since(context.core.commit_index) <= LIGHT_LOAD_BYTES_MAX
 
@@ -258,6 +269,7 @@ class Leadership:
             # would depose a leader after each long turn (R14).
             for _, progress in self._followers:
                 progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
+
         self._majority_until_s = (
             self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.settings.election_s_min
         )
@@ -266,23 +278,25 @@ class Leadership:
     @property
     def storage_full(self) -> bool:
         """Whether fewer than a majority of the voters have room for more entries."""
-        able: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
-        return 2 * able <= self._voters_total
+        able_voters: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
+        return 2 * able_voters <= self._voters_total
 
     @property
     def reserve_used(self) -> bool:
         """Whether the disk reserve is used up on so many voters that no majority can store even a delete."""
-        able: int = sum(map(_get_has_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
-        return 2 * able <= self._voters_total
+        able_voters: int = sum(map(_get_has_reserve, self._voters)) + (
+            self._is_voter and not self._context.reserve_used
+        )
+        return 2 * able_voters <= self._voters_total
 
     def _majority_can_store_deletes(self) -> bool:
         """Whether deletes can commit without the voters that are silent, far behind, or out of reserve."""
-        able = int(self._is_voter)
+        able_voters = int(self._is_voter)
         for peer in self.peers:
             progress = self.progress[peer]
             is_live = self.silence_s(peer) <= self._context.settings.election_s_min
-            able += is_live and progress.reserve and not self._is_far_behind(progress)
-        return 2 * able > self._voters_total
+            able_voters += is_live and progress.reserve and not self._is_far_behind(progress)
+        return 2 * able_voters > self._voters_total
 
     def _is_far_behind(self, progress: Progress) -> bool:
         """Whether the follower lacks more committed entries than one message carries."""
@@ -312,8 +326,9 @@ class Leadership:
         Followers that need more log than their bound are ignored. One that is receiving a snapshot counts as live even
         while it is silent.
         """
-        context, journal = self._context, self._context.journal
-        needed = []
+        context = self._context
+        journal = self._context.journal
+        needed_indices = []
         for peer, progress in self._followers:
             silence_s = self.silence_s(peer)
             if silence_s > FOLLOWER_ABSENCE_S_MAX or not progress.room:
@@ -327,8 +342,8 @@ class Leadership:
                 is_live = True
             bytes_max = live_bytes_max if is_live else absent_bytes_max
             if index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
-                needed.append(index)
-        return min(needed, default=None)
+                needed_indices.append(index)
+        return min(needed_indices, default=None)
 
     def has_full_follower_behind(self, index: int) -> bool:
         """Whether a connected follower lacks the entry `index`, and has no room for it."""
@@ -339,12 +354,13 @@ class Leadership:
 
     def backlogs(self) -> dict[str, Backlog]:
         """The backlog of each connected follower that receives a snapshot or lags by more than `log_keep_bytes`."""
-        context, backlogs = self._context, {}
+        context = self._context
+        backlogs = {}
         for peer, progress in self._followers:
-            if (sending := progress.snapshot) is not None:
-                log_bytes = context.journal.bytes_since(sending.info.index)
+            if (transfer := progress.snapshot) is not None:
+                log_bytes = context.journal.bytes_since(transfer.info.index)
                 backlogs[peer] = Backlog(
-                    sending.info.size, sending.acknowledged, log_bytes, progress.snapshots_installed
+                    transfer.info.size, transfer.acknowledged, log_bytes, progress.snapshots_installed
                 )
             elif progress.match and context.transport.peer(peer) is not None and not self._is_caught_up(progress):
                 log_bytes = context.journal.bytes_since(progress.match)
@@ -352,7 +368,8 @@ class Leadership:
         return backlogs
 
     def _is_caught_up(self, progress: Progress) -> bool:
-        context, journal = self._context, self._context.journal
+        context = self._context
+        journal = self._context.journal
         committed_bytes = self._committed_bytes_after(progress.match)
         return progress.match >= journal.log.first_index and committed_bytes <= context.settings.log_keep_bytes
 
@@ -360,12 +377,13 @@ class Leadership:
 
     def commit(self) -> None:
         """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
-        core, journal = self._context.core, self._context.journal
+        core = self._context.core
+        journal = self._context.journal
         others = map(_get_match_index, self._voters)
         # The leader sends entries before it has synced them, so only the durable part of its own log counts. If it has
         # removed itself from the voters, nothing does: the next leader's majority need not include it.
-        held = [journal.durable_index, *others] if self._is_voter else [*others]
-        index = rules.new_commit_index(journal.entries, core.commit_index, self.term, held)
+        durable_indices = [journal.durable_index, *others] if self._is_voter else [*others]
+        index = rules.new_commit_index(journal.entries, core.commit_index, self.term, durable_indices)
         if index > core.commit_index:
             core.commit_index = index
             journal.set_commit(index)
@@ -429,10 +447,12 @@ class Leadership:
                 continue
             if context.transport.peer(peer) is None:
                 continue  # `connected` restarts its replication
+
             if is_first_append:
                 is_first_append = False
                 self._update_append_fields()
             sent_entries_to += self._replicate_to(peer, progress, self.is_heartbeat_due)
+
         self.is_heartbeat_due = False
         if sent_entries_to and sent_entries_to == len(self._followers):
             self._postpone_heartbeat()
@@ -488,6 +508,7 @@ class Leadership:
             if peer in (name, None):
                 deferred = deferred or self.thrifty.defers_commit(progress)
                 progress.has_clients_until_s = self._context.now_s + FOLLOWER_HAS_CLIENTS_S
+
         if peer is not None and not deferred:
             self._send_commit_notice(peer)
         elif deferred or self._context.core.commit_index > self._sent_commit:
@@ -517,12 +538,14 @@ class Leadership:
         handshake = context.transport.peer(peer)
         if handshake is None:
             return
-        prev = progress.next - 1
-        prev_term = context.journal.log.term_at(prev)
+
+        prev_index = progress.next - 1
+        prev_term = context.journal.log.term_at(prev_index)
         if prev_term is None or progress.snapshot is not None:
             return  # it needs a snapshot first
+
         age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
-        if prev < commit and progress.room and self._may_send(progress):
+        if prev_index < commit and progress.room and self._may_send(progress):
             self._majority_age_us = age_us
             self._send_entries(peer, progress, heartbeat=False)
         elif handshake.features < COMMIT_NOTICES:  # an earlier release, which knows only heartbeats
@@ -533,7 +556,7 @@ class Leadership:
             notice = Append(
                 term=self.term,
                 seq=NO_MESSAGE,
-                prev_index=prev,
+                prev_index=prev_index,
                 prev_term=prev_term,
                 commit_index=commit,
                 sync_commit=False,
@@ -562,6 +585,7 @@ class Leadership:
                 return False  # old entries would use up its reserve, which it may need for a snapshot
             if not heartbeat:
                 return False  # retrying before the next heartbeat would repeat the same refusal endlessly
+
         sent = False
         while progress.next <= log.last_index and self._may_send(progress):
             size = 0
@@ -571,8 +595,10 @@ class Leadership:
                     break
                 entries.append((entry.term, entry.command))
                 size += len(entry.command)
+
             self._send_append(peer, progress, entries, size)
-            self._sent_commit, self.send_commit_at = self._context.core.commit_index, _NEVER
+            self._sent_commit = self._context.core.commit_index
+            self.send_commit_at = _NEVER
             sent = True
             if not progress.room:
                 break  # its reserve may hold no more than one message
@@ -583,9 +609,10 @@ class Leadership:
     def _send_append(self, peer: str, progress: Progress, entries: list[tuple[int, bytes]], size: int) -> None:
         context = self._context
         log = context.journal.log
-        prev = max(progress.next - 1, log.first_index)  # a follower that needs a snapshot gets heartbeats too
-        prev_term = log.term_at(prev)
+        prev_index = max(progress.next - 1, log.first_index)  # a follower that needs a snapshot gets heartbeats too
+        prev_term = log.term_at(prev_index)
         assert prev_term is not None
+
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
         if self.thrifty.defers_commit(progress):
@@ -593,10 +620,11 @@ class Leadership:
         else:
             progress.commit_sent = context.core.commit_index
             age_us = self._majority_age_us
+
         message = Append(
             term=self.term,
             seq=self._seq,
-            prev_index=prev,
+            prev_index=prev_index,
             prev_term=prev_term,
             commit_index=progress.commit_sent,
             sync_commit=bool(self.level_all_waiters),
@@ -653,6 +681,7 @@ class Leadership:
         if message.index > log.last_index:
             self._context.count_dropped_message()  # it would count for entries that are yet to be appended
             return
+
         progress.on_reply(message, self._context.now_s)
         if message.success:
             if not message.room:
@@ -671,8 +700,8 @@ class Leadership:
             # that many times.
             if message.index < progress.previous_match:
                 self._report_lost_entries(peer, progress, message.index)
-            following = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
-            progress.restart(following, self._seq + 1)
+            next_index = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
+            progress.restart(next_index, self._seq + 1)
 
     def _report_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
         """Log an error because a follower no longer has entries that it once acknowledged.
@@ -698,6 +727,7 @@ class Leadership:
         if progress.snapshot is None or progress.snapshot.info.index != message.index:
             self._context.count_dropped_message()  # its offset refers to another file
             return
+
         progress.last_message_s = progress.last_reply_s = self._context.now_s
         if not message.room:  # its disk is full, or its sync is overdue; the reply does not say which
             self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
@@ -790,14 +820,14 @@ class Leadership:
 
     def behind(self, index: int) -> list[str]:
         """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
-        late = [
+        lagging = [
             peer
             for peer, progress in self.progress.items()
             if peer in self._context.voters and min(progress.applied, progress.commit_durable) < index
         ]
         if min(self._context.core.applied_index, self._context.journal.durable_commit) < index:
-            late.append(self._context.name)
-        return sorted(late)
+            lagging.append(self._context.name)
+        return sorted(lagging)
 
     @property
     def must_sync_commit_index(self) -> bool:
@@ -816,13 +846,15 @@ class Leadership:
                 self.send_read_round()  # too many were in flight when these reads arrived
             for read_done in confirmed:
                 read_done(index, None)
+
         if self.level_all_waiters:
-            waiting, self.level_all_waiters = self.level_all_waiters, []
-            met = []
+            waiting = self.level_all_waiters
+            self.level_all_waiters = []
+            completed = []
             for index, all_done in waiting:
                 if self.behind(index):
                     self.level_all_waiters.append((index, all_done))
                 else:
-                    met.append(all_done)
-            for all_done in met:
+                    completed.append(all_done)
+            for all_done in completed:
                 all_done(None)

@@ -15,7 +15,7 @@ M5  A member is identified by its name and by the identity of its data directory
     which may be the leader. It cannot get that directory's vote, because its log lacks the committed removal.
     When it learns of the replacement, it closes its connections to the former directory.
 M6  A node with an empty data directory votes only in the first election of a new cluster, and only after every other
-    initial member has reported that it has no log either (elections.py).
+    founder has reported that it has no log either (elections.py).
 M7  A node votes and campaigns only while its configuration lists its own data directory. A joining node replays old
     configurations, in which its name may belong to a former member whose votes and entries it lacks. The first
     configuration has no identities, and lists only the directories that founded the cluster. A learner is promoted
@@ -83,6 +83,7 @@ def find_objection(
     if present.index > commit_index:
         # For a member that has received neither, two changes in a row are one change of two voters.
         return Objection("another membership change is in progress; only one at a time is allowed", temporary=True)
+
     voters = {member.name for member in members if member.voter}
     if not voters:
         return Objection("a cluster needs at least one voter", temporary=False)
@@ -134,9 +135,9 @@ class ActiveConfiguration:
 
     def apply_to_core(self) -> None:
         """Pass the voters and learners of the current configuration to PySyncObj."""
-        others = [each for each in self._context.journal.configuration.members if each.name != self._context.name]
+        others = [member for member in self._context.journal.configuration.members if member.name != self._context.name]
         self._context.core.set_members(
-            [each.name for each in others if each.voter], [each.name for each in others if not each.voter]
+            [member.name for member in others if member.voter], [member.name for member in others if not member.voter]
         )
 
     def adopt(self, configuration: Configuration) -> None:
@@ -179,15 +180,17 @@ class ActiveConfiguration:
 
         Returns None, or the reason why the change is not allowed now (M2, M3).
         """
-        core, journal = self._context.core, self._context.journal
+        core = self._context.core
+        journal = self._context.journal
         own_term_committed = leads and rules.has_committed_in_term(
             rules.term_at(journal.entries, core.commit_index), core.term
         )
-        why_not = find_objection(
+        objection = find_objection(
             journal.configuration, members, commit_index=core.commit_index, own_term_committed=own_term_committed
         )
-        if why_not is not None:
-            return why_not
+        if objection is not None:
+            return objection
+
         index = journal.last_index + 1
         configuration = Configuration(index, tuple(sorted(members)))
         assertions.check_configuration_change(journal.configuration, configuration)

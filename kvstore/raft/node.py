@@ -163,12 +163,12 @@ class RaftNode:
 
     @property
     def is_founder(self) -> bool:
-        """Whether this node and all other initial members started with empty data directories, as a new cluster."""
+        """Whether this node and all other founders started with empty data directories, as a new cluster."""
         return self._first_election.is_founder
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The initial members that must report an empty log before this node may vote in the first election (M6)."""
+        """The founders that must report an empty log before this node may vote in the first election (M6)."""
         return self._first_election.waits_for
 
     @property
@@ -195,7 +195,8 @@ class RaftNode:
 
     def status(self) -> Status:
         """This node's role, term and log indices, and on a leader the progress of each follower."""
-        core, lead = self._core, self._roles.leadership
+        core = self._core
+        lead = self._roles.leadership
         return Status(
             ROLE_NAMES[core.role],
             self.leader,
@@ -449,6 +450,7 @@ class RaftNode:
         self._read_clock()
         self._first_election.start()
         self._context.tokens = TokenClock(self._context.now_s, self._rng.getrandbits(40))
+
         self._core.postpone_election()
         if self._context.voters == (self.name,):
             self._core.expire_election_timeout()

@@ -36,12 +36,13 @@ class SnapshotTransfer:
 
     def next_chunk(self) -> tuple[int, bytes] | None:
         """The (offset, bytes) to send next; None if all is sent or the window is full. Raises CorruptData, OSError."""
-        ahead = self.sent - self.acknowledged
+        unacknowledged_bytes = self.sent - self.acknowledged
         is_offer = self._may_not_fit and not self.acknowledged
         chunk_bytes = _OFFER_BYTES if is_offer else limits.SNAPSHOT_CHUNK_BYTES
         chunks_max = 1 if is_offer or self._is_probing else limits.SNAPSHOT_CHUNKS_AHEAD_MAX
-        if self.sent >= self.info.size or ahead >= chunks_max * chunk_bytes:
+        if self.sent >= self.info.size or unacknowledged_bytes >= chunks_max * chunk_bytes:
             return None
+
         offset = self.sent
         data = self.file.pread(chunk_bytes, offset)
         if not data:
@@ -95,6 +96,7 @@ class Progress:
         """The next index to send; always above `match`. It advances on sending, and only `restart` lowers it."""
         self._initial_index = next_index - 1
         """The end of the leader's log when it began to track this follower."""
+
         self.last_message_s = last_reply_s
         """When any message, even a keepalive, last showed that it follows this leader. Used for liveness only."""
         self.last_reply_s = last_reply_s
@@ -103,6 +105,7 @@ class Progress:
         """`last_message_s`, moved forward by the leader's stalls, busy reports and a reconnect; never in the future."""
         self.busy_s = float("-inf")
         """When its latest busy report arrived (R17)."""
+
         self._in_flight: deque[_SentAppend] = deque()
         """Each unanswered append with entries, oldest first."""
         self._in_flight_bytes = 0
@@ -113,11 +116,13 @@ class Progress:
         """The first sequence number on this connection. Replies to earlier messages may be from an earlier process."""
         self._unanswered: deque[_SentAppend] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
         """The latest unanswered appends, heartbeats included, oldest first."""
+
         self.clock = 0
         """The highest clock token that it has reported on this connection. Appends echo it (`kvstore.raft.staleness`).
         """
         self.confirmed_s = float("-inf")
         """The send time of the latest append that it answered; it knew no later term then. Never decreases."""
+
         self.previous_match = 0
         """The highest `match` of earlier connections. A rejection below it reveals lost data, and resets it to 0."""
         self.applied = 0
@@ -128,16 +133,19 @@ class Progress:
         """When a reply first showed `_lagging_match`."""
         self._slow_index = -1
         """The highest index that it had applied during a slow sync. A reconnect keeps it: the disk is the same."""
+
         self.commit_durable = 0
         """The highest durable commit index that it has reported on this connection; level ALL waits for it."""
         self.commit_sent = 0
         """The last commit index sent on this connection; it is not necessarily acknowledged."""
         self.has_clients_until_s = float("-inf")
         """Until then it counts as having clients of its own, so that no entries are deferred for it."""
+
         self.room = True
         """Whether, by its last append reply, its disk has room for entries without using the reserve."""
         self.reserve = True
         """Whether, by its last append reply, its disk reserve still has room for deletes."""
+
         self.snapshot: SnapshotTransfer | None = None
         """The snapshot transfer in progress, which owns an open file. No entries are sent while it is set."""
         self.snapshot_retry_at_s = 0.0
@@ -186,7 +194,10 @@ class Progress:
         The reply also proves that the follower knew of no later term when the request was sent.
         """
         self.last_message_s = self.last_reply_s = now_s
-        seq, in_flight, unanswered = message.seq, self._in_flight, self._unanswered
+
+        seq = message.seq
+        in_flight = self._in_flight
+        unanswered = self._unanswered
         while in_flight and in_flight[0].seq <= seq:
             self._in_flight_bytes -= in_flight.popleft().size
         while unanswered and unanswered[0].seq <= seq:
@@ -194,13 +205,16 @@ class Progress:
             # The time of sending counts. By the time the reply arrives, the follower may have voted in a later term.
             if append.seq == seq and append.sent_s > self.confirmed_s:
                 self.confirmed_s = append.sent_s
+
         if message.clock > self.clock:
             self.clock = message.clock
         if message.applied > self.applied:
             self.applied = message.applied
         if message.commit_durable > self.commit_durable:
             self.commit_durable = message.commit_durable
-        self.room, self.reserve = message.room, message.reserve
+        self.room = message.room
+        self.reserve = message.reserve
+
         if message.success:
             self.advance_match(message.index)
             if self.match < self.applied:

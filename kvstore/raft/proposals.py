@@ -21,8 +21,8 @@ class PendingProposals:
     """
 
     def __init__(self) -> None:
-        self._open: dict[int, tuple[int, ProposalCallback]] = {}
-        self.completions: list[tuple[ProposalCallback, Any, int, KvError | None]] = []
+        self._open: dict[int, tuple[int, ProposalCallback]] = {}  # by log index: the term and the callback
+        self.completions: list[tuple[ProposalCallback, Any, int, KvError | None]] = []  # callbacks with their arguments
 
     def add(self, index: int, term: int, done: ProposalCallback) -> None:
         """Register the callback `done` of a proposal that was appended at `index` in `term`."""
@@ -35,8 +35,8 @@ class PendingProposals:
         waiting = self._open.pop(index, None)
         if waiting is None:
             return
-        proposed_in, done = waiting
-        if proposed_in == term:
+        proposal_term, done = waiting
+        if proposal_term == term:
             self.completions.append((done, result, index, None))
         else:
             # A later leader has put another entry at this index, and `result` belongs to that.
@@ -44,8 +44,8 @@ class PendingProposals:
 
     def on_term_applied(self, term: int) -> None:
         """Fail the proposals of terms before `term`, whose first entry is applied: terms never fall along the log."""
-        for index, (proposed_in, done) in list(self._open.items()):
-            if proposed_in < term:
+        for index, (proposal_term, done) in list(self._open.items()):
+            if proposal_term < term:
                 del self._open[index]
                 self.refuse(done, write_failures.error(write_failures.REPLACED))
 
@@ -56,8 +56,8 @@ class PendingProposals:
 
         Proposals made in the term `but_term`, or at an index above `up_to`, stay pending.
         """
-        for index, (proposed_in, done) in list(self._open.items()):
-            if proposed_in == but_term:
+        for index, (proposal_term, done) in list(self._open.items()):
+            if proposal_term == but_term:
                 continue
             if up_to is not None and index > up_to:
                 continue
@@ -74,6 +74,7 @@ class PendingProposals:
 
     def resolve(self) -> None:
         """Complete the proposals whose outcome is known by now."""
-        completions, self.completions = self.completions, []
+        completions = self.completions
+        self.completions = []
         for done, result, index, error in completions:
             done(result, index, error)

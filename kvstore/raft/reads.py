@@ -57,7 +57,7 @@ class ReadRounds:
         self._waiting_count += count
 
     def __len__(self) -> int:
-        return len(self.waiting) + sum(len(each.reads) for each in self.in_flight)
+        return len(self.waiting) + sum(len(sent_round.reads) for sent_round in self.in_flight)
 
     def start(self, commit_index: int) -> int | None:
         """Start a round for all waiting reads, and return its number; None if none waits or too many are in flight."""
@@ -75,10 +75,10 @@ class ReadRounds:
         """Record that `peer` has confirmed this node's leadership in round `number`, and so in all earlier ones."""
         if number > self.round:
             return  # no such round was sent
-        for each in self.in_flight:
-            if each.number > number:
+        for sent_round in self.in_flight:
+            if sent_round.number > number:
                 break  # another leader may have been elected between the reply and the reads of this round
-            each.confirmed_by.add(peer)
+            sent_round.confirmed_by.add(peer)
 
     def pop_confirmed_reads(self) -> tuple[list[ReadCallback], int]:
         """Remove and return the reads of the rounds that a majority has confirmed, and a read index for them all."""
@@ -93,7 +93,7 @@ class ReadRounds:
 
     def abort(self) -> list[ReadCallback]:
         """Remove and return all reads, for the caller to fail when the leadership ends."""
-        reads = [done for each in self.in_flight for done in each.reads] + self.waiting
+        reads = [done for sent_round in self.in_flight for done in sent_round.reads] + self.waiting
         self.in_flight.clear()
         self.waiting = []
         return reads

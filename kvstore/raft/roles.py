@@ -37,6 +37,7 @@ class Roles:
         self._follower = follower
         self._pending = pending
         self._busy_reports = busy_reports
+
         self.leadership: Leadership | None = None
         self.transfer: LeadershipTransfer | None = None
         self.leader_changes_total = 0
@@ -71,9 +72,11 @@ class Roles:
                 core.postpone_election()  # its election deadline dates from before it led
             # The next leader usually commits or replaces the pending proposals soon, which decides their outcome.
             self._loop.call_later(2 * self._context.settings.election_s_max, self._fail_stale_proposals)
+
         if core.role == LEADER and self.leadership is None:
             self._follower.abort_snapshot()  # no append will end it now
             self.leadership = Leadership(self._context)
+
         self._busy_reports.set_leader(core.leader)
         self._report(RoleState(core.role, core.term, self.leader))
 
@@ -86,6 +89,7 @@ class Roles:
         target = target or best_transfer_target(self._context, self.leadership)
         if target not in self.leadership.peers:
             raise NoLeader("there is no other voter to hand over to")
+
         self.transfer = LeadershipTransfer(self._context, self.leadership, target, done)
         self._context.trace("handover", term=self._core.term, to=target)
 

@@ -72,10 +72,12 @@ class Stepper:
         self._follower = follower
         self._roles = roles
         self._pending = pending
+
         self._appender = ProposalAppender(context, host, pending)
         self._applier = Applier(context, clock, host, pending)
         self._journal_sync = JournalSync(context, clock, executor, self._on_synced)
         self._timer = StepTimer(context, clock, loop, self._step)
+
         self._inbox: list[tuple[str, wire.Message]] = []
         self._is_retry_scheduled = False
 
@@ -105,7 +107,8 @@ class Stepper:
             self.schedule()
 
     def _needs_step_after_sync(self) -> bool:
-        journal, lead = self._journal, self._roles.leadership
+        journal = self._journal
+        lead = self._roles.leadership
         if journal.dirty or journal.failed or self._context.held:
             return True
         if lead is None:
@@ -119,6 +122,7 @@ class Stepper:
     def _step(self) -> None:
         if self._context.stopped:
             return
+
         lead = self._roles.leadership
         try:
             self._context.now_s = self._core.now_s = self._clock.monotonic()
@@ -143,7 +147,8 @@ class Stepper:
             self._context.stalled = False
 
         commit_before = self._core.commit_index
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         for peer, message in inbox:
             self._dispatcher.receive(peer, message, roles.leadership)
 
@@ -158,6 +163,7 @@ class Stepper:
         if roles.leadership is not None:
             self._advance_leader(roles.leadership)
         assertions.check_log(self._context, commit_before)
+
         # A follower's reply need not wait until it has applied the entries, unless level ALL depends on that.
         replies_first = roles.leadership is None and not self._follower.must_sync_commit_index
         if not replies_first:
@@ -184,10 +190,12 @@ class Stepper:
     def _advance_leader(self, lead: Leadership) -> None:
         if not lead.is_current:
             return  # it was deposed earlier in this step, and the followers' progress may refer to replaced entries
+
         commit_before = self._core.commit_index
         lead.commit()
         if self._core.commit_index > commit_before:
             assertions.check_commit(self._context)
+
         if lead.has_majority():
             lead.check_heartbeat_deadline()
         else:
@@ -206,6 +214,7 @@ class Stepper:
             lead.repeat_read_round()
         lead.send_read_round()
         lead.replicate()
+
         transfer = self._roles.transfer
         if transfer is not None and not transfer.step():
             self._roles.transfer = None
@@ -232,17 +241,22 @@ class Stepper:
         return self._roles.transfer is None and lead.allows_lean_step(self._inbox)
 
     def _lean_follower_step(self) -> None:
-        core, journal = self._core, self._journal
-        inbox, self._inbox = self._inbox, []
+        core = self._core
+        journal = self._journal
+
+        inbox = self._inbox
+        self._inbox = []
         for peer, message in inbox:
             if type(message) is wire.Append:
                 self._follower.append(peer, message)
             elif type(message) is wire.ReadRound:
                 self._follower.on_read_round(peer, message)
+
         if journal.dirty or journal.failed or journal.background_sync:
             self._journal_sync.sync(None, commit_too=False)
         if self._context.held:
             self._context.send_held_messages()
+
         if core.applied_index < core.commit_index:
             self._applier.apply_slice()
         if self._pending.completions:
@@ -251,8 +265,11 @@ class Stepper:
             self.schedule()
 
     def _lean_leader_step(self, lead: Leadership) -> None:
-        core, journal = self._core, self._journal
-        inbox, self._inbox = self._inbox, []
+        core = self._core
+        journal = self._journal
+
+        inbox = self._inbox
+        self._inbox = []
         highest = journal.durable_index  # the highest acknowledged index: only a new one moves the commit index
         for peer, message in inbox:
             if type(message) is wire.AppendReply:
@@ -261,17 +278,21 @@ class Stepper:
                     highest = message.index
             elif type(message) is wire.ReadRoundReply:
                 lead.on_read_reply(peer, message)
+
         if highest > core.commit_index:
             lead.commit()
         if core.applied_index < core.commit_index:
             self._applier.apply_slice()
+
         if self._appender.requested:
             self._appender.append_waiting(lead)
         if lead.reads.waiting:
             lead.send_read_round()
         lead.replicate()
+
         if journal.dirty or journal.failed:
             self._journal_sync.sync(lead, commit_too=False)
+
         if self._pending.completions:
             self._pending.resolve()
         if lead.reads.in_flight or lead.level_all_waiters:
@@ -288,10 +309,12 @@ class Stepper:
         context.discard_held_messages()  # they promise votes and entries that are not on disk
         self._inbox.clear()
         self._follower.abort_snapshot()  # it cannot go on, and may hold the space of the reserve
+
         lead = self._roles.leadership
         if lead is not None and lead.peers:
             self._core.step_down(self._core.term)
             self._roles.update()
+
         if not self._is_retry_scheduled:
             self._is_retry_scheduled = True
             self._loop.call_later(context.settings.heartbeat_s, self._retry_after_stall)

@@ -37,8 +37,9 @@ class LeadershipTransfer:
         if self.target not in context.voters:
             self._done(NoLeader(f"{self.target} was removed meanwhile; this node still leads"))
             return False
-        last = context.journal.last_index
-        if not self._timeout_now_sent and self._lead.progress[self.target].match == last:
+
+        last_index = context.journal.last_index
+        if not self._timeout_now_sent and self._lead.progress[self.target].match == last_index:
             self._timeout_now_sent = True
             context.send(self.target, TimeoutNow(self._lead.term))
         return True
