@@ -106,8 +106,8 @@ class ForwardedWrites:
             return outcomes  # the usual case, found without a call for each write
 
         # A refused write may be a repetition. The follower checks that too, but may not have applied the first attempt.
-        outcomes = with_first_outcomes(self._context, self._large_results, request.ops, request.level, outcomes)
-        return _within_one_response(outcomes)
+        resolved = with_first_outcomes(self._context, self._large_results, request.ops, request.level, outcomes)
+        return _within_one_response(resolved)
 
 
 def _within_one_response(outcomes: list[WriteOutcome]) -> list[WriteOutcome]:
