@@ -314,6 +314,7 @@ def delete_undone() -> Iterator[None]:
 
 def keys_swapped() -> Patch:
     """One write in forty stores the value of the previous write, which was to another key."""
+    previous_value: bytes | None = None
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any, **options: Any) -> Any:
         nonlocal previous_value
@@ -323,7 +324,6 @@ def keys_swapped() -> Patch:
         previous_value = value
         return original(contents, revision, key, stored_value, *others, **options)
 
-    previous_value: bytes | None = None
     original = changes.write
     return mock.patch.object(changes, "write", faulty_write)
 
@@ -345,6 +345,7 @@ def no_fsync() -> Patch:
 
 def most_fsyncs_skipped() -> Patch:
     """After start-up, a node skips nine syncs in ten, so its latest acknowledged writes are not durable."""
+    syncs = 0
 
     def sync(file: OsFile) -> None:
         nonlocal syncs
@@ -352,13 +353,13 @@ def most_fsyncs_skipped() -> Patch:
         if syncs < _STARTUP_SYNCS or syncs % 10 == 0:
             original(file)
 
-    syncs = 0
     original = OsFile.sync
     return mock.patch.object(OsFile, "sync", sync)
 
 
 def non_monotonic_reads() -> Patch:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
+    reads = 0
 
     def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
         nonlocal reads
@@ -368,7 +369,6 @@ def non_monotonic_reads() -> Patch:
         done(self._engine.applied_index, None)
         return True
 
-    reads = 0
     original = QuorumReads.request
     return mock.patch.object(QuorumReads, "request", request)
 
