@@ -52,12 +52,13 @@ REASONS = {
     "It is small already": """
         DISK_SNAPSHOT_INTERVALS LATE_CHECKS_MIN _OUTDATED_CHECKS_MIN _SAMPLES_MAX _SAMPLES_MIN _SCANNED_PER_CLAIM_MAX
         _SIGNING_KEYS_KEPT _UPGRADE_PINS_PERCENT_MAX _MARKS_DROPPED_AT_ONCE_MAX SNAPSHOT_QUEUE_GROWTH_MAX
+        _SHORT_SEGMENT_RECORDS_BYTES
     """,
     "The simulator lowers it in another way": """
         BUFFER_SMALL_BYTES DATA_BYTES_MAX JOURNAL_KEPT_BYTES KEEPALIVE_EVERY_BYTES SEGMENT_BYTES
     """,
-    "Only a real disk uses it": """
-        CLOSE_IN_PLACE_BYTES_MAX
+    "Only a real disk or socket uses it": """
+        CLOSE_IN_PLACE_BYTES_MAX LOSSY_SAMPLES_MIN
     """,
     "It defines what a lock or a light load is, and the checks rely on that": """
         LOCK_VALUE_BYTES_MAX REDIS_LOCK_VALUE_BYTES_MAX _LOCK_PARTS_EXAMINED_MAX _LOCK_VALUE_BYTES_MAX
