@@ -44,7 +44,7 @@ async def disconnect(watch: AsyncWatch, times: int, done: asyncio.Event) -> int:
     cut = 0
     while cut < times and not done.is_set():
         await asyncio.sleep(rng.uniform(0.0, 0.1))
-        stream = watch._line.stream
+        stream = watch._connection.stream
         if stream is not None:
             stream.close()
             cut += 1
