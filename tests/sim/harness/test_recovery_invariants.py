@@ -1,7 +1,7 @@
 """A run fails if a recovery from copies of its disks loses writes without saying so."""
 
 from contextlib import closing
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -11,6 +11,7 @@ from kvjepsen.simulator.plan import DAMAGE, PUT, Operation, Schedule
 from kvjepsen.simulator.run import run
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.node.recovery import log_replay, survivors
+from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import write
 
@@ -50,3 +51,23 @@ def test_run_with_damaged_files_tries_a_recovery():
     plan = Schedule(1, False, ("n1",), (), (), (writes,))._replace(storage=(DAMAGE,))
     with patch.object(log_replay, "merge_logs", side_effect=survivors.Unrecoverable("refused")):
         assert "Unrecoverable: refused" in run(plan).problem
+
+
+def check_idle_recoveries(started):
+    with closing(SimCluster(["n1", "n2", "n3"])) as cluster:
+        recoveries = recovery.Recoveries(cluster)
+        for name in started:
+            cluster.start(name)
+        cluster.run_for(recovery._COPIES_UNTIL_S + 0.1)
+        recoveries.check(NO_KEYS)
+
+
+def test_recovery_may_be_refused_only_if_the_survivors_hold_nothing(monkeypatch):
+    refuse = Mock(side_effect=Unrecoverable("no data"))
+    monkeypatch.setattr(recovery, "recover_state", refuse)
+
+    check_idle_recoveries(["n1"])  # one founder alone elects no leader
+    refuse.assert_called()
+
+    with pytest.raises(Unrecoverable):
+        check_idle_recoveries(["n1", "n2", "n3"])

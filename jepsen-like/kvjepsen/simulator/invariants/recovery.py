@@ -1,6 +1,7 @@
 """Recovery from a lost majority, tried on copies that are taken of the nodes' disks during a run.
 
 1. Every committed entry that a survivor holds is recovered, or is reported as a conflict between the logs.
+   Intact survivors may be refused only if they hold nothing.
 2. With a damaged file, recovery gives the same entries and pending writes, or is refused.
 3. If it is then forced, it reports a loss unless nothing is missing.
 """
@@ -14,9 +15,11 @@ from typing import Final
 from kvjepsen.simulator.checks import Violation
 from kvstore.encryption.envelope import Vault
 from kvstore.node.base.directory import IDENTITY_FILE, Bootstrap, DataDirectory, open_directory
+from kvstore.node.hinted.records import WriteRecord, read_records
 from kvstore.node.recovery.log_replay import RecoveredState, recover_state
 from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.storage.entry import LogEntry
+from kvstore.storage.salvage import FIRST_ENTRY
 from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, SimCluster, SimProcess
 from kvstore.testing.disk import KEPT, SimDisk
 
@@ -57,7 +60,12 @@ class Recoveries:
         disk = SimDisk()
         for name in names:
             _copy_tree(self._rng.choice(self._copies[name]), DATA_DIR, disk, name)
-        intact = recover_state(disk, names, self._wall_ms, vault)
+        try:
+            intact = recover_state(disk, names, self._wall_ms, vault)
+        except Unrecoverable:
+            if any(self._holds_data(disk, name, vault) for name in names):
+                raise
+            return
 
         committed = set(self._cluster.invariants.committed)
         for name in names:
@@ -72,9 +80,18 @@ class Recoveries:
         for _ in range(_DAMAGES_PER_RECOVERY):
             self._check_damaged_copy(disk.after_crash(KEPT), names, vault, intact)
 
-    def _log_after_restart(self, disk: SimDisk, name: str, vault: Vault) -> list[LogEntry]:
+    def _restart(self, disk: SimDisk, name: str, vault: Vault) -> DataDirectory:
         bootstrap = Bootstrap(name, {}, "")
-        opened = open_directory(disk, name, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=vault)
+        return open_directory(disk, name, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=vault)
+
+    def _holds_data(self, disk: SimDisk, name: str, vault: Vault) -> bool:
+        opened = self._restart(disk, name, vault)
+        with closing(opened.journal) as journal, closing(opened.hints):
+            has_hints = any(isinstance(record, WriteRecord) for _, record in read_records(opened.hints))
+            return has_hints or journal.last_index > FIRST_ENTRY.index
+
+    def _log_after_restart(self, disk: SimDisk, name: str, vault: Vault) -> list[LogEntry]:
+        opened = self._restart(disk, name, vault)
         with closing(opened.journal) as journal, closing(opened.hints):
             return journal.log[1:]
 
