@@ -37,6 +37,7 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
         return permissions.publish(arguments[1])
     if command.needs in BY_ITSELF:
         return permissions.any_user
+
     needs = command.needs if command.needs_for is None else command.needs_for(arguments)
     if needs == "known":
         return permissions.any_user
@@ -64,7 +65,7 @@ _NOAUTH: Final = error("NOAUTH", "Authentication required.")
 
 
 class Access:
-    """Has the commands of one connection authorized by its `Login`, and audited."""
+    """Authorizes the commands of one connection with its `Login`, and audits them."""
 
     __slots__ = ("_login", "_scripts", "_service", "_session")
 
@@ -97,10 +98,13 @@ class Access:
         """Write the command and its outcome to the audit log, if there is one."""
         if not self._service.audited or command is None:
             return
-        kind, script = _KINDS.get(command.needs.rpartition(" ")[2]), self._scripts.pop(id(arguments), None)
+        kind = _KINDS.get(command.needs.rpartition(" ")[2])
+        script = self._scripts.pop(id(arguments), None)
         if not self._service.audits(kind, refused=is_refusal(reply) or (script is not None and script.refused > 0)):
             return
-        session, keys = self._session, command.keys_and_channels(arguments)
+
+        session = self._session
+        keys = command.keys_and_channels(arguments)
         if database is None:
             database = session.database if session.queue is None else session.queued_database
         details: dict[str, Any] = {
@@ -123,7 +127,7 @@ class Access:
         """
         if self._service.audited:
             replies = reply if type(reply) is list else [reply] * len(queued) if type(reply) is Error else []
-            for (command, arguments), each in zip(queued, replies, strict=False):
-                self.audit(command, arguments, each, database)
+            for (command, arguments), command_reply in zip(queued, replies, strict=False):
+                self.audit(command, arguments, command_reply, database)
                 database = database_after(command, arguments, database)
             self._scripts.clear()  # of a transaction that WATCH has aborted

@@ -23,6 +23,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
     session = client.session
     if client.services.authenticator.enabled and (command is None or command.needs != "open"):
         client.permit(permissions.any_user)
+
     if command is None:
         raise _unknown(arguments)
     if not command.fits(len(arguments)):
@@ -32,6 +33,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
         raise CommandError(
             "Transaction discarded because of: wrong number of arguments for 'exec' command", "EXECABORT"
         )
+
     if session.on_sentinel_port and command.name not in SENTINEL_PORT_COMMANDS:
         raise CommandError(f"unknown command '{command.name}' on the Sentinel port; send it to the Redis port")
     if session.listens_only and not command.subscribed:
@@ -39,6 +41,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
+
     if session.queue is None:
         command.add_key_prefix(arguments, session.prefix)
     else:
@@ -47,13 +50,14 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             link_queued_script(session, command, arguments)  # first, because its permissions depend on the script
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
-    queued = session.queue is not None and command.name not in CONTROL
-    if session.write_level is Level.ONE and command.writes and (queued or not command.at_one):
+
+    will_be_queued = session.queue is not None and command.name not in CONTROL
+    if session.write_level is Level.ONE and command.writes and (will_be_queued or not command.at_one):
         raise CommandError(
             f"{command.name} needs the current value, which level one does not know; send KV.LEVEL quorum first",
             "LEVELONE",
         )
-    if queued:
+    if will_be_queued:
         if not command.in_transactions:
             raise CommandError(f"{command.name} is not supported between MULTI and EXEC")
         if len(session.queue or ()) >= limits.REDIS_QUEUED_COMMANDS_MAX:
@@ -67,5 +71,5 @@ def _unknown(arguments: list[bytes]) -> CommandError:
     reason = UNSUPPORTED.get(name.upper())
     if reason is not None:
         return CommandError(f"{name.upper()} is not supported: {reason}")
-    shown = " ".join(f"'{each[:128].decode('ascii', 'backslashreplace')}'" for each in arguments[1:4])
-    return CommandError(f"unknown command '{name}', with args beginning with: {shown}")
+    quoted = " ".join(f"'{argument[:128].decode('ascii', 'backslashreplace')}'" for argument in arguments[1:4])
+    return CommandError(f"unknown command '{name}', with args beginning with: {quoted}")

@@ -22,6 +22,7 @@ async def execute(client: Client, access: Access, command: Command, arguments: l
     queued = None
     database = client.session.database
     is_restricted = command.needs != "open"
+
     try:
         # `check_command` ran in an earlier turn of the loop, and permissions may have changed since.
         if is_restricted and client.services.authenticator.enabled:
@@ -30,6 +31,7 @@ async def execute(client: Client, access: Access, command: Command, arguments: l
         if command is _EXEC:
             queued = client.session.queue
         reply = await _run(client, command, arguments)
+
         # A write is checked again when it is applied, and a read here.
         auth_changed = client.services.service.auth_revision != auth_revision
         if auth_changed and is_restricted and _only_reads(command, queued):
@@ -40,6 +42,7 @@ async def execute(client: Client, access: Access, command: Command, arguments: l
         reply = error_reply(exc, read=command.only_reads)
     except Exception as exc:
         reply = fault_reply(command, exc)
+
     if queued is not None:
         access.audit_transaction(queued, reply, database)
     return reply
@@ -58,7 +61,7 @@ def _only_reads(command: Command, queued: list[tuple[Command, list[bytes]]] | No
     """`queued` has the commands of the transaction if `command` is EXEC."""
     if queued is None:
         return command.only_reads
-    return not any(each.writes for each, _ in queued)
+    return not any(queued_command.writes for queued_command, _ in queued)
 
 
 def fault_reply(command: Command, fault: Exception) -> Error:

@@ -41,7 +41,7 @@ class Deliveries:
         self._timer: asyncio.TimerHandle | None = None
         self._close: Callable[[], None] | None = None
         self.popped: list[int] = []
-        """Those whose reply is not written yet."""
+        """The hand-outs whose reply is not written yet."""
         self.sent: deque[_SentReply] = deque()
 
     def on_reply_written(self) -> None:
@@ -86,11 +86,14 @@ class Deliveries:
         if self._output.closed or self._tcp.was_reset():
             self.requeue_all()
             return
-        now_s, sent = self._loop.time(), self.sent
+
+        now_s = self._loop.time()
+        sent = self.sent
         patience_s = limits.REDIS_RECEIVED_AFTER_S if self._close is None else 0.0
         self._release_acknowledged(written_by_s=now_s - patience_s)
         while sent and now_s - sent[0].written_s >= limits.HANDOUT_HOLD_MS / 1_000:
             self._handouts.settle(sent.popleft().handouts, received=False)
+
         if sent:
             # There is no event for an acknowledgement.
             self._check_in(max(sent[0].written_s + patience_s - now_s, limits.REDIS_RESET_WAIT_S))
@@ -100,16 +103,19 @@ class Deliveries:
     def _release_acknowledged(self, *, written_by_s: float) -> None:
         if self._output.closed:
             return
+
         # TLS adds bytes, so with it this position is too low while later replies are in flight, and never too high.
-        acknowledged = self._output.written_bytes - self._output.unsent_bytes - self._tcp.unacknowledged_bytes()
+        acknowledged_bytes = self._output.written_bytes - self._output.unsent_bytes - self._tcp.unacknowledged_bytes()
         sent = self.sent
-        while sent and sent[0].end <= acknowledged and sent[0].written_s <= written_by_s:
+        while sent and sent[0].end <= acknowledged_bytes and sent[0].written_s <= written_by_s:
             self._handouts.settle(sent.popleft().handouts, received=True)
 
     def _on_settled(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        close, self._close = self._close, None
+
+        close = self._close
+        self._close = None
         if close is not None:
             close()

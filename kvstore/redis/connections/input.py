@@ -46,7 +46,7 @@ _PIPELINE_TOO_LONG: Final = too_large(
 
 
 class EndOfInput:
-    """It follows the last command in the queue. `reason`: why the node, and not the client, has ended the input."""
+    """Marks the end of the commands in the queue. `reason`: why the node, and not the client, has ended the input."""
 
     def __init__(self, reason: Error | None = None) -> None:
         self.reason = reason
@@ -60,7 +60,7 @@ def _may_be_part_of_pipeline(piece: bytes, commands: list[Item]) -> bool:
 
 
 def _pieces(data: bytes) -> Iterator[bytes]:
-    """Cuts in front of what looks like a command if it can, because whole commands are parsed fastest."""
+    """Cut `data` into pieces, if possible in front of a command, because whole commands are parsed fastest."""
     start = 0
     while len(data) - start > _PIECE_BYTES:
         line_end = data.rfind(b"\r\n*", start, start + _PIECE_BYTES)
@@ -71,8 +71,9 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 
 
 class Input:
-    """`on_commands` is called when `queue` may have grown. Its consumer calls `drained` when it is empty and idle.
+    """Parses the bytes of one connection into `queue`. The consumer calls `drained` once it has executed all of it.
 
+    `on_commands` is called when `queue` may have grown.
     `on_peer_closed` is called if the client closes while reading is paused, which the transport does not notice.
     """
 
@@ -90,19 +91,21 @@ class Input:
         self._unparsed_bytes = 0
         self._parse_scheduled = False
         self._refused: RefusedPipeline | None = None
+
         self._transport = transport
         self._output = output
         self._session = session
         self._budget = budget
         self._on_commands = on_commands
         self._on_peer_closed = on_peer_closed
+
         self._close_check: asyncio.TimerHandle | None = None
         self._account = budget.account("requests", self._evict)
         self._requests = Requests(self._admit_argument)
         self.queued_bytes = 0
-        """Of the commands since the queue was last drained."""
-        self._blocked_since_s: float | None = None
-        self._next_part_due_s = -math.inf
+        """The size of the commands since the queue was last drained."""
+        self._blocked_since_s: float | None = None  # since when a large argument waits for memory
+        self._next_part_due_s = -math.inf  # until then, further input counts as part of the same pipeline
         self._output_paused_at_s = math.inf
         self._paused = False
         self._eof = False
@@ -120,6 +123,8 @@ class Input:
         """Take bytes from the socket."""
         if self._account.closed:
             return
+
+        # The usual case: a little input, and nothing ahead of it.
         if len(data) <= _SMALL_BYTES and not self._unparsed and not self._account.size and self._refused is None:
             commands = self._requests.take(data)
             self.queue.extend(commands)
@@ -130,6 +135,7 @@ class Input:
             if self.queue or self._unparsed or not commands:
                 self._update()
             return
+
         for piece in _pieces(data):
             self._unparsed.append(piece)
             self._unparsed_bytes += len(piece)
@@ -189,7 +195,8 @@ class Input:
     def on_connection_lost(self) -> None:
         """Close, and release the consumer."""
         self.close()
-        self._on_commands = self._on_peer_closed = lambda: None
+        self._on_commands = lambda: None
+        self._on_peer_closed = lambda: None
         if self._close_check is not None:
             self._close_check.cancel()
 
@@ -206,22 +213,26 @@ class Input:
     def _parse_piece(self) -> None:
         if not self._unparsed:  # closed meanwhile
             return
+
         piece = self._unparsed.popleft()
         self._unparsed_bytes -= len(piece)
         commands = self._requests.take(piece)
         slices.spend(min(piece.count(b"\n") // _LINES_PER_ITEM, limits.TURN_ITEMS_MAX), len(piece))
         if self._account.closed:
             return
+
         self._enqueue(commands)
         if _may_be_part_of_pipeline(piece, commands):
             self._next_part_due_s = asyncio.get_running_loop().time() + _PIPELINE_GAP_S_MAX
-        if blocked := self._blocked_since_s is not None:
+        is_blocked = self._blocked_since_s is not None
+        if is_blocked:
             self._retry_later()
         if self._eof and not self._unparsed and self._refused is None:
             self.queue.append(EndOfInput())
+
         self._on_commands()
         self._update()
-        if not blocked:
+        if not is_blocked:
             self._parse_scheduled = False
             self._schedule_parse()
 
@@ -251,6 +262,7 @@ class Input:
         self._unparsed_bytes = 0
 
     def _retry_later(self) -> None:
+        """Parse an empty piece soon, so that the parser asks again for the memory of its large argument."""
         self._unparsed.appendleft(b"")
         self._parse_scheduled = True
         asyncio.get_running_loop().call_later(limits.BUFFER_POLL_S, slices.call, self._parse_piece)
@@ -274,10 +286,10 @@ class Input:
         return self._budget.can_spare(headroom)
 
     def _pause_or_resume(self) -> None:
-        pause = (bool(self._unparsed) or self._is_queue_full()) and not self._may_read_ahead()
-        if pause != self._paused and not self._transport.is_closing():
-            self._paused = pause
-            if pause:
+        should_pause = (bool(self._unparsed) or self._is_queue_full()) and not self._may_read_ahead()
+        if should_pause != self._paused and not self._transport.is_closing():
+            self._paused = should_pause
+            if should_pause:
                 self._transport.pause_reading()
                 self._check_for_close_later()
             elif not self._eof:
@@ -298,13 +310,15 @@ class Input:
             self._pause_or_resume()  # the budget may have room by now, or evict this client as stalled
 
     def _admit_argument(self, size: int) -> bool | Error:
-        """A large argument waits for room in the memory budget, for a bounded time."""
-        now_s, since_s = self._budget.clock(), self._blocked_since_s
+        """Whether the memory budget has room for a large argument. After a bounded wait, the error to refuse it."""
+        now_s = self._budget.clock()
+        since_s = self._blocked_since_s
         self._blocked_since_s = None
         if self._refused is not None:
             return self._refused.error
         if self._account.admits(size):
             return True
+
         if since_s is not None and now_s - since_s >= limits.BUFFER_WAIT_S_MAX:
             return error_reply(self._budget.refusal())
         self._blocked_since_s = now_s if since_s is None else since_s
@@ -316,6 +330,7 @@ class Input:
             # The client only waits for a large command, such as a throttled PUBLISH. Closing would free nothing.
             self._reopen_account()
             return
+
         self._session.end_transaction()
         if self._refused is None and not self.is_empty:
             # Without a deadlock, the pipeline may fit once other clients need less memory.
@@ -344,6 +359,7 @@ class Input:
         self.queue.clear()
         self._reopen_account()  # for the rest, until it is counted
         self._output.touch()
+
         loop = asyncio.get_running_loop()
         loop.call_soon(self._schedule_parse)
         loop.call_soon(self._update)

@@ -25,8 +25,9 @@ _LINGER_POLL_S: Final = 0.1
 
 
 class Output:
-    """`on_evict` is called after the backlog was dropped. A client that reads nothing for REDIS_WRITE_S_MAX is
-    disconnected.
+    """Sends the replies of one connection. A client that reads nothing for REDIS_WRITE_S_MAX is disconnected.
+
+    `on_evict` is called after the backlog was dropped.
     """
 
     def __init__(
@@ -38,16 +39,19 @@ class Output:
         self.paused = False
         """Whether the client has to read before more is sent."""
         self.written_bytes = 0
-        """Of all replies that were flushed, including `unsent_bytes`."""
+        """The size of all replies that were flushed, including `unsent_bytes`."""
+
         self._account = budget.account("responses", self._evict)
         self._transport = transport
         self._loop = loop
         self._budget = budget
         self._on_evict = on_evict
+
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._writable: asyncio.Future[None] | None = None
         self._cut_off: asyncio.TimerHandle | None = None
+
         self.finished = False
         """Whether further replies are ignored."""
         self._closing = False
@@ -87,8 +91,9 @@ class Output:
             self._backlog_bytes += len(data)
             self._account.add(len(data) + _CHUNK_OVERHEAD_BYTES)
             return
+
         self._transport.write(data)
-        if self.paused:
+        if self.paused:  # this write has passed the high-water mark
             self._charge(len(data))
 
     def _charge(self, last_write_bytes: int) -> None:
@@ -110,12 +115,14 @@ class Output:
         if self._cut_off is not None:
             self._cut_off.cancel()
             self._cut_off = None
+
         data = b""
         while self._backlog and not self.paused and not self._transport.is_closing():
             data = self._backlog.popleft()
             self._backlog_bytes -= len(data)
             self._transport.write(data)
             slices.spend(0, len(data))
+
         self._account.touch()
         self._charge(len(data))
         if self._closing:
@@ -171,6 +178,7 @@ class Output:
                 self._eof_written = True
                 with suppress(OSError):  # it was reset, which the next read reports
                     self._transport.write_eof()
+
         # There is no event for an acknowledgement.
         self._loop.call_later(_LINGER_POLL_S, self._linger, may_be_sending)
 
@@ -179,12 +187,14 @@ class Output:
 
     def abort(self) -> None:
         """Close the connection at once."""
-        self.finished = self._closing = True
+        self.finished = True
+        self._closing = True
         self._transport.abort()
 
     def on_connection_lost(self) -> None:
         """Drop everything."""
-        self.finished = self._closing = True
+        self.finished = True
+        self._closing = True
         if self._cut_off is not None:
             self._cut_off.cancel()
         self._drop_backlog()

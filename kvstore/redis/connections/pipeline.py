@@ -39,7 +39,7 @@ _CANDIDATES: Final = frozenset(
 )
 _GROUPS_WITHOUT_REVISIONS: Final = COLLECTION_GROUPS | {"stream", "pubsub"}
 _NEXT_REVISION: Final = steps.NextRevision(())
-# Of all commands together. So few need no slices, and the session can keep their results for a retry.
+# The arguments of all commands together. So few need no slices, and the session can keep their results for a retry.
 _ARGUMENTS_MAX: Final = 1_024
 # These refuse a whole batch, although some of its commands might be accepted by themselves.
 _REFUSALS_OF_SOME: Final = (AuthChanged, BadRequest, StorageFull, StreamFull, TooLarge)
@@ -64,11 +64,12 @@ class Pipeline:
     def __init__(self, client: Client) -> None:
         self.commands: list[tuple[Command, list[bytes]]] = []
         self._level = client.session.write_level
-        self._services = services = client.services
-        self.auth_revision = services.service.auth_revision
-        self._view = services.executor.new_view(self._level, {}, BlindView)
+        self._services = client.services
+        self.auth_revision = self._services.service.auth_revision
+        self._view = self._services.executor.new_view(self._level, {}, BlindView)
         self._replies: list[Reply] = []
-        self._arguments = self._size = 0
+        self._argument_count = 0
+        self._size = 0
 
     def add_request(self, client: Client, request: object) -> bool:
         """Like `add`, for an item of the input queue, which stays unchanged."""
@@ -77,6 +78,7 @@ class Pipeline:
         command = BY_NAME.get(request[0]) or find(request[0])
         if command is None or command.name not in _CANDIDATES or not command.fits(len(request)):
             return False
+
         arguments = request.copy()
         try:
             command.add_key_prefix(arguments, client.session.prefix)
@@ -86,28 +88,31 @@ class Pipeline:
 
     def add(self, client: Client, command: Command, arguments: list[bytes]) -> bool:
         """Add a command whose keys have their prefix. After False, no other of this client may be added."""
-        self._arguments += len(arguments)
-        if self._arguments > _ARGUMENTS_MAX or len(self.commands) >= limits.REDIS_RUN_COMMANDS_MAX:
+        self._argument_count += len(arguments)
+        if self._argument_count > _ARGUMENTS_MAX or len(self.commands) >= limits.REDIS_RUN_COMMANDS_MAX:
             return False
         self._size += sum(map(len, arguments))
         if self._size > limits.REDIS_RUN_BYTES_MAX:
             return False
         if self.auth_revision and not client.session.login.allows(need_of(command, arguments)):
             return False
-        all_steps, before = self._view.steps, len(self._view.steps)
+
+        all_steps = self._view.steps
+        earlier_step_count = len(self._view.steps)
         if not self.commands:
             self._view.context = client.call(command, arguments).context
         elif self.commands[-1][0].group not in _GROUPS_WITHOUT_REVISIONS:
             all_steps.append(_NEXT_REVISION)
-        first = len(all_steps)
+
+        first_step = len(all_steps)
         assert command.pure is not None
         with suppress(Exception):  # usually NotBlind or CommandError; a fault also recurs when it runs by itself
             reply = command.pure(self._view, arguments)
-            if self._can_share(command, all_steps[first:]):
+            if self._can_share(command, all_steps[first_step:]):
                 self._replies.append(reply)
                 self.commands.append((command, arguments))
                 return True
-        del all_steps[before:]
+        del all_steps[earlier_step_count:]
         return False
 
     def _can_share(self, command: Command, added: Sequence[steps.Step]) -> bool:

@@ -18,7 +18,7 @@ from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.connections.access import need_of
 from kvstore.redis.wire.error_replies import CommandError
 
-# Of all commands together. So few need no slices.
+# The arguments of all commands together. So few need no slices.
 _ARGUMENTS_MAX: Final = 1_024
 
 

@@ -75,11 +75,13 @@ class _Waiting(Pending):
         if self.submitting:
             self.batcher.loop.call_soon(self.complete, outcome)
             return
+
         level = self.level._value_  # `value` is a call
         took_s = self.batcher.loop.time() - self.began_s
         self.batcher.meter.waited(self.kind, level, took_s)
         if took_s > self.batcher.service.slow.threshold_s:
             self.batcher.service.log_slow(took_s, method=self.kind, at_level=level)
+
         try:
             self.callback(outcome)
         except Exception as error:  # one connection's fault must not keep the others waiting
@@ -106,7 +108,8 @@ class Batcher:
     def when_fresh(self, level: Level, done: Fresh, keys: Footprint = ()) -> None:
         """Calls `done(None)` once `keys` are as fresh as `level`, ONE or QUORUM, requires, else with the error."""
         waiting = _Waiting(self, "read", done)
-        waiting.level, waiting.keys = level, keys
+        waiting.level = level
+        waiting.keys = keys
         try:
             self._store.ensure_fresh(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
         except Exception as error:
@@ -121,7 +124,9 @@ class Batcher:
         unless there is only one.
         """
         waiting = _Waiting(self, "write", done)
-        waiting.level, waiting.ops, waiting.count = level, ops, len(ops)
+        waiting.level = level
+        waiting.ops = ops
+        waiting.count = len(ops)
         waiting.client_has_left = client_has_left
         try:
             self._store.submit(waiting, ops, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
@@ -134,8 +139,8 @@ class Batcher:
         """The awaitable form of `when_fresh`. Raises KvError."""
         future: asyncio.Future[KvError | None] = self.loop.create_future()
         self.when_fresh(level, future.set_result, keys)
-        if (failed := await future) is not None:
-            raise failed
+        if (failure := await future) is not None:
+            raise failure
 
     async def write(self, level: Level, ops: Sequence[Op]) -> Sequence[SubmitResult]:
         """The awaitable form of `submit`. A failed operation is returned, not raised."""
@@ -155,7 +160,8 @@ class Batcher:
 def check_size(op: Op) -> Op:
     """Return `op` if it is within the bound on a transaction. Raises CommandError."""
     # `op_bytes` overestimates short elements, so just above the bound the encoding decides.
-    size, bound = op_bytes(op), limits.REDIS_COMMAND_BYTES_MAX
+    size = op_bytes(op)
+    bound = limits.REDIS_COMMAND_BYTES_MAX
     if size > bound and (size > bound + bound // 4 or len(msgspec.msgpack.encode(op)) > bound):
         raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
     return op

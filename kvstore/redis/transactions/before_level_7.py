@@ -62,11 +62,14 @@ class TransactionWriter:
             if isinstance(error, CommandError) or error.outcome == "not_applied":
                 self._leases.discard(leases.values())
             raise
+
         succeeded, answers = (True, ()) if isinstance(op, commands.Put) else transactions.unpack_results(result.detail)
         if not succeeded:
             self._leases.discard(leases.values())
             return None
+
         self._leases.attached(leases)
+        # The answers are in the order of the steps: writes, new events, acknowledgements.
         event_ids = answers[len(view.writes) :][: len(view.steps)]
         return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
 
@@ -78,7 +81,9 @@ def _operation(
     watched: Mapping[bytes, int],
     others: Sequence[txn_steps.Step] = (),
 ) -> Op:
-    """`compared`: the mod_revision of each key that was read. An absent one that is `watched` must not have been there
+    """The transaction that applies `writes` and `others` if nothing that was read has changed.
+
+    `compared`: the mod_revision of each key that was read. An absent key that is `watched` must not have existed
     since that revision either.
     """
     steps: list[txn_steps.Step] = []
@@ -89,8 +94,10 @@ def _operation(
             lease = leases[key] if isinstance(put.ttl, NewTtl) else put.ttl
             steps.append(txn_steps.Put(key, put.value, lease))
     steps += others
+
     if not compared and len(steps) == 1 and isinstance(steps[0], txn_steps.Put) and steps[0].lease == NO_LEASE:
         return commands.put(steps[0].key, steps[0].value)
+
     comparisons = [
         txn_steps.Comparison(TARGET_CHANGE, key, LESS, watched[key] + 1)
         if not revision and key in watched
@@ -141,7 +148,10 @@ class KeyLeases:
         results = await self._batcher.write(
             Level.QUORUM, [self._batcher.with_auth_revision(Level.QUORUM, op) for op in grants]
         )
-        leases = {key: each.revision for key, each in zip(ttls_ms, results, strict=True) if isinstance(each, OpResult)}
+
+        leases = {
+            key: grant.revision for key, grant in zip(ttls_ms, results, strict=True) if isinstance(grant, OpResult)
+        }
         for result in results:
             if isinstance(result, KvError):
                 self.discard(leases.values())
@@ -166,10 +176,10 @@ class KeyLeases:
     async def _revoke(self) -> None:
         detach_from_client()
         while self._unneeded:
-            some = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
-            del self._unneeded[: len(some)]
+            leases = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
+            del self._unneeded[: len(leases)]
             with suppress(KvError):
                 await self._batcher.wait_until_fresh(Level.QUORUM)
-                revokes = (commands.revoke(lease) for lease in some if not self._has_keys(lease))
+                revokes = (commands.revoke(lease) for lease in leases if not self._has_keys(lease))
                 if ops := [self._batcher.with_auth_revision(Level.QUORUM, op) for op in revokes]:
                     await self._batcher.write(Level.QUORUM, ops)

@@ -61,9 +61,11 @@ class Claims:
                     self._record(*_decode(message))
 
     def _record(self, claim: int, keys: frozenset[bytes] = frozenset()) -> None:
+        """Add or renew a claim. Without `keys`, end it."""
         entry = self._entries.get(claim)
         if entry is not None:
             entry.timer.cancel()
+
         if keys:
             timer = self._loop.call_later(REDIS_CLAIM_S, self._record, claim)
             self._entries[claim] = _Entry(keys, self._loop.create_future() if entry is None else entry.ended, timer)

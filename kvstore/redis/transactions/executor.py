@@ -139,10 +139,10 @@ class Executor:
         if not command.writes:
             await self.ensure_fresh(levels, keys)
             return await self._read(call, levels.read_level)
-        queued = keys if self.may_conflict(command, call.arguments) else ()
-        if len(queued) == 1:
+        keys_to_lock = keys if self.may_conflict(command, call.arguments) else ()
+        if len(keys_to_lock) == 1:
             return await self.commit_in_group(keys[0], call, levels.write_level)
-        (reply,) = await self.lock_and_commit(queued, [call], levels.write_level, {})
+        (reply,) = await self.lock_and_commit(keys_to_lock, [call], levels.write_level, {})
         return reply
 
     def may_conflict(self, command: CommandTraits, arguments: Sequence[bytes]) -> bool:
@@ -170,14 +170,15 @@ class Executor:
         if not keys:  # without a key, the voters have nothing to compare
             await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, footprint)
             return
-        at = self._loop.time() + limits.REDIS_COMMAND_S_MAX
-        left = iter(dict.fromkeys(keys))
 
-        async def some() -> None:
-            for key in left:
-                await self._store.view(queries.get(key), level=level, timeout_s=at - self._loop.time())
+        deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+        unread_keys = iter(dict.fromkeys(keys))
 
-        await asyncio.gather(*(some() for _ in range(min(len(keys), limits.BATCH_ALL_READS_MAX))))
+        async def compare_with_voters() -> None:
+            for key in unread_keys:
+                await self._store.view(queries.get(key), level=level, timeout_s=deadline - self._loop.time())
+
+        await asyncio.gather(*(compare_with_voters() for _ in range(min(len(keys), limits.BATCH_ALL_READS_MAX))))
 
     async def _read(self, call: Call, level: Level) -> Reply:
         """The reply of a call that only reads the applied state. Raises KvError, CommandError."""
@@ -193,12 +194,12 @@ class Executor:
 
     async def _with_ttls(self, compute: Callable[[dict[int, int]], Awaitable[T]], known_ttls: dict[int, int]) -> T:
         """The result of `compute`, once `known_ttls` has the remaining times that it needs. Raises KvError."""
-        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+        deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         while True:
             try:
                 return await compute(known_ttls)
             except RemainingTtlNeeded as needed:
-                if self._loop.time() >= until:
+                if self._loop.time() >= deadline:
                     raise DeadlineExceeded("the times to live kept changing during the read", read=True) from None
                 await self.load_ttl(needed.lease, known_ttls)
 
@@ -275,6 +276,7 @@ class Executor:
         except (TooMuchWork, BadRequest):
             if len(calls) == 1:
                 raise
+
         replies: list[Reply] = []
         for call in calls:
             try:
@@ -446,6 +448,7 @@ class Executor:
                 f"a transaction may have at most {limits.ATOMIC_BATCH_STEPS_MAX:,} changes, or an argument is too large"
             )
         await slices.pause(items)
+
         try:
             return await self.write_steps(guards, steps, level, auth_revision)
         except TooLarge:  # its size was checked above
@@ -493,11 +496,11 @@ def contended() -> CommandError:
     return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED", Overloaded)
 
 
-def _failed(failed: Exception) -> Reply:
+def _failed(failure: Exception) -> Reply:
     """The error reply for an exception."""
-    if isinstance(failed, CommandError):
-        return failed.reply
-    if isinstance(failed, KvError):
-        return error_reply(failed)
-    _log.error("redis_command_failed", exc_info=failed)
+    if isinstance(failure, CommandError):
+        return failure.reply
+    if isinstance(failure, KvError):
+        return error_reply(failure)
+    _log.error("redis_command_failed", exc_info=failure)
     return error_reply(InternalError("the server failed; see its log"))

@@ -30,14 +30,14 @@ class KeyLocks:
 
     @asynccontextmanager
     async def hold(self, keys: Iterable[bytes]) -> AsyncIterator[None]:
-        """Around what changes `keys`. Raises CommandError if they are busy for too long."""
+        """Hold the locks of `keys`. Raises CommandError if they are busy for too long."""
         held: list[bytes] = []
-        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+        deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         try:
             try:
                 # All take them in one order, to avoid deadlocks.
                 for key in sorted(set(keys)):
-                    await self._take(key, until)
+                    await self._take(key, deadline)
                     held.append(key)
             except TimeoutError:
                 raise CommandError(
@@ -48,15 +48,16 @@ class KeyLocks:
             for key in held:
                 self._give(key)
 
-    async def _take(self, key: bytes, until: float) -> None:
+    async def _take(self, key: bytes, deadline: float) -> None:
         queue = self._queues.get(key)
         if queue is None:
             self._queues[key] = deque()
             return
+
         turn: asyncio.Future[None] = self._loop.create_future()
         queue.append(turn)
         try:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 await turn
         except BaseException:
             if turn.done() and not turn.cancelled():
@@ -67,6 +68,7 @@ class KeyLocks:
             raise
 
     def _give(self, key: bytes) -> None:
+        """Pass the lock to the next command that still waits for it, or free it."""
         queue = self._queues[key]
         while queue:
             turn = queue.popleft()

@@ -26,11 +26,11 @@ class ScriptKeys:
 
     def add(self, keys: Iterable[bytes], *, writes: bool) -> None:
         """Record the keys of one command."""
-        kept = self._written if writes else self._read
+        recorded = self._written if writes else self._read
         for key in keys:
-            if len(kept) < AUDIT_SCRIPT_KEYS_MAX:
-                kept[key] = None
-            elif key not in kept:
+            if len(recorded) < AUDIT_SCRIPT_KEYS_MAX:
+                recorded[key] = None
+            elif key not in recorded:
                 self._omitted += 1
 
     def add_refused(self, keys: Iterable[bytes]) -> None:

@@ -74,25 +74,26 @@ class Put(NamedTuple):
 
 
 class Context(NamedTuple):
-    """What a command may need of its connection.
-
-    `prefix`: that of the selected database, which the key arguments already have. `subscribers`: counts those of a
-    channel. `on_handout`: receives the hand-outs of pops; without it, popped elements are gone at once.
-    `permit`: raises CommandError unless the client has a permission. `run_script`: takes a view, the script, KEYS and
-    ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets. `script_keys`: where a script
-    records its keys, if there is an audit log. `deadline`: until when the command may queue. `on_write`: is called
-    before the executor submits changes.
-    """
+    """What a command may need of its connection."""
 
     prefix: bytes = b""
+    """The prefix of the selected database, which the key arguments already have."""
     subscribers: Callable[[bytes], int] = lambda _channel: 0
+    """Counts the subscribers of a channel."""
     on_handout: Callable[[int], None] | None = None
+    """Receives the hand-outs of pops. Without it, popped elements are gone at once."""
     permit: Callable[[Need], None] = lambda _need: None
+    """Raises CommandError unless the client has a permission."""
     run_script: Callable[["View", bytes, list[bytes], list[bytes]], Coroutine[Any, Any, Reply]] | None = None
+    """Takes a view, the script, KEYS and ARGV."""
     reply_bytes_max: int = limits.REDIS_REPLY_BYTES_MAX
+    """The bound on a range of events, which the memory budget sets."""
     script_keys: ScriptKeys | None = None
+    """Where a script records its keys, if there is an audit log."""
     deadline: Deadline | None = None
+    """Until when the command may queue."""
     on_write: Callable[[], None] = lambda: None
+    """Is called before the executor submits changes."""
 
 
 Function = Callable[["View", list[bytes]], Reply]
@@ -120,12 +121,12 @@ class Deferred(NamedTuple):
 
     def resolve(self, results: Sequence[StepResult] | Mapping[int, StepResult]) -> Reply:
         """The reply, given the results by the positions of their steps."""
-        own = [results[position] for position in self.positions]
+        own_results = [results[position] for position in self.positions]
         try:
-            for code, _ in own:
-                if code:
-                    raise step_error(code)
-            return self.shape(*(value for _, value in own))
+            for error_code, _ in own_results:
+                if error_code:
+                    raise step_error(error_code)
+            return self.shape(*(value for _, value in own_results))
         except CommandError as error:
             return error.reply
 
@@ -151,7 +152,9 @@ def _unchanged(value: Any) -> Reply:
 
 
 class View:
-    """`read` returns the record of a key in `machine`; `remaining_ms` has the remaining time of some leases;
+    """The applied state in `machine`, with the changes of the commands that have run on it.
+
+    `read` returns the record of a key in `machine`; `remaining_ms` has the remaining time of some leases;
     `clock_ms` is the expiry clock, which stands still for the commands of one view. `pending_keys` lists, for a range,
     the keys for which `read` may return a write at level ONE that `machine` lacks.
     """
@@ -171,25 +174,32 @@ class View:
         self._read = read
         self._pending_keys = pending_keys
         self.known_ttls = remaining_ms
-        self._room = limits.REDIS_REPLY_BYTES_MAX
+
+        # What the commands have used of their limits.
+        self._room = limits.REDIS_REPLY_BYTES_MAX  # the bytes that are left for replies
         self._pending_bytes = 0  # of `writes`, and of the first `_measured` steps
         self._measured = 0
         self._budget = work.Budget()  # of reads and drafts; the state machine checks that of the steps
         self._read_work = 0  # of the current command
         self._total_work = 0
+
+        # What they have read.
         self._records: dict[bytes, Record | None] = {}
         self._guards: dict[bytes | tuple[bytes, bytes], Guard] = {}  # by name; by (name, mark) for pending events
         self._unguarded: list[bytes] = []
+
+        # Their steps are tried on a draft only once a command reads the result.
         self._draft: Draft | None = None
-        self._drafted: dict[int, StepResult] = {}
+        self._drafted: dict[int, StepResult] = {}  # by the position of the step
         # For each name that steps have touched, the positions of those that the draft lacks.
         self._undrafted: dict[bytes, list[int]] = {}
-        self._entangled = False
+        self._entangled = False  # steps on different names depend on each other, so all are drafted together
         self._has_unknown_ids = False  # of new events, which get them from log time
         self._last_pop: int | None = None
         self._put_by_steps: set[bytes] = set()
         self._checked_index = machine.applied_index
         self._merged = MergedSteps()
+
         self._put_step: type[steps.Put | steps.Replace] = (
             steps.Replace if machine.feature_level >= PUTS_OF_ANY_TYPE else steps.Put
         )
@@ -198,7 +208,7 @@ class View:
         self.has_counters = machine.feature_level >= COUNTERS
         """Whether it accepts the step `StringIncrement`."""
         self.context = Context()
-        """That of the current command."""
+        """The context of the current command."""
         self.steps: list[Step] = []
         self.writes: dict[bytes, Put | None] = {}
         """The changed strings that no step has touched; None for a deleted one."""
@@ -220,6 +230,7 @@ class View:
         self._measured = len(self.steps)
         if self._pending_bytes > limits.REDIS_PENDING_BYTES_MAX:
             raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
+
         try:
             if call.check is not None:
                 call.check()
@@ -235,7 +246,8 @@ class View:
 
     def check_work(self) -> None:
         """Raises TooMuchWork if the commands so far have used up their budget. Nothing may be written then."""
-        read_work, self._read_work = self._read_work, 0
+        read_work = self._read_work
+        self._read_work = 0
         self._spend(read_work)
 
     def _spend(self, units: int) -> None:
@@ -262,7 +274,7 @@ class View:
 
     @property
     def changed_names(self) -> list[bytes]:
-        """The names that it changes."""
+        """The names that the commands change."""
         return [*self.writes, *self._undrafted]
 
     @property
@@ -331,6 +343,7 @@ class View:
         start = max(prefix, start or b"")
         changed, lookahead = tee(self.read_range(prefix, start))
         next_changed = next(lookahead, None)
+        # `groupby` drops duplicates. Only a changed name may be absent, so only those are looked up.
         for name, _ in groupby(merge(changed, self._machine.names(start, prefix_end(prefix)))):
             if name == next_changed:
                 next_changed = next(lookahead, None)
@@ -356,8 +369,8 @@ class View:
 
     def holds_string_only(self, name: bytes) -> bool:
         """Whether `name` holds a string and no stream. Steps on streams check that only from feature level 9 on."""
-        maybe = name in self.writes or self._machine.kind_of(name) == STRING or name in self._put_by_steps
-        return maybe and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
+        may_be_string = name in self.writes or self._machine.kind_of(name) == STRING or name in self._put_by_steps
+        return may_be_string and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
 
     def holds_stored_collection(self, name: bytes) -> bool:
         """Whether `name` holds a collection, and did before the transaction. Unlike `kind`, this guards no stream."""
@@ -412,19 +425,22 @@ class View:
         stream = self.stream(name)
         if stream is None or name not in self._undrafted:
             return stream
+
         # The view's own draft omits groups, which are expensive to copy. So the steps are tried on another.
         draft = Draft(self._clock_ms, log_ms=self.host_clock.wall_ms())
-        names, earlier = {name}, []
+        names = {name}
+        relevant_steps = []
         self.charge(len(self.steps))
         for step in reversed(self.steps):
             if names.intersection(_names_of(step)):
                 names.update(step.names)  # the source of a rename
-                earlier.append(step)
-        for each in sorted(names):
-            draft.load(self._machine, each, with_groups=True)
-            if self._machine.streams.get(each) is not None:
-                self.charge(self._machine.streams.rename_cost(each))
-        for step in reversed(earlier):
+                relevant_steps.append(step)
+
+        for needed_name in sorted(names):
+            draft.load(self._machine, needed_name, with_groups=True)
+            if self._machine.streams.get(needed_name) is not None:
+                self.charge(self._machine.streams.rename_cost(needed_name))
+        for step in reversed(relevant_steps):
             self._spend(work.CHANGE_COST + draft.work(step))
             draft.apply(step)
         return draft.machine.streams.get(name)
@@ -461,7 +477,8 @@ class View:
         put = self.writes.get(name)
         if put is not None and put.ttl != KEEP_LEASE:
             return put.ttl
-        is_string, state = self.kind(name) == STRING, self._state_of(name)
+        is_string = self.kind(name) == STRING
+        state = self._state_of(name)
         if is_string:
             record = self._record(name) if state is self._machine else state.get(name)
             if record is None or not record.mod_revision:  # a pending write at level ONE removes the time to live
@@ -501,10 +518,11 @@ class View:
                 self.delete(key)
             self._add(self._as_step(key, Put(value, ttl, is_edit)))
             return
+
         if ttl == KEEP_LEASE and key in self.writes:
-            before = self.writes[key]
-            ttl = NO_LEASE if before is None else before.ttl
-            is_edit = is_edit and before is not None and before.is_edit
+            earlier_put = self.writes[key]
+            ttl = NO_LEASE if earlier_put is None else earlier_put.ttl
+            is_edit = is_edit and earlier_put is not None and earlier_put.is_edit
         self._write(key, Put(value, ttl, is_edit))
 
     def delete(self, name: bytes) -> None:
@@ -536,14 +554,14 @@ class View:
 
     def acknowledge(self, stream: bytes, group: bytes, events: Iterable[EventId]) -> int:
         """Acknowledge events without a step, and return how many of them were pending."""
-        done = self.acknowledged.setdefault((stream, group), {})
-        before = len(done)
+        acknowledged = self.acknowledged.setdefault((stream, group), {})
+        earlier_count = len(acknowledged)
         for event in events:
             if self._machine.streams.is_pending(stream, group, event):
-                done[event] = None
+                acknowledged[event] = None
             else:
                 self.maybe_stale = True
-        return len(done) - before
+        return len(acknowledged) - earlier_count
 
     def _write(self, key: bytes, put: Put | None) -> None:
         self._pending_bytes += _value_bytes(put) - _value_bytes(self.writes.get(key))
@@ -559,7 +577,7 @@ class View:
         return self._put_step((key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)
 
     def _convert_writes(self, step: Step) -> None:
-        """Earlier changes of the step's strings have to precede it."""
+        """Turn the `writes` of the step's names into steps, because they have to precede it."""
         for name in _names_of(step):
             if name in self.writes:
                 self._pending_bytes -= _value_bytes(self.writes[name])
@@ -574,6 +592,7 @@ class View:
         self._has_unknown_ids |= (
             type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add and not step.action.id
         )
+
         self._entangled |= len(step.names) > 1
         if type(step) is steps.Pop:  # pops share the bound on results, so the draft has to apply them in order
             self._entangled |= self._last_pop is not None and self._last_pop not in self._drafted
@@ -593,6 +612,7 @@ class View:
             else:
                 self._drafted_state(next(iter(step.names)))
         resolved = reply.resolve(self._drafted)
+
         last = len(self.steps) - 1
         if reply.positions == range(last, last + 1) and not self._drafted[last][0] and self._merged.absorb(self.steps):
             del self._drafted[last]
@@ -608,30 +628,35 @@ class View:
             self._draft = Draft(self._clock_ms)
         if self._checked_index != self._machine.applied_index:
             self._check_guards(self._draft)
-        names = list(self._undrafted) if self._entangled else [name]
+
+        due_names = list(self._undrafted) if self._entangled else [name]
         self._entangled = False
-        for position in sorted({position for each in names for position in self._undrafted[each]}):
+        for position in sorted({position for due_name in due_names for position in self._undrafted[due_name]}):
             step = self.steps[position]
-            for each in step.names:
-                self.rely(each)
-                self._draft.load(self._machine, each)
+            for step_name in step.names:
+                self.rely(step_name)
+                self._draft.load(self._machine, step_name)
             if not (self.suspended and is_mergeable(step)):  # its work is bounded by its size, and a script yields
                 self._spend(self._draft.work(step))
             self._drafted[position] = self._draft.apply(step)
-        for each in names:
-            self._undrafted[each].clear()
+        for due_name in due_names:
+            self._undrafted[due_name].clear()
         return self._draft.machine
 
     def _check_guards(self, draft: Draft) -> None:
-        """The overlays depend on these guards. The first few others are checked too, to give up a lost script early."""
-        self._checked_index, guards = self._machine.applied_index, self.guards()
+        """Raises Outdated if a name that `draft` overlays has changed.
+
+        The first few other guards are checked too, to give up a lost script early.
+        """
+        self._checked_index = self._machine.applied_index
+        guards = self.guards()
         checked = chain(islice(guards, _EARLY_GUARDS_MAX), map(self._guards.__getitem__, draft.overlaid))
         if not all(map(self._machine.holds, checked)):
             raise Outdated(guards)
 
 
 def _names_of(step: Step) -> tuple[bytes, ...]:
-    """Channels are not keys."""
+    """The keys that `step` touches. Channels are not keys."""
     return () if type(step) is steps.Publish else step.names
 
 
