@@ -125,9 +125,16 @@ class Access:
         """Audit each command of a transaction that began in `database`. If EXEC has failed, all get its error: their
         outcome may be unknown.
         """
-        if self._service.audited:
-            replies = reply if type(reply) is list else [reply] * len(queued) if type(reply) is Error else []
-            for (command, arguments), command_reply in zip(queued, replies, strict=False):
-                self.audit(command, arguments, command_reply, database)
-                database = database_after(command, arguments, database)
-            self._scripts.clear()  # of a transaction that WATCH has aborted
+        if not self._service.audited:
+            return
+
+        replies: list[Reply] = []  # none if WATCH has aborted the transaction
+        if type(reply) is list:
+            replies = reply
+        elif type(reply) is Error:
+            replies = [reply] * len(queued)
+
+        for (command, arguments), command_reply in zip(queued, replies, strict=False):
+            self.audit(command, arguments, command_reply, database)
+            database = database_after(command, arguments, database)
+        self._scripts.clear()  # of an aborted transaction

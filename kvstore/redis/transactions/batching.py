@@ -49,14 +49,19 @@ class _Waiting(Pending):
 
     def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         outcome = results[first : first + self.count]
-        for each in outcome:
-            if type(each) is OpResult and each.status != APPLIED:
-                outcome = [
-                    each if not isinstance(each, OpResult) else refusal(each, self.level, acks.leader, of=op) or each
-                    for op, each in zip(self.ops, outcome, strict=True)
-                ]
+        for result in outcome:
+            if type(result) is OpResult and result.status != APPLIED:
+                outcome = self._with_refusals(outcome, acks)
                 break
         self.complete(outcome)
+
+    def _with_refusals(self, results: Sequence[SubmitResult], acks: Acks) -> list[SubmitResult]:
+        """`results`, with an error in place of each one that the state machine has refused."""
+        outcomes: list[SubmitResult] = []
+        for op, result in zip(self.ops, results, strict=True):
+            error = refusal(result, self.level, acks.leader, of=op) if isinstance(result, OpResult) else None
+            outcomes.append(error or result)
+        return outcomes
 
     def is_abandoned(self) -> bool:
         return self.client_has_left()

@@ -33,7 +33,9 @@ def needs_atomic_batch(view: View) -> bool:
         return True
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
         return True
-    return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
+    if max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX:
+        return True
+    return not all(
         isinstance(step, ChangeStream)
         and isinstance(step.action, stream_actions.Add)
         and stream_actions.is_allowed_in_transaction(step.action)
@@ -121,12 +123,11 @@ async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> t
             await batcher.write_through_log(level, batcher.with_auth_revision(level, commands.delete(keys[0])))
         except NotFound:
             return 0, keys
-        deleted: Sequence[int] = (1,)
-    else:
-        op = transactions.transaction((), [txn_steps.Delete(key) for key in keys], ())
-        deleted = transactions.unpack_results(
-            (await batcher.write_through_log(level, batcher.with_auth_revision(level, op))).detail
-        )[1]
+        return 1, []
+
+    op = transactions.transaction((), [txn_steps.Delete(key) for key in keys], ())
+    result = await batcher.write_through_log(level, batcher.with_auth_revision(level, op))
+    _, deleted = transactions.unpack_results(result.detail)
     return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
 
 

@@ -40,6 +40,11 @@ class _Entry(NamedTuple):
     timer: asyncio.TimerHandle
 
 
+class _OwnClaim(NamedTuple):
+    keys: list[bytes]
+    released: asyncio.Event
+
+
 class Claims:
     """The claims of all nodes, as this one has applied them."""
 
@@ -47,7 +52,7 @@ class Claims:
         self._loop = loop
         self._atomic_batches = atomic_batches
         self._entries: dict[int, _Entry] = {}
-        self._own: dict[int, tuple[list[bytes], asyncio.Event]] = {}
+        self._own: dict[int, _OwnClaim] = {}
         self._tasks = Tasks("claims", loop)
         store.on_collections_changed(self._on_applied)
 
@@ -85,13 +90,13 @@ class Claims:
     def open(self) -> int:
         """The id of a new claim without keys, which is renewed until `release`."""
         own = secrets.randbits(62)
-        self._own[own] = [], asyncio.Event()
+        self._own[own] = _OwnClaim([], asyncio.Event())
         self._tasks.start(self._renew(own))
         return own
 
     async def add(self, own: int, keys: Iterable[bytes]) -> None:
         """Add keys to a claim. If publishing fails, the next renewal makes up for it."""
-        claimed = self._own[own][0]
+        claimed = self._own[own].keys
         wanted = list(dict.fromkeys((*claimed, *keys)))[:REDIS_CLAIMED_KEYS_MAX]
         if wanted != claimed:
             claimed[:] = wanted
@@ -99,7 +104,7 @@ class Claims:
 
     def release(self, own: int) -> None:
         """End a claim, in the background."""
-        self._own[own][1].set()
+        self._own[own].released.set()
 
     async def _renew(self, own: int) -> None:
         detach_from_client()

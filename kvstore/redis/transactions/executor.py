@@ -14,7 +14,7 @@ for each other, and those that wait together are computed one on top of the othe
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -67,10 +67,17 @@ T = TypeVar("T")
 _log = structlog.get_logger("kvstore.redis")
 
 
+# The work of one call, in items of `kvstore.util.slices`.
 _CALL_ITEMS: Final = 8
 _Computed = tuple[View, list[Reply]]
-_Queued = tuple[Call, asyncio.Future[Reply], Callable[[], bool]]
-"""A call that waits for its key, the future for its reply, and its `CLIENT_HAS_LEFT`."""
+
+
+class _Queued(NamedTuple):
+    """A call that waits for its key."""
+
+    call: Call
+    reply: asyncio.Future[Reply]
+    client_has_left: Callable[[], bool]
 
 
 class Watched(NamedTuple):
@@ -107,13 +114,21 @@ class WatchLost(Exception):
 class _Attempts:
     """What the attempts of one commit share."""
 
-    __slots__ = ("aborted", "calls", "caught_up", "known_ttls", "level", "since", "watched")
+    __slots__ = ("aborted", "calls", "caught_up", "claim", "deadline", "known_ttls", "level", "since", "watched")
 
-    def __init__(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> None:
-        self.calls, self.level, self.watched = calls, level, watched
-        self.since = {key: each.revision for key, each in watched.items()}
+    def __init__(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched], deadline: float) -> None:
+        self.calls = calls
+        self.level = level
+        self.watched = watched
+        self.deadline = deadline
+
+        self.since = {key: watch.revision for key, watch in watched.items()}
+        """The revision of each WATCH, which a transaction compares below feature level 7."""
         self.known_ttls: dict[int, int] = {}
+        """The remaining milliseconds of the leases that the calls have asked for."""
         self.aborted: dict[int, Reply] = {}
+        """The errors of scripts that were stopped, by their position in `calls`. They are not run again."""
+        self.claim: int | None = None
         self.caught_up = False
         """Whether this node has applied every write that was acknowledged before the calls arrived."""
 
@@ -234,34 +249,15 @@ class Executor:
         if queue is None:
             queue = self._waiting[key, level] = deque()
             self._tasks.start(self._commit_groups(key, level, queue))
-        queue.append((call, future, CLIENT_HAS_LEFT.get()))
+        queue.append(_Queued(call, future, CLIENT_HAS_LEFT.get()))
         return await future
 
     async def _commit_groups(self, key: bytes, level: Level, queue: deque[_Queued]) -> None:
+        """Commit the calls that wait for `key`, group after group, until none is left."""
         rounds = 0
         while queue:
             began_s = self._loop.time()
-            together: list[_Queued] = []
-            clients = SharingClients()
-            CLIENT_HAS_LEFT.set(clients.has_any_left)
-            replies: list[Reply]
-            try:
-                async with self.key_locks.hold((key,)):
-                    together = _next_group(queue)
-                    if not together:
-                        break
-                    calls, _, have_left = zip(*together, strict=True)
-                    clients.extend(have_left)
-                    replies = await self._commit_combined(calls, level)
-            except Exception as failed:
-                if not together:  # it did not get the lock
-                    together = [queue.popleft() for _ in range(len(queue))]
-                replies = [_failed(failed)] * len(together)
-            for position, (_, future, _) in enumerate(together):
-                if clients.should_run_again(position, replies[position]):
-                    queue.append(together[position])
-                elif not future.done():
-                    future.set_result(replies[position])
+            await self._commit_next_group(key, level, queue)
             rounds += 1
             if queue and rounds % limits.REDIS_ROUNDS_MAX == 0 and self._store.machine.feature_level < COUNTERS:
                 # Without claims, the leader's own clients would always be first, and those of other nodes too late. So
@@ -269,8 +265,32 @@ class Executor:
                 await asyncio.sleep(min(self._loop.time() - began_s, limits.REDIS_ROUND_PAUSE_S_MAX))
         del self._waiting[key, level]
 
+    async def _commit_next_group(self, key: bytes, level: Level, queue: deque[_Queued]) -> None:
+        """Wait for the lock of `key`, commit the calls that have queued by then, and answer them."""
+        group: list[_Queued] = []
+        clients = SharingClients()
+        CLIENT_HAS_LEFT.set(clients.has_any_left)
+        try:
+            async with self.key_locks.hold((key,)):
+                group = _next_group(queue)
+                if not group:  # all were overdue
+                    return
+                clients.extend(queued.client_has_left for queued in group)
+                replies = await self._commit_combined([queued.call for queued in group], level)
+        except Exception as failure:
+            if not group:  # the lock stayed busy, which fails all that wait for it
+                group = list(queue)
+                queue.clear()
+            replies = [_failed(failure)] * len(group)
+
+        for position, queued in enumerate(group):
+            if clients.should_run_again(position, replies[position]):
+                queue.append(queued)
+            elif not queued.reply.done():
+                queued.reply.set_result(replies[position])
+
     async def _commit_combined(self, calls: Sequence[Call], level: Level) -> list[Reply]:
-        """Independent calls: none is refused for the work or the arguments of the others."""
+        """Commit independent calls together, or else one by one: none fails for the work or arguments of another."""
         try:
             return await self.commit(calls, level, {})
         except (TooMuchWork, BadRequest):
@@ -304,114 +324,136 @@ class Executor:
         """Like `lock_and_commit`, without waiting for the keys' locks."""
         if watched and level is Level.ONE:
             level = Level.QUORUM
-        attempts, claim = _Attempts(calls, level, watched), None
         began_s = self._loop.time()
-        until = began_s + limits.REDIS_COMMAND_S_MAX
+        attempts = _Attempts(calls, level, watched, deadline=began_s + limits.REDIS_COMMAND_S_MAX)
+
         try:
-            for lost in range(1, limits.REDIS_ATTEMPTS_MAX + 1):
+            for attempt_number in range(1, limits.REDIS_ATTEMPTS_MAX + 1):
                 try:
-                    return await self._attempt(attempts, claim, until)
+                    return await self._attempt(attempts)
                 except Outdated as outdated:
                     guards = outdated.guards
-                starves = lost >= REDIS_CLAIM_AFTER_ATTEMPTS or self._loop.time() - began_s > REDIS_CLAIM_AFTER_S
-                has_claims = self._store.machine.feature_level >= COUNTERS
-                if starves and guards and not watched and level is not Level.ONE and has_claims:
-                    if claim is None:
-                        claim, until = self._claims.open(), self._loop.time() + limits.REDIS_COMMAND_S_MAX
-                    changed_first = sorted(guards, key=self._store.machine.holds)
-                    await self._claims.add(claim, (guard.name for guard in changed_first))
-                if self._loop.time() >= until:
+
+                if attempt_number >= REDIS_CLAIM_AFTER_ATTEMPTS or self._loop.time() - began_s > REDIS_CLAIM_AFTER_S:
+                    await self._claim_keys(attempts, guards)
+                if self._loop.time() >= attempts.deadline:
                     break
                 await self._catch_up(attempts)
         finally:
-            if claim is not None:
-                self._claims.release(claim)
+            if attempts.claim is not None:
+                self._claims.release(attempts.claim)
         raise contended()
+
+    async def _claim_keys(self, attempts: _Attempts, guards: Iterable[Guard]) -> None:
+        """Claim the keys that a starving commit has read, if it may. Its deadline begins anew with its claim."""
+        machine = self._store.machine
+        cluster_has_claims = machine.feature_level >= COUNTERS
+        if not guards or attempts.watched or attempts.level is Level.ONE or not cluster_has_claims:
+            return
+
+        if attempts.claim is None:
+            attempts.claim = self._claims.open()
+            attempts.deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+        changed_first = sorted(guards, key=machine.holds)  # a claim has a bounded number of keys
+        await self._claims.add(attempts.claim, (guard.name for guard in changed_first))
 
     async def _catch_up(self, attempts: _Attempts, footprint: Footprint = ()) -> None:
         await self.wait_until_fresh(Level.ALL if attempts.level is Level.ALL else Level.QUORUM, footprint)
         attempts.caught_up = True
 
-    async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
+    async def _attempt(self, attempts: _Attempts) -> list[Reply]:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
-        level, known_ttls = attempts.level, attempts.known_ttls
-        compute = partial(self._compute, attempts.calls, level, attempts.watched, attempts.aborted)
-        at = self._service.auth_revision if all(call.check is not None for call in attempts.calls) else 0
-        view, replies = await self._with_ttls(compute, known_ttls)
+        is_authorized = all(call.check is not None for call in attempts.calls)
+        auth_revision = self._service.auth_revision if is_authorized else 0
+        view, replies = await self._compute_with_ttls(attempts)
+
+        # Guards detect a stale state only if they cover what was read, and only if something is written (rule 3).
         if view.changes and view.maybe_stale and (view.ranges or not attempts.caught_up):
             await self._catch_up(attempts, view.footprint)
-            view, replies = await self._recompute(attempts, compute, view)
+            view, replies = await self._recompute(attempts, view)
         if not view.changes:
-            await self.wait_until_fresh(level, view.footprint)
-            view, replies = await self._recompute(attempts, compute, view)
-            if not view.changes and self._is_current(view):
+            await self.wait_until_fresh(attempts.level, view.footprint)
+            view, replies = await self._recompute(attempts, view)
+        if not view.changes:
+            if self._is_current(view):
                 return replies
-        guards = view.guards()
-        if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
-            raise Outdated(guards)
+            raise Outdated(view.guards())
 
+        guards = view.guards()
+        if self._claims:
+            has_waited = await self._wait_for_claims(attempts, view)
+            if has_waited and guards:  # the claimant has probably changed what was read
+                raise Outdated(guards)
+
+        results = await self._write_changes(attempts, view, auth_revision)
+        if results is None:
+            raise Outdated(guards)
+        await slices.pause(len(results))
+        return [reply.resolve(results) if type(reply) is Deferred else reply for reply in replies]
+
+    async def _write_changes(self, attempts: _Attempts, view: View, auth_revision: int) -> Sequence[StepResult] | None:
+        """Write the changes of `view`. Returns the results of its steps; None if it has to be computed again."""
         for call in attempts.calls:
             call.context.on_write()
+
         try:
             if needs_atomic_batch(view):
-                results = await self.write_atomic_batch(view, level, at)
-            else:
-                results = await self._transaction_writer.write(view, level, at, attempts.since)
-            if results is not None:
-                await slices.pause(len(results))
-                return [each.resolve(results) if type(each) is Deferred else each for each in replies]
+                return await self.write_atomic_batch(view, attempts.level, auth_revision)
+            return await self._transaction_writer.write(view, attempts.level, auth_revision, attempts.since)
         except (EventNotPending, WrongType):
-            pass  # another client was faster: compute it again
+            pass  # another client was faster
         except AuthChanged:
-            await self._service.wait_for_auth_change(at, timeout_s=limits.REDIS_COMMAND_S_MAX)
+            await self._service.wait_for_auth_change(auth_revision, timeout_s=limits.REDIS_COMMAND_S_MAX)
         except UpgradeIncomplete:
             if not attempts.since or needs_atomic_batch(view):
                 raise
             attempts.since = {}  # an older member cannot compare that: the check at this node has to do
-        raise Outdated(guards)
+        return None
 
-    async def _recompute(
-        self, attempts: _Attempts, compute: Callable[[dict[int, int]], Awaitable[_Computed]], earlier: View
-    ) -> _Computed:
+    async def _recompute(self, attempts: _Attempts, earlier: View) -> _Computed:
         """Compute the calls again, after a wait for the footprint of the `earlier` computation.
 
         A script may now read other keys. It then waits for all of this node's pending writes at level ONE.
         """
         if attempts.level is not Level.ONE and any(self._store.pending_keys(b"", None)):
-            view, replies = await self._with_ttls(compute, attempts.known_ttls)
+            view, replies = await self._compute_with_ttls(attempts)
             if set(view.footprint) <= set(earlier.footprint):
                 return view, replies
             await self._batcher.wait_until_fresh(Level.QUORUM, ALL_KEYS)
-        return await self._with_ttls(compute, attempts.known_ttls)
+        return await self._compute_with_ttls(attempts)
 
-    async def _waits_for_claims(self, view: View, claim: int | None, until: float) -> bool:
+    async def _wait_for_claims(self, attempts: _Attempts, view: View) -> bool:
         """Wait for the claims of others on the names that `view` changes; False if there are none."""
-        ends = self._claims.ahead(set(view.changed_names), claim)
-        if ends and (await asyncio.wait(ends, timeout=until - self._loop.time()))[1]:
-            raise contended()
-        return bool(ends)
+        claim_ends = self._claims.ahead(set(view.changed_names), attempts.claim)
+        if not claim_ends:
+            return False
 
-    async def _compute(
-        self,
-        calls: Sequence[Call],
-        level: Level,
-        watched: Mapping[bytes, Watched],
-        aborted: dict[int, Reply],
-        known_ttls: dict[int, int],
-    ) -> _Computed:
-        """A view with the changes of `calls`, and their replies. Scripts that were stopped are noted in `aborted`."""
+        _, still_claimed = await asyncio.wait(claim_ends, timeout=attempts.deadline - self._loop.time())
+        if still_claimed:
+            raise contended()
+        return True
+
+    async def _compute_with_ttls(self, attempts: _Attempts) -> _Computed:
+        return await self._with_ttls(partial(self._compute, attempts), attempts.known_ttls)
+
+    async def _compute(self, attempts: _Attempts, known_ttls: dict[int, int]) -> _Computed:
+        """A view with the changes of the calls, and their replies."""
+        calls = attempts.calls
+        aborted = attempts.aborted
         await slices.take(min(_CALL_ITEMS * len(calls), limits.SLICE_ITEMS_MAX))
-        view, machine = self.new_view(level, known_ttls), self._store.machine
-        for key, (revision, guard) in watched.items():
-            if machine.changed_at(key) > revision or not machine.holds(guard):
-                raise WatchLost
-            view.rely(key)
+        view = self.new_view(attempts.level, known_ttls)
+        self._guard_watched_keys(view, attempts.watched)
+
         replies: list[Reply] = []
-        blind, calls_per_slice = True, max(1, limits.SLICE_ITEMS_MAX // _CALL_ITEMS)
+        calls_per_slice = max(1, limits.SLICE_ITEMS_MAX // _CALL_ITEMS)
+        may_pause = True
         for position, call in enumerate(calls):
-            # As long as the calls only write, they do not depend on the applied state, which may change in a pause.
-            if position and not position % calls_per_slice and (blind := blind and view.changes and not view.reads):
-                await slices.take(limits.SLICE_ITEMS_MAX)
+            if may_pause and position > 0 and position % calls_per_slice == 0:
+                # The applied state may change in a pause. That is harmless as long as the calls only write.
+                may_pause = view.changes and not view.reads
+                if may_pause:
+                    await slices.take(limits.SLICE_ITEMS_MAX)
+
             reply = aborted[position] if position in aborted else view.run(call)
             if type(reply) is CoroutineType:
                 try:
@@ -419,18 +461,30 @@ class Executor:
                 except QueueTimeout as timeout:
                     if calls[0].context.deadline is calls[-1].context.deadline:
                         raise  # the calls are one transaction, which is refused as a whole
-                    reply = aborted[position] = timeout.reply
+                    reply = timeout.reply
+                    aborted[position] = reply
                 except ScriptAborted as error:
+                    # The view may have some of the script's changes, so begin again without the script.
                     aborted[position] = error.reply
-                    return await self._compute(calls, level, watched, aborted, known_ttls)
+                    return await self._compute(attempts, known_ttls)
             replies.append(reply)
-        if not blind:
+
+        if not may_pause:
             slices.spend(_CALL_ITEMS * len(calls))
         _spend(view)
         view.check_work()
         return view, replies
 
+    def _guard_watched_keys(self, view: View, watched: Mapping[bytes, Watched]) -> None:
+        """Make the write depend on the watched keys. Raises WatchLost if one has changed already."""
+        machine = self._store.machine
+        for key, (revision, guard) in watched.items():
+            if machine.changed_at(key) > revision or not machine.holds(guard):
+                raise WatchLost
+            view.rely(key)
+
     def _is_current(self, view: View) -> bool:
+        """Whether all that `view` has read is unchanged. The state can change while a script runs."""
         return not view.suspended or all(map(self._store.machine.holds, view.guards()))
 
     async def write_atomic_batch(self, view: View, level: Level, auth_revision: int) -> Sequence[StepResult] | None:
@@ -438,7 +492,10 @@ class Executor:
         has read has changed. Raises KvError, CommandError.
         """
         guards = tuple(view.guards())
-        items = len(view.writes) + len(view.steps) + view.cost()[0]  # what was read may be written, as by SPOP
+        read_items, _ = view.cost()
+        items = len(view.writes) + len(view.steps) + read_items  # what was read may be written, as by SPOP
+
+        # Each stage passes over all changes, so a large batch lets other work run before each.
         await slices.pause(items)
         steps = view.all_steps()
         op = check_size(commands.atomic_batch(guards, steps))
@@ -476,11 +533,10 @@ def _next_group(queue: deque[_Queued]) -> list[_Queued]:
     group: list[_Queued] = []
     while queue and len(group) < limits.REDIS_COMBINED_CALLS_MAX:
         queued = queue.popleft()
-        call, future, _ = queued
-        if not _is_overdue(call):
+        if not _is_overdue(queued.call):
             group.append(queued)
-        elif not future.done():
-            future.set_result(QueueTimeout().reply)
+        elif not queued.reply.done():
+            queued.reply.set_result(QueueTimeout().reply)
     return group
 
 

@@ -614,9 +614,11 @@ class View:
         resolved = reply.resolve(self._drafted)
 
         last = len(self.steps) - 1
-        if reply.positions == range(last, last + 1) and not self._drafted[last][0] and self._merged.absorb(self.steps):
-            del self._drafted[last]
-            self._pending_bytes += _step_bytes(self.steps.pop())
+        if reply.positions == range(last, last + 1):  # the command has added one step, which may join an earlier one
+            error_code, _ = self._drafted[last]
+            if not error_code and self._merged.absorb(self.steps):
+                del self._drafted[last]
+                self._pending_bytes += _step_bytes(self.steps.pop())
         return resolved
 
     def _state_of(self, name: bytes) -> Machine:
