@@ -180,12 +180,14 @@ class AuthService(Service):
         auth = await self._auth(call)
         if request.user not in auth.users:
             raise EtcdError(*USER_NOT_FOUND)
+
         if request.role == ROOT:
             if request.user == ROOT:
                 return AuthUserGrantRoleResponse(header=self.header())
             if ROOT not in auth.roles:
                 await self._change(call, ROLE_ADD, ROOT)
                 await self._change(call, ROLE_GRANT, ROOT, ALL_VERBS, *_EVERY_KEY)
+
         await self._change(call, USER_GRANT, request.user, request.role, missing=ROLE_NOT_FOUND)
         return AuthUserGrantRoleResponse(header=self.header())
 
@@ -213,8 +215,10 @@ class AuthService(Service):
         auth = await self._auth(call)
         if request.role not in auth.roles:
             raise EtcdError(*ROLE_NOT_FOUND)
-        shown = [_to_permission(verbs, (start, end)) for verbs, start, end in auth.permissions(request.role)]
-        return AuthRoleGetResponse(header=self.header(), perm=[each for each in shown if each is not None])
+        permissions = [_to_permission(verbs, (start, end)) for verbs, start, end in auth.permissions(request.role)]
+        return AuthRoleGetResponse(
+            header=self.header(), perm=[permission for permission in permissions if permission is not None]
+        )
 
     async def role_list(self, request: AuthRoleListRequest, call: Call) -> AuthRoleListResponse:
         """All roles."""
@@ -233,44 +237,48 @@ class AuthService(Service):
         verbs = _VERBS.get(request.perm.permType)
         if verbs is None or not request.HasField("perm"):
             raise EtcdError(*PERMISSION_NOT_GIVEN)
-        of = _range(request.perm.key, request.perm.range_end)
-        check_range(*of)
+        key_range = _range(request.perm.key, request.perm.range_end)
+        check_range(*key_range)
+
         if request.name == ROOT and (await self._auth(call)).roles.get(ROOT, {}).get(_EVERY_KEY) == ALL_VERBS:
             return AuthRoleGrantPermissionResponse(header=self.header())  # it may do everything already
-        had = (await self._etcd_verbs(call, request.name)).get(of, 0)
-        await self._change(call, ROLE_GRANT, request.name, verbs, *of)
-        if had & ~verbs:
-            await self._change(call, ROLE_REVOKE, request.name, had & ~verbs, *of)
+
+        old_verbs = (await self._etcd_verbs(call, request.name)).get(key_range, 0)
+        await self._change(call, ROLE_GRANT, request.name, verbs, *key_range)
+        if old_verbs & ~verbs:
+            await self._change(call, ROLE_REVOKE, request.name, old_verbs & ~verbs, *key_range)
         return AuthRoleGrantPermissionResponse(header=self.header())
 
     async def role_revoke_permission(
         self, request: AuthRoleRevokePermissionRequest, call: Call
     ) -> AuthRoleRevokePermissionResponse:
         """Revoke a role's permission on exactly this range."""
-        of = _range(request.key, request.range_end)
-        had = (await self._etcd_verbs(call, request.role)).get(of, 0)
-        if not had:
+        key_range = _range(request.key, request.range_end)
+        old_verbs = (await self._etcd_verbs(call, request.role)).get(key_range, 0)
+        if not old_verbs:
             raise EtcdError(*PERMISSION_NOT_GRANTED)
-        await self._change(call, ROLE_REVOKE, request.role, had, *of)
+        await self._change(call, ROLE_REVOKE, request.role, old_verbs, *key_range)
         return AuthRoleRevokePermissionResponse(header=self.header())
 
     async def _etcd_verbs(self, call: Call, role: str) -> Mapping[Span, int]:
         """The verbs of a role, by range. Raises EtcdError if it has others than etcd's."""
         _check_role(role)
-        held = (await self._auth(call)).roles.get(role)
-        if held is None:
+        verbs_by_range = (await self._auth(call)).roles.get(role)
+        if verbs_by_range is None:
             raise EtcdError(*ROLE_NOT_FOUND)
-        if any(verbs not in _TYPES for verbs in held.values()):
+        if any(verbs not in _TYPES for verbs in verbs_by_range.values()):
             text = f"etcdserver: {role} has permissions that etcd's API cannot express: change it with kv role"
             raise EtcdError(Code.FAILED_PRECONDITION, text)
-        return held
+        return verbs_by_range
 
-    # -- all of them
+    # -- helpers
 
     async def _auth(self, call: Call) -> Auth:
+        """The current users and roles."""
         return await self.store(call).view(queries.users_and_roles(), timeout_s=call.left_s)
 
     async def _record(self, call: Call, user: str, password: str | None, hashed: str) -> bytes:
+        """The form in which the store keeps a password."""
         if hashed:
             raise unimplemented("passwords that are hashed already")
         return await self.gate.new_record(self.caller(call), user, password or None, call.address)
@@ -311,9 +319,9 @@ def _range(key: bytes, range_end: bytes) -> Span:
     return _EVERY_KEY if (start, end) == (b"\0", None) else (start, end)
 
 
-def _to_permission(verbs: int, of: Span) -> Permission | None:
+def _to_permission(verbs: int, key_range: Span) -> Permission | None:
     """The widest etcd permission that `verbs` cover; None if they cover none."""
-    start, end = of
+    start, end = key_range
     kinds = (Permission.READWRITE, Permission.READ, Permission.WRITE)
     kind = next((kind for kind in kinds if _VERBS[kind] & ~verbs == 0), None)
     if kind is None:

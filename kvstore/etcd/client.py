@@ -47,8 +47,8 @@ class EtcdClient:
         if tls is None:
             self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
         else:
-            read = (None if path is None else Path(path).read_bytes() for path in (tls.cacert, tls.key, tls.cert))
-            self._channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*read), _OPTIONS)
+            pem_files = (None if path is None else Path(path).read_bytes() for path in (tls.cacert, tls.key, tls.cert))
+            self._channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*pem_files), _OPTIONS)
         self._calls: dict[str, Any] = {}
 
     async def __aenter__(self) -> "EtcdClient":
@@ -63,7 +63,9 @@ class EtcdClient:
         """
         stub = self._calls.get(name)
         if stub is None:
-            stub = self._calls[name] = self._make_stub(_BY_NAME[name], "unary_unary")
+            stub = self._make_stub(_BY_NAME[name], "unary_unary")
+            self._calls[name] = stub
+
         try:
             return await stub(request, timeout=timeout_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
@@ -87,10 +89,12 @@ class EtcdClient:
 
 
 def _to_store_error(failed: grpc.aio.AioRpcError, *, read: bool) -> KvError | LocalError:
-    code, text = failed.code(), failed.details() or ""
+    code = failed.code()
+    text = failed.details() or ""
     error = to_store_error(text, read=read)
     if error is not None:
         return error
+
     if code == grpc.StatusCode.DEADLINE_EXCEEDED:
         return DeadlineExceeded("no answer in time", read=read)
     if code == grpc.StatusCode.UNAVAILABLE and text.startswith("failed to connect"):

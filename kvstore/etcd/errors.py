@@ -116,6 +116,7 @@ _OF_STORE: Final[dict[type[KvError], Status]] = {
     of_store.DeadlineExceeded: TIMED_OUT,
     of_store.StorageFull: NO_SPACE,
 }
+# Reversed, so that the first of several errors with one message wins.
 _BY_TEXT: Final = {text: kind for kind, (_, text) in reversed(_OF_STORE.items())}
 _WITH_DETAIL: Final[dict[type[KvError], Code]] = {
     of_store.BadRequest: Code.INVALID_ARGUMENT,
@@ -140,8 +141,10 @@ def of_error(error: KvError | EtcdError) -> EtcdError:
 
 
 def of_stream_error(error: KvError | EtcdError) -> EtcdError:
-    """The same for a stream that began with valid credentials. If they have lapsed, it ends as Unavailable: only then
-    does Go's client log in again and resume. A client that cannot log in is refused on its next stream.
+    """Like `of_error`, for a stream that began with valid credentials.
+
+    If they have lapsed, it ends as Unavailable: only then does Go's client log in again and resume. A client that
+    cannot log in is refused on its next stream.
     """
     failed = of_error(error)
     if (failed.code, failed.text) in (USER_EMPTY, INVALID_TOKEN, AUTH_OLD):

@@ -17,10 +17,13 @@ def response_of(change: Change, *, prev_kv: bool) -> WatchResponse:
     response = WatchResponse()
     event = response.events.add()
     if record is None:
-        event.type, event.kv.key, event.kv.mod_revision = kv_pb2.Event.DELETE, key, revision + 1
+        event.type = kv_pb2.Event.DELETE
+        event.kv.key = key
+        event.kv.mod_revision = revision + 1
     else:
         fill_key_value(event.kv, key, record)
-    # What is created had nothing before, even if it was there earlier.
+
+    # A newly created key has no previous record, even if it existed earlier.
     if prev_kv and before is not None and (record is None or record.version > 1):
         fill_key_value(event.prev_kv, key, before)
     return response
@@ -50,7 +53,8 @@ class EventsResponse(NamedTuple):
         encode = wire_format.with_previous if self.prev_kv else wire_format.plain
 
         def encoding_of(event: Event) -> bytes:
-            shared, encoding = event.has_encoding(encode), event.encoded(encode)
+            shared = event.has_encoding(encode)
+            encoding = event.encoded(encode)
             if not shared:
                 on_new(len(encoding))
             return encoding

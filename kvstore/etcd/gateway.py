@@ -97,7 +97,7 @@ ROUTES: Final[dict[str, Method]] = {
 }
 """The method that a POST to each path calls."""
 
-_OLDER: Final = "/v3beta/"
+_BETA_PREFIX: Final = "/v3beta/"
 
 _STATUS: Final = {
     Code.OK: 200,
@@ -162,11 +162,12 @@ class Gateway:
             return Reply(200, body, content_type=content_type)
         if path == "/version":
             return Reply(200, _encode({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}))
-        why_not = self._services.gate.not_ready()
+
+        unready_reason = self._services.gate.not_ready()
         if path in probes.CHECKS:
-            return Reply(*probes.report(path, query, why_not), content_type="text/plain; charset=utf-8")
-        health = {"health": "true" if why_not is None else "false", "reason": why_not or ""}
-        return Reply(200 if why_not is None else 503, _encode(health))
+            return Reply(*probes.report(path, query, unready_reason), content_type="text/plain; charset=utf-8")
+        health = {"health": "true" if unready_reason is None else "false", "reason": unready_reason or ""}
+        return Reply(200 if unready_reason is None else 503, _encode(health))
 
     def is_long_lived(self, path: str) -> bool:
         """Whether a POST to `path` has no time limit, and is cancelled when its client disconnects."""
@@ -177,13 +178,14 @@ class Gateway:
         """The answer to a POST to one of the paths that take it."""
         method = ROUTES[_current_path(path)]
         try:
-            requests = [_parse_request(method, each) for each in _documents(body)] or [method.request()]
+            requests = [_parse_request(method, document) for document in _documents(body)] or [method.request()]
             if method.request is RangeRequest:
                 return await self._range(method, requests[0], call)
             if not method.server_streams:
                 return Reply(200, _encode(await _document(await self._services.unary(method, requests[0], call))))
         except EtcdError as error:
             return refusal(error)
+
         incoming: Any = _as_async(requests) if method.client_streams else requests[0]
         answers = self._services.stream(method, incoming, call)
         try:
@@ -195,39 +197,42 @@ class Gateway:
     async def _range(self, method: Method, request: Message, call: Call) -> Reply:
         """The pages of a large range are charged to the memory budget until they are sent. Raises EtcdError."""
         with ExitStack() as stack:
-            held = stack.enter_context(self._services.node.budget.account("responses"))
+            account = stack.enter_context(self._services.node.budget.account("responses"))
 
             def hold(size: int) -> None:
-                held.touch()
-                held.add(size)
+                account.touch()
+                account.add(size)
 
-            parts = call.parts = Parts(hold)
-            held.evict = parts.evict
+            parts = Parts(hold)
+            call.parts = parts
+            account.evict = parts.evict
             answer = await _document(await self._services.unary(method, request, call))
-            if held.closed:
+            if account.closed:
                 raise EtcdError(*TOO_MANY_REQUESTS)
+
             if not parts.size:
                 return Reply(200, _encode(answer))
-            chunks = _chunked_range(parts, answer, held)
-            await anext(chunks)
+            chunks = _chunked_range(parts, answer, account)
+            await anext(chunks)  # from here on, the generator closes the account
             stack.pop_all()
             return Reply(200, b"", chunks)
 
 
 def _current_path(path: str) -> str:
-    return path.replace(_OLDER, "/v3/", 1) if path.startswith(_OLDER) else path
+    return path.replace(_BETA_PREFIX, "/v3/", 1) if path.startswith(_BETA_PREFIX) else path
 
 
 def _documents(body: bytes) -> Iterator[Any]:
     """The concatenated JSON documents of a body. Raises EtcdError."""
     try:
         text = body.decode().strip()
-        place, decoder = 0, json.JSONDecoder()
-        while place < len(text):
-            document, place = decoder.raw_decode(text, place)
+        position = 0
+        decoder = json.JSONDecoder()
+        while position < len(text):
+            document, position = decoder.raw_decode(text, position)
             yield document
-            while place < len(text) and text[place].isspace():
-                place += 1
+            while position < len(text) and text[position].isspace():
+                position += 1
     except (ValueError, RecursionError) as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not valid JSON: {error}") from None
 
@@ -282,6 +287,7 @@ async def _document(message: Message) -> dict[str, Any]:
     """`_to_json` in slices. A small message, such as the renewal of a lease, does not wait."""
     if message.ByteSize() <= _SMALL_BYTES_MAX:
         return _to_json(message)
+
     document: dict[str, Any] = {}
     for field, value in message.ListFields():
         if field.message_type is None:
@@ -289,7 +295,8 @@ async def _document(message: Message) -> dict[str, Any]:
         elif isinstance(value, Message):
             document[field.name] = await _document(value)
         else:
-            document[field.name] = elements = []
+            elements: list[dict[str, Any]] = []
+            document[field.name] = elements
             for element in value:
                 await slices.take(_MESSAGE_ITEMS, 4 * element.ByteSize())  # it is copied about four times
                 elements.append(await _document(element))
@@ -309,17 +316,19 @@ async def _as_async(requests: list[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-async def _chunked_range(parts: Parts, end: dict[str, Any], held: Account) -> AsyncGenerator[bytes, None]:
-    """A large answer to a range, of which `end` is what is not in `parts`. Once its first, empty chunk is taken, the
-    generator closes `held` however it ends.
+async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) -> AsyncGenerator[bytes, None]:
+    """The JSON of a large range: the records in `parts`, then those in `end`, which also has the other fields.
+
+    Once its first, empty chunk is taken, the generator closes `account` however it ends.
     """
-    with held:
+    with account:
         yield b""
         yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
         comma = b""
         async for part in parts.taken():
             yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
             comma = b","
+
         last = _encode(end.pop("kvs", []))[1:-1]
         yield (last and comma + last) + b"]" + _encode(end).replace(b"{", b",", 1)
 
@@ -350,7 +359,7 @@ async def _events_line(response: EventsResponse) -> list[bytes]:
     return [
         b'{"result":%b,"events":[' % envelope,
         first,
-        *(piece for each in others for piece in (b",", each)),
+        *(piece for event in others for piece in (b",", event)),
         b"]}}\n",
     ]
 

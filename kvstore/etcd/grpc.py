@@ -67,11 +67,14 @@ class Grpc:
         if not _CONTENT_TYPE.fullmatch(stream.headers.get(b"content-type", b"")):
             await self._ordinary(stream)
             return
+
         parent = stream.headers.get(b"traceparent")
         REQUEST.set((self._services.next_id(), None if parent is None else parent.decode("latin-1")))
         attach_to_client(stream)
+
         try:
-            method, call = _method(stream), self._call(stream)
+            method = _method(stream)
+            call = self._call(stream)
             if method.client_streams or method.server_streams or method.waits:
                 with _CancellableCall(self._lasting, stream, call.deadline):
                     await (self._stream if method.server_streams else self._unary)(stream, method, call)
@@ -96,14 +99,15 @@ class Grpc:
         request = _parse_request(method, await _read_only_message(stream))
         if method.request is RangeRequest:
             call.parts = Parts(stream.hold)
-        end = (await self._services.unary(method, request, call)).SerializeToString()
+        last_part = (await self._services.unary(method, request, call)).SerializeToString()
         if call.parts is None or not call.parts.size:
-            await stream.send(framed(end), head=HEAD, trailers=OK_TRAILERS)
+            await stream.send(framed(last_part), head=HEAD, trailers=OK_TRAILERS)
             return
-        await stream.send(_PREFIX.pack(0, call.parts.size + len(end)), head=HEAD)
+
+        await stream.send(_PREFIX.pack(0, call.parts.size + len(last_part)), head=HEAD)
         async for part in call.parts.taken():
             await stream.send(part)
-        await stream.send(end, trailers=OK_TRAILERS)
+        await stream.send(last_part, trailers=OK_TRAILERS)
 
     async def _stream(self, stream: Stream, method: Method, call: Call) -> None:
         incoming: Any
@@ -111,6 +115,7 @@ class Grpc:
             incoming = _messages(stream, method)
         else:
             incoming = _parse_request(method, await _read_only_message(stream))
+
         stream.may_pause = method.request is WatchRequest
         async with aclosing(self._services.stream(method, incoming, call)) as answers:
             async for answer in answers:
@@ -124,8 +129,8 @@ class Grpc:
         """Ends all streams and blocking calls with an error, so that their clients continue at another node. After a
         clean end they would not reconnect.
         """
-        for each in self._lasting:
-            each.end(EtcdError(*STOPPED))
+        for call in self._lasting:
+            call.end(EtcdError(*STOPPED))
 
 
 class _CancellableCall:
@@ -165,12 +170,13 @@ class _CancellableCall:
 
 
 def _method(stream: Stream) -> Method:
-    """What is called. Raises EtcdError."""
+    """The method that `stream` calls. Raises EtcdError."""
     headers = stream.headers
     path = headers[b":path"]
     method = _METHODS.get(path)
     if method is None or headers[b":method"] != b"POST":
         raise EtcdError(Code.UNIMPLEMENTED, f"unknown method {path.decode('latin-1')}")
+
     encoding = headers.get(b"grpc-encoding", b"identity")
     if encoding != b"identity":
         name = encoding.decode("latin-1")
@@ -186,10 +192,10 @@ def token_of(headers: Headers) -> str | None:
 
 def seconds(timeout: bytes) -> float:
     """The value of `grpc-timeout` in seconds. Raises EtcdError."""
-    found = _TIMEOUT.fullmatch(timeout)
-    if found is None:
+    match = _TIMEOUT.fullmatch(timeout)
+    if match is None:
         raise EtcdError(Code.INTERNAL, f"malformed grpc-timeout: {timeout.decode('latin-1')}")
-    return int(found[1]) * _UNITS_S[found[2]]
+    return int(match[1]) * _UNITS_S[match[2]]
 
 
 # Messages.
@@ -201,7 +207,7 @@ def framed(message: bytes) -> bytes:
 
 
 async def _send_events(stream: Stream, response: EventsResponse) -> None:
-    """Other streams share the encoded events, so they are copied only a frame at a time."""
+    """Send a response with events. Other streams share their encodings, so those are copied a frame at a time."""
     new_sizes: list[int] = []
     pieces = [response.envelope, *await response.encoded(PROTOBUF, new_sizes.append)]
     size = sum(map(len, pieces))
@@ -209,6 +215,7 @@ async def _send_events(stream: Stream, response: EventsResponse) -> None:
         await slices.take(slices.WRITE_ITEMS, size)
         await stream.send(framed(b"".join(pieces)))
         return
+
     stream.hold(sum(new_sizes))
     async for data in slices.chunks([_PREFIX.pack(0, size), *pieces], FRAME_BYTES):
         await stream.send(data)
@@ -277,7 +284,7 @@ async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, N
 
 def failure(error: EtcdError, *, answering: bool = False) -> bytes:
     """The trailers of a failed call; the whole response, if none of it has been sent."""
-    text = _UNPRINTABLE.sub(lambda found: b"%%%02X" % found[0][0], error.text.encode("utf-8", "replace"))
+    text = _UNPRINTABLE.sub(lambda match: b"%%%02X" % match[0][0], error.text.encode("utf-8", "replace"))
     fields = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
     if error.code == Code.UNIMPLEMENTED:
         fields.append((b"grpc-accept-encoding", b"identity"))

@@ -29,6 +29,7 @@ async def raise_history_bounds(node: NodeStore, data_bytes_max: int) -> None:
         default = default_settings()[name]
         while value > default and node.machine.settings[name] == default:
             try:
+                # This node may be behind, so the setting is read again through the cluster.
                 _, settings = await node.view(queries.settings(), timeout_s=_TIMEOUT_S)
                 if settings[name] == default:
                     op = commands.checked(

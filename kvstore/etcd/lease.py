@@ -112,8 +112,8 @@ class Leases(Service):
     @retry_without_leader
     async def lease_leases(self, request: LeaseLeasesRequest, call: Call) -> LeaseLeasesResponse:
         """All leases."""
-        found = await self.store(call).view(queries.leases(), timeout_s=call.left_s)
+        leases = await self.store(call).view(queries.leases(), timeout_s=call.left_s)
         response = LeaseLeasesResponse(header=self.header())
-        async for part in slices.split(found):
+        async for part in slices.split(leases):
             response.leases.extend(LeaseStatus(ID=lease + LEASES_FROM) for lease in part)
         return response

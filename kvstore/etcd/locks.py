@@ -93,12 +93,13 @@ class Locks(KeyValues, Leases):
 
     async def proclaim(self, request: ProclaimRequest, call: Call) -> ProclaimResponse:
         """Change the leader's value without an election."""
-        key, lease = request.leader.key, request.leader.lease
+        key = request.leader.key
+        lease = request.leader.lease
         put = RequestOp(request_put=PutRequest(key=key, value=request.value, lease=lease))
-        done = await self._txn_if_leader(request.leader, put, call)
-        if not done.succeeded:
+        response = await self._txn_if_leader(request.leader, put, call)
+        if not response.succeeded:
             raise EtcdError(*_NOT_LEADER)
-        return ProclaimResponse(header=done.header)
+        return ProclaimResponse(header=response.header)
 
     async def resign(self, request: ResignRequest, call: Call) -> ResignResponse:
         """Give up leadership. Does nothing if the caller no longer leads."""
@@ -113,21 +114,21 @@ class Locks(KeyValues, Leases):
 
     async def leader(self, request: LeaderRequest, call: Call) -> LeaderResponse:
         """The current leader."""
-        first = await self._oldest_waiter(request.name + b"/", call)
-        if not first.kvs:
+        oldest = await self._oldest_waiter(request.name + b"/", call)
+        if not oldest.kvs:
             raise EtcdError(*_NO_LEADER)
-        return LeaderResponse(header=first.header, kv=first.kvs[0])
+        return LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncIterator[LeaderResponse]:
         """The current leader, and then every change of the leader or its value, in order."""
         call = self.lasting(call)
-        sent: KeyValue | None = None
+        last_sent: KeyValue | None = None
         while True:
             try:
                 async with aclosing(self._leaders(request.name + b"/", call)) as leaders:
                     async for revision, leader in leaders:
-                        if leader != sent:
-                            sent = leader
+                        if leader != last_sent:
+                            last_sent = leader
                             await slices.take(slices.WRITE_ITEMS, len(leader.value))
                             yield LeaderResponse(header=self.header(revision - 1), kv=leader)
             except Compacted:
@@ -149,12 +150,14 @@ class Locks(KeyValues, Leases):
             else:
                 yield revision, leader
                 changes = self._changes(store, leader.key, revision, call)
+
             async with aclosing(changes):
                 async for event in changes:
                     revision = event.revision + 1
                     if leader is None or event.record is None or event.record.version == 1:
                         break  # a key was created or deleted, so another one may lead
                     yield revision, key_value(event.key, event.record)
+
             # A read of the present would skip the leaders that have resigned since.
             oldest = await self._oldest_waiter(prefix, call, revision)
 
@@ -164,7 +167,9 @@ class Locks(KeyValues, Leases):
         """Join the queue for `name`, and return the waiter's key once it is the oldest. A lock has no `value`."""
         own_lease = 0
         if not lease:
-            lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), call.step())).ID
+            grant = await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), call.step())
+            own_lease = grant.ID
+            lease = own_lease
         prefix = name + b"/"
         key = prefix + b"%x" % lease
 
@@ -187,8 +192,10 @@ class Locks(KeyValues, Leases):
         check_put(put)
         store = self.store(call)
         store.check(permissions.on_key(READ, put.key))
+
         existing = None
-        value, condition = put.value, MUST_BE_ABSENT
+        value = put.value
+        condition = MUST_BE_ABSENT
         while True:
             _check_not_abandoned(call)
             if (revision := await self._write(put, value, condition, call)) is not None:
@@ -196,21 +203,22 @@ class Locks(KeyValues, Leases):
             existing = (await store.view(queries.get(put.key), timeout_s=call.left_s)).record
             value = existing.value if existing is not None and keep_value else put.value
             condition = MUST_BE_ABSENT if existing is None else existing.mod_revision
-        written = (await self.written(revision, call)).revision
-        created = written if existing is None else key_value(put.key, existing).create_revision
-        return KeyValue(key=put.key, create_revision=created, mod_revision=written, lease=put.lease)
+
+        mod_revision = (await self.written(revision, call)).revision
+        create_revision = mod_revision if existing is None else key_value(put.key, existing).create_revision
+        return KeyValue(key=put.key, create_revision=create_revision, mod_revision=mod_revision, lease=put.lease)
 
     async def _wait_for_turn(self, prefix: bytes, own_key: KeyValue, call: Call) -> None:
         """Wait until `own_key` is the oldest. Raises EtcdError if it is deleted, even if it is created again."""
         same_key = RangeRequest(key=own_key.key, max_create_revision=own_key.create_revision, serializable=True)
         while True:
             # In this order: the key may be deleted for as long as it has a predecessor (rule 2).
-            before = await self._predecessor(prefix, own_key, call)
+            predecessor = await self._predecessor(prefix, own_key, call)
             if not (await self.range(same_key, call.step())).kvs:
                 raise EtcdError(*LEASE_NOT_FOUND)
-            if before is None:
+            if predecessor is None:
                 return
-            await self._wait(before.kvs[0].key, before.header.revision, call)
+            await self._wait(predecessor.kvs[0].key, predecessor.header.revision, call)
             same_key.serializable = False  # this node may have fallen behind during the wait
 
     async def _predecessor(self, prefix: bytes, own_key: KeyValue, call: Call) -> RangeResponse | None:
@@ -218,7 +226,7 @@ class Locks(KeyValues, Leases):
 
         A local read is enough: this node has applied `own_key`, and no waiter can join ahead of it any more.
         """
-        found = await self.range(
+        response = await self.range(
             RangeRequest(
                 key=prefix,
                 range_end=prefix_end(prefix) or b"\0",
@@ -230,7 +238,7 @@ class Locks(KeyValues, Leases):
             ),
             call.step(),
         )
-        return found if found.kvs else None
+        return response if response.kvs else None
 
     async def _oldest_waiter(self, prefix: bytes, call: Call, revision: int = 0) -> RangeResponse:
         """The oldest key with `prefix`: now, or at a `revision` that this node has applied."""
@@ -270,6 +278,7 @@ class Locks(KeyValues, Leases):
                         yield event
         finally:
             watch.close()
+
         if self.stopping:
             raise EtcdError(*STOPPED)
         if store.ready() is not None:
@@ -294,6 +303,7 @@ class Locks(KeyValues, Leases):
         if own_key.create_revision == own_key.mod_revision:
             await self._clean_up(Plan(TxnRequest(compare=[unchanged], success=[delete])).transaction, call)
             return
+
         # The older key may leave first, and then the next one has to serve.
         while older := await self.retry_until_leader(call, partial(self._older_key, prefix, own_key, call)):
             request = _if_created_at(older.key, older.create_revision, delete)
@@ -305,6 +315,7 @@ class Locks(KeyValues, Leases):
         record = (await self.node.view(queries.get(own_key.key), timeout_s=call.left_s)).record
         if record is None or key_value(own_key.key, record).mod_revision != own_key.mod_revision:
             return None
+
         after: bytes | None = None
         while True:
             query = queries.key_range(prefix, prefix_end(prefix), limit=limits.SLICE_ITEMS_MAX, after=after)
@@ -331,7 +342,7 @@ class Locks(KeyValues, Leases):
 
 
 def _check_not_abandoned(call: Call) -> None:
-    """Rule 3."""
+    """Raises EtcdError if the client has left, so that no write begins for it (rule 3)."""
     if call.cancelled:
         raise EtcdError(*CANCELLED)
 

@@ -113,8 +113,9 @@ class Maintenance(Service):
     async def status(self, request: StatusRequest, call: Call) -> StatusResponse:
         """The status of this node."""
         self.caller(call)
-        status, size = self.members.consensus.status(), self.members.size()
-        why_not = self.node.ready()
+        status = self.members.consensus.status()
+        size = self.members.size()
+        unready_reason = self.node.ready()
         return StatusResponse(
             header=self.header(),
             version=VERSION,
@@ -124,7 +125,7 @@ class Maintenance(Service):
             raftIndex=status.commit_index,
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,
-            errors=() if why_not is None else (why_not,),
+            errors=() if unready_reason is None else (unready_reason,),
             isLearner=status.role == "learner",
         )
 
@@ -139,14 +140,16 @@ class Maintenance(Service):
         """The active alarms: members whose content differs, and whether this node is out of space."""
         if request.action != AlarmRequest.GET:
             raise unimplemented("activating or deactivating alarms")
+
         view = await self.store(call).cluster()
-        found = [(CORRUPT, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DIVERGENCE]
-        found += [
+        active = [(CORRUPT, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DIVERGENCE]
+        active += [
             (NOSPACE, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] in (DATA_FULL, MEMORY_LOW)
         ]
-        if self.members.consensus.full and (NOSPACE, self.members.member_id) not in found:
-            found.append((NOSPACE, self.members.member_id))
-        alarms = [AlarmMember(memberID=member, alarm=kind) for kind, member in found if request.alarm in (NONE, kind)]
+        if self.members.consensus.full and (NOSPACE, self.members.member_id) not in active:
+            active.append((NOSPACE, self.members.member_id))
+
+        alarms = [AlarmMember(memberID=member, alarm=kind) for kind, member in active if request.alarm in (NONE, kind)]
         return AlarmResponse(header=self.header(), alarms=alarms)
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
@@ -166,18 +169,20 @@ class Maintenance(Service):
 
     async def _hash(self, call: Call) -> int:
         view = await self.store(call).cluster()
-        own = next((member.digest for member in view.members if member.name == self.node.name), None)
-        if own is None:
+        own_digest = next((member.digest for member in view.members if member.name == self.node.name), None)
+        if own_digest is None:
             raise EtcdError(*PERMISSION_DENIED)
-        return int(str(own["value"]), 16) & 0xFFFFFFFF
+        return int(str(own_digest["value"]), 16) & 0xFFFFFFFF
 
     async def snapshot(self, request: SnapshotRequest, call: Call) -> AsyncIterator[SnapshotResponse]:
         """A backup, for `kv snapshot restore`."""
         with closing(await self.store(call).backup(level=Level.QUORUM, timeout_s=call.left_s)) as backup:
-            header, trailer, offset = self.header(), BackupTrailer(backup.size), 0
+            header = self.header()
+            trailer = BackupTrailer(backup.size)
+            offset = 0
             while part := await backup.read(offset):
                 trailer.add(part)
                 offset += len(part)
-                left = backup.size - offset + trailer.size
-                yield SnapshotResponse(header=header, remaining_bytes=left, blob=part)
+                remaining_bytes = backup.size - offset + trailer.size
+                yield SnapshotResponse(header=header, remaining_bytes=remaining_bytes, blob=part)
             yield SnapshotResponse(header=header, blob=trailer.finish())

@@ -95,10 +95,11 @@ class Members:
             self._urls[member.name] = self.url
         elif peer is not None:
             self._urls[member.name] = peer.etcd
-        scheme, _, at = self._urls.get(member.name, "").partition("://")
-        if not at:
+
+        scheme, _, host_and_port = self._urls.get(member.name, "").partition("://")
+        if not host_and_port:
             return []
-        address = parse_address(at)
+        address = parse_address(host_and_port)
         if address.is_wildcard:
             address = address._replace(host=parse_address(member.peer).host)
         return [f"{scheme}://{address}"]

@@ -11,31 +11,33 @@ from kvstore.etcd.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
 
 
 class Method(NamedTuple):
-    """One method. `path` is its name in gRPC, `name` that of the method of `Services`, `short` etcd's own. `waits`: it
-    blocks without a time limit, and is cancelled when its client disconnects.
-    """
+    """One method of etcd's API."""
 
     path: str
+    """Its name in gRPC, such as /etcdserverpb.KV/DeleteRange."""
     name: str
+    """The method of `Services`, such as delete_range."""
     short: str
+    """etcd's own name, such as DeleteRange."""
     request: type[Message]
     response: type[Message]
     client_streams: bool
     server_streams: bool
     waits: bool
+    """Whether it blocks without a time limit, and is cancelled when its client disconnects."""
 
 
-def _method(described: MethodDescriptor) -> Method:
-    message: Any = message_factory.GetMessageClass
+def _method(descriptor: MethodDescriptor) -> Method:
+    class_of: Any = message_factory.GetMessageClass
     return Method(
-        f"/{described.containing_service.full_name}/{described.name}",
-        re.sub(r"(?<=[a-z])(?=[A-Z])", "_", described.name).lower(),
-        described.name,
-        message(described.input_type),
-        message(described.output_type),
-        described.client_streaming,
-        described.server_streaming,
-        described.name in ("Lock", "Campaign"),
+        f"/{descriptor.containing_service.full_name}/{descriptor.name}",
+        re.sub(r"(?<=[a-z])(?=[A-Z])", "_", descriptor.name).lower(),
+        descriptor.name,
+        class_of(descriptor.input_type),
+        class_of(descriptor.output_type),
+        descriptor.client_streaming,
+        descriptor.server_streaming,
+        descriptor.name in ("Lock", "Campaign"),
     )
 
 

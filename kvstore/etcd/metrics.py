@@ -74,23 +74,23 @@ class EtcdMetrics(Collector):
 
 def _renamed(family: Metric, name: str) -> Metric:
     renamed = Metric(name, family.documentation, family.type)
-    renamed.samples = [each._replace(name=name + each.name.removeprefix(family.name)) for each in family.samples]
+    renamed.samples = [sample._replace(name=name + sample.name.removeprefix(family.name)) for sample in family.samples]
     return renamed
 
 
 def _grpc_family(family: Metric, name: str) -> Metric:
     renamed = _renamed(family, name)
-    renamed.samples = [each._replace(labels=_grpc_labels(each.labels)) for each in renamed.samples]
+    renamed.samples = [sample._replace(labels=_grpc_labels(sample.labels)) for sample in renamed.samples]
     return renamed
 
 
-def _grpc_labels(own: dict[str, str]) -> dict[str, str]:
-    method = _METHODS[own["method"]]
+def _grpc_labels(own_labels: dict[str, str]) -> dict[str, str]:
+    method = _METHODS[own_labels["method"]]
     labels = {"grpc_service": method.path.split("/")[1], "grpc_method": method.short, "grpc_type": _grpc_type(method)}
-    if "code" in own:
-        labels["grpc_code"] = Code[own["code"]].go_name
-    if "le" in own:
-        labels["le"] = own["le"]
+    if "code" in own_labels:
+        labels["grpc_code"] = Code[own_labels["code"]].go_name
+    if "le" in own_labels:
+        labels["le"] = own_labels["le"]
     return labels
 
 
@@ -102,9 +102,9 @@ def _grpc_type(method: Method) -> str:
 
 def _failed_proposals(requests: Metric) -> Metric:
     failed = sum(
-        each.value
-        for each in requests.samples
-        if each.labels["method"] in _WRITES and each.labels["code"] == Code.UNAVAILABLE.name
+        sample.value
+        for sample in requests.samples
+        if sample.labels["method"] in _WRITES and sample.labels["code"] == Code.UNAVAILABLE.name
     )
     return CounterMetricFamily("etcd_server_proposals_failed", "Writes that failed for lack of a majority.", failed)
 

@@ -19,8 +19,10 @@ def report(path: str, query: str, not_ready: str | None) -> tuple[int, bytes]:
 
     `query` may have `verbose`, and `exclude=CHECK` several times.
     """
-    options, failures = parse_qs(query, keep_blank_values=True), {_LINEARIZABLE_READ: not_ready}
+    options = parse_qs(query, keep_blank_values=True)
+    failures = {_LINEARIZABLE_READ: not_ready}
     results = {check: failures.get(check) for check in CHECKS[path] if check not in options.get("exclude", ())}
+
     lines = "".join(f"[-]{check} failed: {why}\n" if why else f"[+]{check} ok\n" for check, why in results.items())
     if any(results.values()):
         return 503, lines.encode()

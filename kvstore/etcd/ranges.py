@@ -11,7 +11,7 @@ from kvstore.etcd.proto.kv_pb2 import KeyValue
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvstore.util import slices
 
-_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
+_SORT_KEYS: Final[dict[int, Callable[[KeyValue], Any]]] = {
     RangeRequest.KEY: lambda kv: kv.key,
     RangeRequest.VERSION: lambda kv: kv.version,
     RangeRequest.CREATE: lambda kv: kv.create_revision,
@@ -22,7 +22,7 @@ _BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 def check_order(request: RangeRequest) -> None:
     """Raises EtcdError for an unknown sort order."""
-    if request.sort_target not in _BY or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
+    if request.sort_target not in _SORT_KEYS or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
         raise EtcdError(*INVALID_SORT)
 
 
@@ -55,24 +55,28 @@ class Sorter:
 
     def add(self, page: list[KeyValue]) -> list[KeyValue]:
         """Add the next page. Returns the records that are kept."""
-        kept, dropped = select(self._request, page)
-        self._runs.append(deque(kept))
-        self.count += len(kept)
+        selected, dropped = select(self._request, page)
+        self._runs.append(deque(selected))
+        self.count += len(selected)
         self.dropped |= dropped
-        return kept
+        return selected
 
     async def merge(self) -> deque[KeyValue]:
         """The records so far, sorted and limited."""
-        request, runs = self._request, map(_drained, self._runs)
+        request = self._request
+        runs = map(_drained, self._runs)
         records: Iterator[KeyValue] = chain.from_iterable(runs)
         if request.sort_target != RangeRequest.KEY:
             reverse = request.sort_order == RangeRequest.DESCEND
-            records = heapq.merge(*runs, key=_BY[request.sort_target], reverse=reverse)
+            records = heapq.merge(*runs, key=_SORT_KEYS[request.sort_target], reverse=reverse)
+
         merged: deque[KeyValue] = deque()
         async for part in slices.split(records):
             merged += part[: request.limit - len(merged)] if request.limit > 0 else part
+
         self.dropped |= len(merged) < self.count
-        self._runs, self.count = [merged], len(merged)
+        self._runs = [merged]
+        self.count = len(merged)
         return merged
 
 
@@ -89,8 +93,8 @@ def select(request: RangeRequest, found: list[KeyValue]) -> tuple[list[KeyValue]
     if scans_all(request):
         found = [kv for kv in found if _within(request, kv)]
         if request.sort_target != RangeRequest.KEY:
-            # Without an order it is the rising one.
-            found.sort(key=_BY[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
+            # Without a sort order, it is ascending.
+            found.sort(key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     more = 0 < request.limit < len(found)
     return (found[: request.limit] if more else found), more
 

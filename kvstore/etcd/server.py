@@ -86,12 +86,14 @@ class EtcdServer:
         self.gateway = Gateway(self.services, EtcdMetrics(metrics))
         self._grpc = Grpc(self.services, self.serve_http2)
         self._http2: Http2Server | None = None
+
         self._advertise = advertise or Address(*listen)
         self._cross_origin = CrossOrigin(Address(*listen), allowed_hosts, allowed_origins)
         self._tls = tls
         self.listener = Listener("etcd", self, listen, tls, per_address)
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
+
         self.budget = store.budget
         self.stalls = StallGuard(store.has_peers)
         self._waiting = LongWaits()
@@ -124,13 +126,15 @@ class EtcdServer:
         connections = _Connections(self, loop, http2)
         await self.listener.start(connections.accept, listening)
         self.stalls.start()
-        self._connections, self._http2 = connections, http2
+        self._connections = connections
+        self._http2 = http2
         self.services.members.url = self.url
 
     async def close(self) -> None:
         """Stop listening. Watches end with an error that makes clients fail over; running calls get `shutdown_s`."""
         if self._connections is None or self._http2 is None or self.services.stopping:
             return
+
         self.services.stopping = True
         await self.listener.stop_accepting()
         await self.services.end_watches()
@@ -153,6 +157,7 @@ class EtcdServer:
         )
         call.disconnected = partial(is_disconnected, transport)
         CLIENT_HAS_LEFT.set(call.disconnected)
+
         reply = await self._reply(request, path, query, call, partial(self._post, request, path, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         if preflight is not None:
@@ -163,17 +168,18 @@ class EtcdServer:
             answer = StreamAnswer(
                 reply.status, _HEADERS + NO_PROXY_BUFFERING, self._while_connected(request, reply.parts)
             )
+
         answer.request_id = request_id.encode()
         answer.headers += self._cross_origin.shared(request)
         # After a refusal the rest of the body may still be on its way, and must not be taken for a request.
-        whole = reply.status < 400 or request.content.is_eof()
-        answer.keep_alive = request.keep_alive and not self.services.stopping and whole
+        is_body_consumed = reply.status < 400 or request.content.is_eof()
+        answer.keep_alive = request.keep_alive and not self.services.stopping and is_body_consumed
         return answer
 
     def _begin(self, request: Request) -> str:
         """Assign the request its id for logs and traces, and return it."""
-        given_id = request.headers.get(_REQUEST_ID)
-        request_id = (given_id and parse.request_id(given_id)) or self.services.next_id()
+        client_id = request.headers.get(_REQUEST_ID)
+        request_id = (client_id and parse.request_id(client_id)) or self.services.next_id()
         REQUEST.set((request_id, request.headers.get("traceparent")))
         return request_id
 
@@ -187,6 +193,7 @@ class EtcdServer:
                 if not methods:
                     return refusal(EtcdError(Code.NOT_FOUND, "Not Found"), 404)
                 return refusal(EtcdError(Code.UNIMPLEMENTED, f"Method Not Allowed: this takes {methods[0]}"), 405)
+
             self._cross_origin.check(_ROUTES[methods[0]], request)
             if methods[0] == "GET":
                 return await self.gateway.get(path, query, call, request.headers.get(hdrs.ACCEPT) or "")
@@ -200,8 +207,8 @@ class EtcdServer:
             return refusal(EtcdError(*INTERNAL))
 
     async def _post(self, request: Http1Request, path: str, call: Call) -> Reply:
-        with self.budget.account("requests") as held:
-            body, _ = await read_body(request, limits.ETCD_BODY_BYTES_MAX, held)
+        with self.budget.account("requests") as account:
+            body, _ = await read_body(request, limits.ETCD_BODY_BYTES_MAX, account)
             answering = self.gateway.post(path, body, call)
             if not self.gateway.is_long_lived(path):
                 return await answering
@@ -225,21 +232,24 @@ class EtcdServer:
         if self.gateway.is_long_lived(path):
             stream.on_cancel = _current_task().cancel
         body = await _body(stream)  # first: some clients fail on a response before their request has ended
+
         call = _call(request, stream.address, stream.certificate)
         call.disconnected = lambda: stream.finished
         attach_to_client(stream)
         reply = await self._reply(request, path, query, call, partial(self._post_http2, path, body, call))
+
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)
         lines = (Answer.CACHING + answer.headers + self._cross_origin.shared(request)).splitlines()
         fields = [(name.lower(), value) for name, _, value in (line.partition(b": ") for line in lines)]
         head = encoded([(b":status", b"%d" % answer.status), (b"x-request-id", request_id.encode()), *fields])
+
         if reply.parts is not None:
             async with aclosing(reply.parts) as parts:
                 async for part in parts:
                     await stream.send(part, head=b"" if stream.answering else head)
-        whole = b"" if request.method == "HEAD" else answer.body
-        await stream.send(whole, head=b"" if stream.answering else head, trailers=b"")
+        response_body = b"" if request.method == "HEAD" else answer.body
+        await stream.send(response_body, head=b"" if stream.answering else head, trailers=b"")
 
     async def _post_http2(self, path: str, body: bytes | None, call: Call) -> Reply:
         if body is None:

@@ -50,7 +50,7 @@ class Parts:
         self._hold = hold
         self._parts: deque[tuple[Callable[[], bytes], int, int]] = deque()
         self.size = 0
-        """Of the serialized parts, in bytes."""
+        """The bytes of all parts, once they are serialized."""
         self.held_bytes = 0
         self._evicted: Overloaded | None = None
 
@@ -187,7 +187,7 @@ class Service:
         self.gate = layer.authenticator
         self.members = members
         self.tasks = Tasks("etcd calls")
-        self._header_bytes = (-1, -1, b"")
+        self._header_bytes = (-1, -1, b"")  # the last result of `header_bytes`, after its revision and term
         self.stopping = False
         """Whether this node is stopping, so that clients should move to another."""
 
@@ -287,14 +287,16 @@ class Service:
 
     async def retry_until_leader(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Run `attempt`, retrying with backoff while there is no leader; see `retry_without_leader`."""
-        until, backoff_s = call.until, _BACKOFF_S_MIN
+        until = call.until
+        backoff_s = _BACKOFF_S_MIN
         while True:
             try:
                 return await attempt()
             except KvError as error:
-                late = asyncio.get_running_loop().time() + backoff_s >= until
-                if late or not is_leaderless_error(error) or call.has_leader or self.stopping:
+                is_out_of_time = asyncio.get_running_loop().time() + backoff_s >= until
+                if is_out_of_time or not is_leaderless_error(error) or call.has_leader or self.stopping:
                     raise
+
             await asyncio.sleep(backoff_s)
             if call.cancelled:  # its client may have gone on at another node
                 raise EtcdError(*CANCELLED)
@@ -316,7 +318,7 @@ class Service:
         return self.header(revision)
 
     async def caught_up(self, call: Call) -> ResponseHeader:
-        """The same for a write whose result has no revision."""
+        """Like `written`, for a write whose result has no revision."""
         try:
             await self.node.view(queries.revision(), timeout_s=call.left_s)
         except KvError:
@@ -350,6 +352,7 @@ class Service:
         known = self._header_bytes
         if known[0] == revision and known[1] == term:
             return known[2]
-        made = PutResponse(header=self.header(revision)).SerializeToString()
-        self._header_bytes = (revision, term, made)
-        return made
+
+        serialized = PutResponse(header=self.header(revision)).SerializeToString()
+        self._header_bytes = (revision, term, serialized)
+        return serialized

@@ -50,7 +50,8 @@ class Services(AuthService, Maintenance, Watches, Locks):
 
     async def unary(self, method: Method, request: Message, call: Call) -> Message:
         """The answer of a method that takes one message and gives one. Raises EtcdError."""
-        began, auth_enabled = time.perf_counter(), self.gate.enabled
+        began = time.perf_counter()
+        auth_enabled = self.gate.enabled
         failed: EtcdError | None = None
         try:
             if call.has_leader:
@@ -86,6 +87,7 @@ class Services(AuthService, Maintenance, Watches, Locks):
                 if method.short == "LeaseKeepAlive" and self.node.ready() is not None:
                     raise EtcdError(*NO_LEADER)  # its leases would expire during a wait, and its client tries elsewhere
                 await self.wait_for_leader(call)
+
             answers = self._handler_for(method)(requests, call)
             try:
                 with self.renewing_token(call):

@@ -91,7 +91,7 @@ def _comparison(compare: Compare) -> Iterator[Comparison]:
         yield Comparison(of_store.TARGET_VERSION, start, of_store.LESS, 0)  # never
 
 
-# Lists of requests.
+# Branches.
 
 _LIMIT_MAX: Final = (1 << 31) - 1
 
@@ -113,8 +113,9 @@ class _Branch:
 
     async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
         """The responses to the branch's requests, from the store's results for `reads` and `writes`."""
-        read, written = iter(reads), iter(writes)
-        return [await response(read, written, effects) for response in self._responses]
+        read_results = iter(reads)
+        write_results = iter(writes)
+        return [await build_response(read_results, write_results, effects) for build_response in self._responses]
 
     def _request(self, request: RequestOp) -> _Response:
         kind = request.WhichOneof("request")
@@ -129,21 +130,24 @@ class _Branch:
         raise EtcdError(*KEY_NOT_FOUND)
 
     def _range(self, request: RangeRequest) -> _Response:
-        own = span(request.key, request.range_end)
+        key_range = span(request.key, request.range_end)
         ranges.check_order(request)
         if request.revision > 0:
             raise unimplemented("earlier revisions in a transaction that does more than read single keys at them")
-        touched = any(_overlap(own, each) for each in (*self._before, *self.changed))
+
+        # Earlier writes are laid over the result, so after one the whole range is read, whatever the limit.
+        follows_write = any(_overlap(key_range, changed) for changed in (*self._before, *self.changed))
         limit = 0
-        if not touched and not ranges.scans_all(request):
+        if not follows_write and not ranges.scans_all(request):
             limit = 1 if request.count_only else min(max(request.limit, 0), _LIMIT_MAX)
-        self.reads.append(_read(own, limit, descending=ranges.descending(request)))
-        return partial(_range_response, request, own, touched)
+        self.reads.append(_read(key_range, limit, descending=ranges.descending(request)))
+        return partial(_range_response, request, key_range, follows_write)
 
     def _put(self, request: PutRequest) -> _Response:
         check_put(request)
         if request.ignore_value or request.ignore_lease:
             raise unimplemented("ignore_value and ignore_lease within a transaction")
+
         if request.prev_kv:
             self.reads.append(_read(span(request.key, b"")))
         lease = lease_of(request.lease) if request.lease else NO_LEASE
@@ -152,35 +156,38 @@ class _Branch:
         return partial(_put_response, request)
 
     def _delete(self, request: DeleteRangeRequest) -> _Response:
-        own = span(request.key, request.range_end)
+        key_range = span(request.key, request.range_end)
         if request.prev_kv:
-            self.reads.append(_read(own))
-        # What went with an earlier delete is not there any more.
-        left = [own]
+            self.reads.append(_read(key_range))
+
+        # The store changes no key twice, so the ranges of earlier deletes are cut out.
+        remaining = [key_range]
         for earlier in self._deleted:
-            left = [part for each in left for part in _subtract(each, earlier)]
-        for start, end in left:
+            remaining = [part for piece in remaining for part in _subtract(piece, earlier)]
+        for start, end in remaining:
             self.writes.append(txn_steps.Delete(start) if _is_key(start, end) else txn_steps.DeleteRange(start, end))
-        self._deleted.append(own)
-        self.changed.append(own)
-        return partial(_delete_response, request, own, len(left))
+        self._deleted.append(key_range)
+        self.changed.append(key_range)
+        return partial(_delete_response, request, key_range, len(remaining))
 
     def _txn(self, request: TxnRequest) -> _Response:
         if self._nested:
             raise unimplemented("transactions nested more than one level deep")
+
         before = (*self._before, *self.changed)
         compared = comparisons(request.compare)
         then = _Branch(request.success, before, nested=True)
         otherwise = _Branch(request.failure, before, nested=True)
-        reads = bool(then.reads or otherwise.reads)
-        writes = not reads or bool(then.writes or otherwise.writes)
-        # In two halves, which take the same list: nothing has changed when they compare.
-        if reads:
+
+        has_reads = bool(then.reads or otherwise.reads)
+        has_writes = not has_reads or bool(then.writes or otherwise.writes)
+        # It is split into a reading and a writing half. Both compare the same state, so both take the same branch.
+        if has_reads:
             self.reads.append(txn_steps.Nested(compared, tuple(then.reads), tuple(otherwise.reads)))
-        if writes:
+        if has_writes:
             self.writes.append(txn_steps.Nested(compared, tuple(then.writes), tuple(otherwise.writes)))
         self.changed += (*then.changed, *otherwise.changed)
-        return partial(_txn_response, then, otherwise, reads, writes)
+        return partial(_txn_response, then, otherwise, has_reads, has_writes)
 
 
 def check_put(request: PutRequest) -> None:
@@ -253,12 +260,12 @@ class _Effects:
         self._not_yet = self._not_yet and not changed
         return ResponseHeader(revision=self.revision - self._not_yet)
 
-    def seen(self, found: list[KeyValue], of: Span) -> list[KeyValue]:
-        """The current content of the range `of`, in key order, given its content `found` before the transaction."""
-        before = {kv.key: kv for kv in found}
-        now = {key: kv for key, kv in before.items() if not any(inside(key, each) for each in self.deletes)}
+    def seen(self, kvs: list[KeyValue], key_range: Span) -> list[KeyValue]:
+        """The current content of `key_range`, in key order, given its content `kvs` before the transaction."""
+        before = {kv.key: kv for kv in kvs}
+        now = {key: kv for key, kv in before.items() if not any(inside(key, deleted) for deleted in self.deletes)}
         for key, (request, version) in self.puts.items():
-            if inside(key, of):
+            if inside(key, key_range):
                 now[key] = KeyValue(
                     key=key,
                     create_revision=self.revision if version == 1 else before[key].create_revision,
@@ -271,15 +278,20 @@ class _Effects:
 
 
 async def _range_response(
-    request: RangeRequest, own: Span, touched: bool, reads: Iterator[Any], _: Iterator[Any], effects: _Effects
+    request: RangeRequest,
+    key_range: Span,
+    follows_write: bool,
+    reads: Iterator[Any],
+    _: Iterator[Any],
+    effects: _Effects,
 ) -> ResponseOp:
-    count, found, more = await _records(own, next(reads))
-    if touched:
-        found = effects.seen(found, own)
-        count = len(found)
+    count, kvs, more = await _records(key_range, next(reads))
+    if follows_write:
+        kvs = effects.seen(kvs, key_range)
+        count = len(kvs)
         if ranges.descending(request):
-            found.reverse()
-    return ResponseOp(response_range=ranges.answer(request, effects.header(), found, count, more=more))
+            kvs.reverse()
+    return ResponseOp(response_range=ranges.answer(request, effects.header(), kvs, count, more=more))
 
 
 async def _put_response(
@@ -292,11 +304,16 @@ async def _put_response(
 
 
 async def _delete_response(
-    request: DeleteRangeRequest, own: Span, steps: int, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects
+    request: DeleteRangeRequest,
+    key_range: Span,
+    step_count: int,
+    reads: Iterator[Any],
+    writes: Iterator[Any],
+    effects: _Effects,
 ) -> ResponseOp:
-    previous = effects.seen((await _records(own, next(reads)))[1], own) if request.prev_kv else []
-    deleted = sum(next(writes) for _ in range(steps))
-    effects.deletes.append(own)
+    previous = effects.seen((await _records(key_range, next(reads)))[1], key_range) if request.prev_kv else []
+    deleted = sum(next(writes) for _ in range(step_count))
+    effects.deletes.append(key_range)
     header = effects.header(changed=deleted > 0)
     return ResponseOp(response_delete_range=DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=previous))
 
@@ -319,14 +336,14 @@ async def _txn_response(
     return ResponseOp(response_txn=TxnResponse(header=ResponseHeader(), succeeded=succeeded, responses=responses))
 
 
-# The whole.
+# The whole transaction.
 
 
 def reads_only_past_keys(request: TxnRequest) -> bool:
     """Whether all that `request` does is to read single keys at given revisions, as the STM of Go's client does."""
     if request.compare or request.failure or not 0 < len(request.success) <= limits.TXN_OPS_MAX:
         return False
-    return all(each.request_range.revision > 0 and not each.request_range.range_end for each in request.success)
+    return all(op.request_range.revision > 0 and not op.request_range.range_end for op in request.success)
 
 
 class Plan:
@@ -338,7 +355,8 @@ class Plan:
     def __init__(self, request: TxnRequest) -> None:
         if max(len(request.compare), len(request.success), len(request.failure)) > limits.TXN_OPS_MAX:
             raise EtcdError(*TOO_MANY_OPS)
-        self._then, self._otherwise = _Branch(request.success), _Branch(request.failure)
+        self._then = _Branch(request.success)
+        self._otherwise = _Branch(request.failure)
         lists = (
             comparisons(request.compare),
             (*self._then.reads, *self._then.writes),
@@ -355,10 +373,11 @@ class Plan:
 
     async def response(self, done: TxnAnswer, header: ResponseHeader) -> TxnResponse:
         """The response to a transaction that the store has carried out."""
-        taken = self._then if done.succeeded else self._otherwise
-        reads, writes = done.answers[: len(taken.reads)], done.answers[len(taken.reads) :]
+        branch = self._then if done.succeeded else self._otherwise
+        reads = done.answers[: len(branch.reads)]
+        writes = done.answers[len(branch.reads) :]
         effects = _Effects(header.revision, changes=_changes(writes))
-        responses = await taken.responses(reads, writes, effects)
+        responses = await branch.responses(reads, writes, effects)
         return TxnResponse(header=header, succeeded=done.succeeded, responses=responses)
 
 
@@ -367,6 +386,7 @@ def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: 
     with suppress(BadTransaction):
         of_store.check(compared, then, otherwise)
         return of_store.transaction(compared, then, otherwise)
+
     if _count(compared, then, otherwise) > limits.LARGE_TXN_OPS_MAX:
         raise EtcdError(*TOO_MANY_OPS)
     try:

@@ -112,7 +112,7 @@ class _Stream:
 
     @property
     def has_progress_notifications(self) -> bool:
-        """Whether one of the watches has asked for them."""
+        """Whether one of the watches has asked for progress notifications."""
         return any(watch.progress_notify for watch in self._watches.values())
 
     def on_unavailable(self, _reason: str) -> None:
@@ -127,12 +127,12 @@ class _Stream:
     def close(self) -> None:
         """Closes all watches: the client has disconnected."""
         self.closed.set_result(None)
-        for number in list(self._watches):
-            slices.call(partial(self._remove, number), _CLOSE_ITEMS)
+        for watch_id in list(self._watches):
+            slices.call(partial(self._remove, watch_id), _CLOSE_ITEMS)
 
-    def _remove(self, number: int) -> bool:
+    def _remove(self, watch_id: int) -> bool:
         """Closes and forgets a watch. Returns whether it existed."""
-        watch = self._watches.pop(number, None)
+        watch = self._watches.pop(watch_id, None)
         if watch is not None:
             watch.close()
         return watch is not None
@@ -158,8 +158,9 @@ class _Stream:
             await self.put(EtcdError(*INTERNAL))
 
     async def _request_progress(self) -> None:
-        revision = self._progress = self.service.revision()
-        self._behind = {number for number, watch in self._watches.items() if watch.revision < revision}
+        revision = self.service.revision()
+        self._progress = revision
+        self._behind = {watch_id for watch_id, watch in self._watches.items() if watch.revision < revision}
         async for part in slices.split(list(self._watches.values())):
             for watch in part:
                 watch.wake()
@@ -170,32 +171,37 @@ class _Stream:
             return await self._refused("etcdserver: mvcc: duplicate watch ID provided on the WatchStream")
         if request.range_end not in (b"", b"\0") and request.range_end <= (request.key or b"\0"):
             return await self._refused("mvcc: watcher range is empty")
-        number = request.watch_id
-        if not number:
+
+        watch_id = request.watch_id
+        if not watch_id:
             while self._next_id in self._watches:
                 self._next_id += 1
-            number = self._next_id
+            watch_id = self._next_id
             self._next_id += 1
+
         failed: EtcdError | None = None
         try:
             if request.start_revision < 0:
                 raise EtcdError(*COMPACTED)
-            watch = _Watch(self, number, request)
+            watch = _Watch(self, watch_id, request)
             await watch.begin()
         except (EtcdError, KvError) as error:
             failed = of_error(error)
-            ending = of_stream_error(failed) if self._was_admitted else failed
-            if ending.code == Code.UNAVAILABLE:  # a watch that is refused is given up, one whose stream ends is not
-                return await self.put(ending)
+            stream_error = of_stream_error(failed) if self._was_admitted else failed
+            if (
+                stream_error.code == Code.UNAVAILABLE
+            ):  # a watch that is refused is given up, one whose stream ends is not
+                return await self.put(stream_error)
             return await self._refused(failed.status)
         finally:
             self.service.audit("Watch", "watch", self.call, keys=[request.key], failed=failed)
-        self._watches[number] = watch
+
+        self._watches[watch_id] = watch
         if self._progress is not None and watch.revision < self._progress:
-            self._behind.add(number)
+            self._behind.add(watch_id)
         # For a watch from now, a client that resumes after this header must not miss changes since the watch began.
         header = self.service.header(None if request.start_revision else watch.revision)
-        await self.put(WatchResponse(header=header, watch_id=number, created=True))
+        await self.put(WatchResponse(header=header, watch_id=watch_id, created=True))
         watch.run()
         return None
 
@@ -205,10 +211,10 @@ class _Stream:
             WatchResponse(header=header, watch_id=_NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
         )
 
-    async def _cancel(self, number: int) -> None:
-        if self._remove(number):
-            await self.put(WatchResponse(header=self.service.header(), watch_id=number, canceled=True))
-            self._behind.discard(number)
+    async def _cancel(self, watch_id: int) -> None:
+        if self._remove(watch_id):
+            await self.put(WatchResponse(header=self.service.header(), watch_id=watch_id, canceled=True))
+            self._behind.discard(watch_id)
             await self._report_progress()
 
     async def _report_progress(self) -> None:
@@ -225,10 +231,10 @@ class _Stream:
         """Whether a progress request is pending."""
         return self._progress is not None
 
-    async def reached(self, number: int, revision: int) -> None:
+    async def reached(self, watch_id: int, revision: int) -> None:
         """A watch has queued all its responses up to `revision`."""
         if self._progress is not None and revision >= self._progress:
-            self._behind.discard(number)
+            self._behind.discard(watch_id)
             await self._report_progress()
 
     async def stop(self) -> None:
@@ -239,39 +245,40 @@ class _Stream:
                 await asyncio.wait(others, timeout=_STOP_WAIT_S)
             await self.put(EtcdError(*STOPPED))
 
-    async def ended(self, number: int, **why: Any) -> None:
+    async def ended(self, watch_id: int, **why: Any) -> None:
         """Ends a watch from the server's side. It stays registered until that is sent, so that `close` cancels its
         task.
         """
-        self._watches[number].close()
-        await self.put(WatchResponse(header=self.service.header(), watch_id=number, canceled=True, **why))
-        self._watches.pop(number, None)
-        self._behind.discard(number)
+        self._watches[watch_id].close()
+        await self.put(WatchResponse(header=self.service.header(), watch_id=watch_id, canceled=True, **why))
+        self._watches.pop(watch_id, None)
+        self._behind.discard(watch_id)
         await self._report_progress()
 
 
 class _Watch:
     """One watch. Raises EtcdError or KeyTooLong for an invalid request."""
 
-    def __init__(self, stream: _Stream, number: int, request: WatchCreateRequest) -> None:
+    def __init__(self, stream: _Stream, watch_id: int, request: WatchCreateRequest) -> None:
         self._stream = stream
         self._service = stream.service
-        self._number = number
+        self._number = watch_id
         self._request = request
         self.progress_notify = request.progress_notify
         self._span = span(request.key or b"\0", request.range_end)
         self._sends_puts = request.NOPUT not in request.filters
         self._sends_deletes = request.NODELETE not in request.filters
-        self._id_field = WatchResponse(watch_id=number).SerializeToString()
+        self._id_field = WatchResponse(watch_id=watch_id).SerializeToString()
+
         self._store: Store = self._service.store(self._service.lasting(stream.call))
         self._source: Watch
         self.task: asyncio.Task[None] | None = None
-        self._first: list[Event] = []
+        self._first: list[Event] = []  # the changes of the last compacted revision (rule 3)
         self.revision = 0
         """All changes up to this revision have been sent."""
 
     async def begin(self) -> None:
-        """Raises EtcdError, KvError."""
+        """Open the watch at its start revision, or after the current one. Raises EtcdError, KvError."""
         start = self._request.start_revision - 1
         if start < 0:
             if self._service.node.ready() is not None:
@@ -301,6 +308,7 @@ class _Watch:
             except BaseException:
                 self._source.close()
                 raise
+
         self.revision = start - 1
         if self._stream.awaits_progress:  # the request may have arrived while there was no source
             self._source.wake()
@@ -365,32 +373,35 @@ class _Watch:
         sent_s = loop.time()
         while True:
             if self._first:
-                first, self._first = self._first, []
+                first = self._first
+                self._first = []
                 await self._send(first)
-            found = await self._source.changes(loop.time() + self._wait_s())
-            if isinstance(found, list):
-                sent = await self._send(found)
+
+            outcome = await self._source.changes(loop.time() + self._wait_s())
+            if isinstance(outcome, list):
+                has_sent = await self._send(outcome)
                 self.revision = self._source.revision
-                if sent:
+                if has_sent:
                     sent_s = loop.time()
                 elif self.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
                     sent_s = loop.time()
                     await self._notify_progress(self.revision)
                 await self._stream.reached(self._number, self.revision)
-            elif found.why == "compacted":
-                return await self._stream.ended(self._number, compact_revision=found.revision)
-            elif found.why == "closed" and self._service.stopping:
+            elif outcome.why == "compacted":
+                return await self._stream.ended(self._number, compact_revision=outcome.revision)
+            elif outcome.why == "closed" and self._service.stopping:
                 if self.progress_notify:
-                    await self._notify_progress(found.revision - 1)
+                    await self._notify_progress(outcome.revision - 1)
                 return await self._stream.stop()
             elif (refused := getattr(self._source, "refused", None)) is not None:
                 raise refused if isinstance(refused, KvError) else EtcdError(*PERMISSION_DENIED)
             else:
-                await self._open(found.revision)
+                await self._open(outcome.revision)
 
     def _wait_s(self) -> float:
         """How long to wait for changes. No event marks the expiry of a token, so the wait ends with it."""
-        caller, gate = self._store.caller, self._service.gate
+        caller = self._store.caller
+        gate = self._service.gate
         if caller is None or not gate.enabled:
             return limits.ETCD_WATCH_PROGRESS_S
         return min(limits.ETCD_WATCH_PROGRESS_S, max(caller.expires_s - gate.now_s(), limits.WATCH_PROGRESS_S))
@@ -413,13 +424,16 @@ class _Watch:
                 await slices.take(limits.SLICE_SMALL_ITEMS_MAX)
             if not (self._sends_deletes if event.record is None else self._sends_puts):
                 continue
+
             if size >= limits.ETCD_WATCH_RESPONSE_BYTES:
                 same_revision = part[-1].revision == event.revision
                 if self._request.fragment or not same_revision:
                     await self._stream.put(EventsResponse(self._envelope(fragment=same_revision), part, prev_kv))
-                    part, size = [], 0
+                    part = []
+                    size = 0
             part.append(event)
             size += _EVENT_OVERHEAD_BYTES + _bytes_sent(event, prev_kv=prev_kv)
+
         if part:
             await self._stream.put(EventsResponse(self._envelope(), part, prev_kv))
         return bool(part)
@@ -462,6 +476,7 @@ def watched(of: Span) -> tuple[bytes, bool]:
     start, end = of
     if end == successor(start):
         return start, False
+
     prefix = b"" if end is None else start
     while prefix and ((last := prefix_end(prefix)) is None or end is None or end > last):
         prefix = prefix[:-1]
