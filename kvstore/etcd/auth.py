@@ -326,5 +326,11 @@ def _to_permission(verbs: int, key_range: Span) -> Permission | None:
     kind = next((kind for kind in kinds if _VERBS[kind] & ~verbs == 0), None)
     if kind is None:
         return None
-    range_end = b"\0" if end is None else b"" if end == successor(start) else end
+
+    if end is None:
+        range_end = b"\0"  # no upper bound
+    elif end == successor(start):
+        range_end = b""  # a single key
+    else:
+        range_end = end
     return Permission(permType=kind, key=start or b"\0", range_end=range_end)

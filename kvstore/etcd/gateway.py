@@ -182,7 +182,8 @@ class Gateway:
             if method.request is RangeRequest:
                 return await self._range(method, requests[0], call)
             if not method.server_streams:
-                return Reply(200, _encode(await _document(await self._services.unary(method, requests[0], call))))
+                response = await self._services.unary(method, requests[0], call)
+                return Reply(200, _encode(await _document(response)))
         except EtcdError as error:
             return refusal(error)
 
@@ -326,11 +327,18 @@ async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) ->
         yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
         comma = b""
         async for part in parts.taken():
-            yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
+            page = await _document(RangeResponse.FromString(part))
+            yield comma + _without_brackets(page.pop("kvs"))
             comma = b","
 
-        last = _encode(end.pop("kvs", []))[1:-1]
-        yield (last and comma + last) + b"]" + _encode(end).replace(b"{", b",", 1)
+        last_records = _without_brackets(end.pop("kvs", []))
+        if last_records:
+            last_records = comma + last_records
+        yield last_records + b"]," + _encode(end).removeprefix(b"{")
+
+
+def _without_brackets(elements: list[Any]) -> bytes:
+    return _encode(elements)[1:-1]
 
 
 async def _lines(

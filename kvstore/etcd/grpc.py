@@ -77,7 +77,8 @@ class Grpc:
             call = self._call(stream)
             if method.client_streams or method.server_streams or method.waits:
                 with _CancellableCall(self._lasting, stream, call.deadline):
-                    await (self._stream if method.server_streams else self._unary)(stream, method, call)
+                    serve_call = self._stream if method.server_streams else self._unary
+                    await serve_call(stream, method, call)
             else:
                 await self._unary(stream, method, call)
         except EtcdError as error:

@@ -32,9 +32,8 @@ async def raise_history_bounds(node: NodeStore, data_bytes_max: int) -> None:
                 # This node may be behind, so the setting is read again through the cluster.
                 _, settings = await node.view(queries.settings(), timeout_s=_TIMEOUT_S)
                 if settings[name] == default:
-                    op = commands.checked(
-                        commands.set_setting(name, value), node.auth.revision if node.auth.enabled else 0
-                    )
+                    auth_revision = node.auth.revision if node.auth.enabled else 0
+                    op = commands.checked(commands.set_setting(name, value), auth_revision)
                     await node.write(op, timeout_s=_TIMEOUT_S)
                     _log.info("history_bound_raised", setting=name, value=value)
                 break

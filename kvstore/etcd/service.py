@@ -349,9 +349,9 @@ class Service:
         the other fields of any response can be appended.
         """
         term = self.members.term
-        known = self._header_bytes
-        if known[0] == revision and known[1] == term:
-            return known[2]
+        cached_revision, cached_term, serialized = self._header_bytes
+        if cached_revision == revision and cached_term == term:
+            return serialized
 
         serialized = PutResponse(header=self.header(revision)).SerializeToString()
         self._header_bytes = (revision, term, serialized)

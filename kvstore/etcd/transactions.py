@@ -8,7 +8,7 @@ laid over each result. Locks need that: a waiter puts its key and reads the olde
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import TooLarge
@@ -54,41 +54,72 @@ _RELATIONS: Final = {
     Compare.LESS: of_store.LESS,
     Compare.NOT_EQUAL: of_store.NOT_EQUAL,
 }
-# Of each number: the store's name for it, the member that it is compared with, and by how much etcd's is larger where
-# it is not 0.
+
+
+class _Number(NamedTuple):
+    """A number of a key that can be compared."""
+
+    target: int
+    """The store's name for it."""
+    field: str
+    """The field of `Compare` that holds the operand."""
+    offset: int
+    """By how much etcd's number exceeds the store's, unless it is 0."""
+
+
 _NUMBERS: Final = {
-    Compare.VERSION: (of_store.TARGET_VERSION, "version", 0),
-    Compare.CREATE: (of_store.TARGET_CREATE_REVISION, "create_revision", 1),
-    Compare.MOD: (of_store.TARGET_MOD_REVISION, "mod_revision", 1),
-    Compare.LEASE: (of_store.TARGET_LEASE, "lease", LEASES_FROM),
+    Compare.VERSION: _Number(of_store.TARGET_VERSION, "version", offset=0),
+    Compare.CREATE: _Number(of_store.TARGET_CREATE_REVISION, "create_revision", offset=1),
+    Compare.MOD: _Number(of_store.TARGET_MOD_REVISION, "mod_revision", offset=1),
+    Compare.LEASE: _Number(of_store.TARGET_LEASE, "lease", offset=LEASES_FROM),
 }
 
 
 def comparisons(compare: Iterable[Compare]) -> tuple[Comparison, ...]:
     """The store's comparisons for etcd's, all of which must hold. Raises EtcdError, KeyTooLong."""
-    return tuple(found for each in compare for found in _comparison(each))
+    return tuple(comparison for comparison in map(_comparison, compare) if comparison is not None)
 
 
-def _comparison(compare: Compare) -> Iterator[Comparison]:
-    start, end = span(compare.key, compare.range_end)
-    if end != successor(start):
+def _comparison(compare: Compare) -> Comparison | None:
+    """The store's comparison for one of etcd's; None if it always holds."""
+    key, end = span(compare.key, compare.range_end)
+    if not _is_key(key, end):
         raise unimplemented("comparisons of ranges")
     if compare.result not in _RELATIONS or (compare.target not in _NUMBERS and compare.target != Compare.VALUE):
         raise unimplemented("this comparison")
+
     relation = _RELATIONS[compare.result]
     if compare.target == Compare.VALUE:
         _check_value(compare.value)
-        yield Comparison(of_store.TARGET_VALUE, start, relation, compare.value)
-        return
-    target, member, more = _NUMBERS[compare.target]
-    to = getattr(compare, member)
-    if to == 0 or to > more:
-        yield Comparison(target, start, relation, to and to - more)
-    elif to > 0 and relation in (of_store.LESS, of_store.GREATER):
-        # It lies between "none" and the first that there can be.
-        yield Comparison(target, start, of_store.EQUAL if relation == of_store.LESS else of_store.GREATER, 0)
-    elif relation in (of_store.EQUAL, of_store.LESS):
-        yield Comparison(of_store.TARGET_VERSION, start, of_store.LESS, 0)  # never
+        return Comparison(of_store.TARGET_VALUE, key, relation, compare.value)
+    number = _NUMBERS[compare.target]
+    return _number_comparison(number, key, relation, getattr(compare, number.field))
+
+
+def _number_comparison(number: _Number, key: bytes, relation: int, operand: int) -> Comparison | None:
+    """etcd's comparison of a number, in the store's numbering; None if it always holds.
+
+    Both use 0 for "the key has none". Any other number is higher by its offset in etcd: the store's revision 7 is
+    etcd's revision 8. So etcd's numbers from 1 to the offset never occur, and neither do negative ones.
+    """
+    if operand == 0:
+        return Comparison(number.target, key, relation, 0)
+    if operand > number.offset:
+        return Comparison(number.target, key, relation, operand - number.offset)
+
+    # No key has this number.
+    never = Comparison(of_store.TARGET_VERSION, key, of_store.LESS, 0)
+    if relation == of_store.EQUAL:
+        return never
+    if relation == of_store.NOT_EQUAL:
+        return None
+    if operand < 0:
+        return never if relation == of_store.LESS else None
+
+    # It is above "none" and below every real number, so it only tests whether the key has one.
+    if relation == of_store.LESS:
+        return Comparison(number.target, key, of_store.EQUAL, 0)
+    return Comparison(number.target, key, of_store.GREATER, 0)
 
 
 # Branches.
@@ -118,6 +149,7 @@ class _Branch:
         return [await build_response(read_results, write_results, effects) for build_response in self._responses]
 
     def _request(self, request: RequestOp) -> _Response:
+        """Add the steps for `request`, and return the function that will build its response."""
         kind = request.WhichOneof("request")
         if kind == "request_range":
             return self._range(request.request_range)
@@ -209,34 +241,47 @@ def _is_key(start: bytes, end: bytes | None) -> bool:
     return end == successor(start)
 
 
-def _read(of: Span, limit: int = 0, *, descending: bool = False) -> Step:
+def _read(key_range: Span, limit: int = 0, *, descending: bool = False) -> Step:
     """A step that reads a range, `limit` records of it unless that is 0."""
-    return txn_steps.Get(of[0]) if _is_key(*of) else txn_steps.Range(*of, limit, int(descending))
+    start, end = key_range
+    return txn_steps.Get(start) if _is_key(start, end) else txn_steps.Range(start, end, limit, int(descending))
 
 
-async def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
-    """The result of a range step: the number of keys in the range, the records, and whether there are more."""
-    if not _is_key(*of):
-        count, rows, more = answer
-        found = await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2)
-        await slices.take(len(found))  # they are copied into the response at once
-        return count, found, more
-    return (0, [], False) if answer is None else (1, [key_value(of[0], answer)], False)
+async def _records(key_range: Span, result: Any) -> tuple[int, list[KeyValue], bool]:
+    """The result of a `_read` step as the number of keys in the range, the records, and whether there are more."""
+    start, end = key_range
+    if _is_key(start, end):
+        kvs = [] if result is None else [key_value(start, result)]
+        return len(kvs), kvs, False
+
+    count, rows, has_more = result  # a row is a key, followed by the fields of its record
+    kvs = await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2)
+    await slices.take(len(kvs))  # they are copied into the response at once
+    return count, kvs, has_more
+
+
+def _is_before(key: bytes, end: bytes | None) -> bool:
+    return end is None or key < end
 
 
 def _overlap(one: Span, other: Span) -> bool:
-    return (one[1] is None or other[0] < one[1]) and (other[1] is None or one[0] < other[1])
+    start, end = one
+    other_start, other_end = other
+    return _is_before(other_start, end) and _is_before(start, other_end)
 
 
-def _subtract(one: Span, other: Span) -> Iterator[Span]:
-    """The parts of span `one` outside `other`."""
-    if not _overlap(one, other):
-        yield one
+def _subtract(whole: Span, cut: Span) -> Iterator[Span]:
+    """The parts of `whole` outside `cut`: (a, z) without (c, e) leaves (a, c) and (e, z)."""
+    if not _overlap(whole, cut):
+        yield whole
         return
-    if one[0] < other[0]:
-        yield one[0], other[0]
-    if other[1] is not None and (one[1] is None or other[1] < one[1]):
-        yield other[1], one[1]
+
+    start, end = whole
+    cut_start, cut_end = cut
+    if start < cut_start:
+        yield start, cut_start
+    if cut_end is not None and _is_before(cut_end, end):
+        yield cut_end, end
 
 
 # Responses.
@@ -253,14 +298,15 @@ class _Effects:
         self.puts: dict[bytes, tuple[PutRequest, int]] = {}
         """By key: what was put, and as which version."""
         self.deletes: list[Span] = []
-        self._not_yet = changes
+        self._header_revision = revision - 1 if changes else revision
 
     def header(self, *, changed: bool = False) -> ResponseHeader:
         """The header of a nested response. It has only a revision: the new one from the first change on."""
-        self._not_yet = self._not_yet and not changed
-        return ResponseHeader(revision=self.revision - self._not_yet)
+        if changed:
+            self._header_revision = self.revision
+        return ResponseHeader(revision=self._header_revision)
 
-    def seen(self, kvs: list[KeyValue], key_range: Span) -> list[KeyValue]:
+    def apply_to(self, kvs: list[KeyValue], key_range: Span) -> list[KeyValue]:
         """The current content of `key_range`, in key order, given its content `kvs` before the transaction."""
         before = {kv.key: kv for kv in kvs}
         now = {key: kv for key, kv in before.items() if not any(inside(key, deleted) for deleted in self.deletes)}
@@ -287,7 +333,7 @@ async def _range_response(
 ) -> ResponseOp:
     count, kvs, more = await _records(key_range, next(reads))
     if follows_write:
-        kvs = effects.seen(kvs, key_range)
+        kvs = effects.apply_to(kvs, key_range)
         count = len(kvs)
         if ranges.descending(request):
             kvs.reverse()
@@ -297,9 +343,13 @@ async def _range_response(
 async def _put_response(
     request: PutRequest, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects
 ) -> ResponseOp:
-    before = (await _records(span(request.key, b""), next(reads)))[1] if request.prev_kv else []
-    effects.puts[request.key] = (request, next(writes))
-    previous = before[0] if before else None
+    previous = None
+    if request.prev_kv:
+        _, kvs, _ = await _records(span(request.key, b""), next(reads))
+        previous = kvs[0] if kvs else None
+
+    version = next(writes)
+    effects.puts[request.key] = (request, version)
     return ResponseOp(response_put=PutResponse(header=effects.header(changed=True), prev_kv=previous))
 
 
@@ -311,7 +361,11 @@ async def _delete_response(
     writes: Iterator[Any],
     effects: _Effects,
 ) -> ResponseOp:
-    previous = effects.seen((await _records(key_range, next(reads)))[1], key_range) if request.prev_kv else []
+    previous = []
+    if request.prev_kv:
+        _, kvs, _ = await _records(key_range, next(reads))
+        previous = effects.apply_to(kvs, key_range)
+
     deleted = sum(next(writes) for _ in range(step_count))
     effects.deletes.append(key_range)
     header = effects.header(changed=deleted > 0)
@@ -327,12 +381,16 @@ async def _txn_response(
     writes: Iterator[Any],
     effects: _Effects,
 ) -> ResponseOp:
-    succeeded, read = next(reads) if has_reads else (False, ())
+    # At least one half exists, and they agree on `succeeded`.
+    read_results: Sequence[Any] = ()
+    write_results: Sequence[Any] = ()
+    if has_reads:
+        succeeded, read_results = next(reads)
     if has_writes:
-        succeeded, written = next(writes)
-    else:
-        written = ()
-    responses = await (then if succeeded else otherwise).responses(read, written, effects)
+        succeeded, write_results = next(writes)
+
+    branch = then if succeeded else otherwise
+    responses = await branch.responses(read_results, write_results, effects)
     return ResponseOp(response_txn=TxnResponse(header=ResponseHeader(), succeeded=succeeded, responses=responses))
 
 
@@ -357,12 +415,11 @@ class Plan:
             raise EtcdError(*TOO_MANY_OPS)
         self._then = _Branch(request.success)
         self._otherwise = _Branch(request.failure)
-        lists = (
+        self.transaction = _operation(
             comparisons(request.compare),
             (*self._then.reads, *self._then.writes),
             (*self._otherwise.reads, *self._otherwise.writes),
         )
-        self.transaction = _operation(*lists)
 
     def enlarged(self) -> Op | None:
         """The transaction with a higher bound on what it reads; None if that would change nothing."""
@@ -376,7 +433,7 @@ class Plan:
         branch = self._then if done.succeeded else self._otherwise
         reads = done.answers[: len(branch.reads)]
         writes = done.answers[len(branch.reads) :]
-        effects = _Effects(header.revision, changes=_changes(writes))
+        effects = _Effects(header.revision, changes=any(map(_shows_change, writes)))
         responses = await branch.responses(reads, writes, effects)
         return TxnResponse(header=header, succeeded=done.succeeded, responses=responses)
 
@@ -406,6 +463,9 @@ def _count(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequ
     return len(compared) + len(then) + len(otherwise) + inner
 
 
-def _changes(answers: Iterable[Any]) -> bool:
-    """Whether these write results (versions and numbers of deleted keys) show any change."""
-    return any(_changes(each[1]) if isinstance(each, tuple) else each for each in answers)
+def _shows_change(write_result: Any) -> bool:
+    """Whether a write has changed something. Its result is a version, or a number of deleted keys."""
+    if isinstance(write_result, tuple):  # a nested transaction
+        _, nested_results = write_result
+        return any(map(_shows_change, nested_results))
+    return bool(write_result)

@@ -241,7 +241,9 @@ class _Stream:
         """End the stream because the node stops. The first watch that calls this waits for the others to end."""
         if not self._stopping:
             self._stopping = True
-            if others := {watch.task for watch in self._watches.values() if watch.task} - {asyncio.current_task()}:
+            tasks = {watch.task for watch in self._watches.values() if watch.task}
+            others = tasks - {asyncio.current_task()}
+            if others:
                 await asyncio.wait(others, timeout=_STOP_WAIT_S)
             await self.put(EtcdError(*STOPPED))
 
@@ -262,7 +264,7 @@ class _Watch:
     def __init__(self, stream: _Stream, watch_id: int, request: WatchCreateRequest) -> None:
         self._stream = stream
         self._service = stream.service
-        self._number = watch_id
+        self._watch_id = watch_id
         self._request = request
         self.progress_notify = request.progress_notify
         self._span = span(request.key or b"\0", request.range_end)
@@ -293,16 +295,18 @@ class _Watch:
         try:
             self._source = await self._watch(start)
         except Compacted as compacted:
-            begins = compacted.revision or 1  # where the store's can, and etcd's number of the one before
-            if start + 1 != begins:
-                self._source = _Compacted(begins)
+            # The first revision that the store can watch. It is also etcd's number of the last compacted one.
+            oldest = compacted.revision or 1
+            if start + 1 != oldest:
+                self._source = _Compacted(oldest)
                 return
-            # Rule 3.
+
+            # The watch begins at exactly the last compacted revision (rule 3).
             deleted = self._service.node.machine.deleted_at_compaction(*self._span)
             if deleted is None:
-                self._source = _Compacted(begins + 1)
+                self._source = _Compacted(oldest + 1)
                 return
-            self._source = await self._watch(begins)
+            self._source = await self._watch(oldest)
             try:
                 self._first = await self._changed(start, deleted)
             except BaseException:
@@ -363,7 +367,7 @@ class _Watch:
             if failed.code == Code.UNAVAILABLE:
                 await self._stream.put(failed)
             else:
-                await self._stream.ended(self._number, cancel_reason=failed.status)
+                await self._stream.ended(self._watch_id, cancel_reason=failed.status)
         except Exception:
             _log.exception("watch_failed")
             await self._stream.put(EtcdError(*INTERNAL))
@@ -386,9 +390,9 @@ class _Watch:
                 elif self.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
                     sent_s = loop.time()
                     await self._notify_progress(self.revision)
-                await self._stream.reached(self._number, self.revision)
+                await self._stream.reached(self._watch_id, self.revision)
             elif outcome.why == "compacted":
-                return await self._stream.ended(self._number, compact_revision=outcome.revision)
+                return await self._stream.ended(self._watch_id, compact_revision=outcome.revision)
             elif outcome.why == "closed" and self._service.stopping:
                 if self.progress_notify:
                     await self._notify_progress(outcome.revision - 1)
@@ -410,7 +414,7 @@ class _Watch:
         node = self._service.node
         # As in etcd, a watch that starts in the future gets no progress until the store has reached its start.
         if node.ready() is None and revision <= node.machine.revision:
-            await self._stream.put(WatchResponse(header=self._service.header(revision), watch_id=self._number))
+            await self._stream.put(WatchResponse(header=self._service.header(revision), watch_id=self._watch_id))
 
     async def _send(self, events: Sequence[Event]) -> bool:
         """Queues the events that pass the filters, in responses of about the size that they may have, without splitting
@@ -468,7 +472,7 @@ class _Compacted:
 
 
 def watched(of: Span) -> tuple[bytes, bool]:
-    """The key, or the shortest prefix of keys (True), that the store has to watch for a range.
+    """The key, or the longest prefix of keys (True), that the store has to watch for a range.
 
     >>> watched((b"a", b"a\\0")), watched((b"ab", b"ac")), watched((b"ab", b"ad"))
     ((b'a', False), (b'ab', True), (b'a', True))
@@ -476,8 +480,13 @@ def watched(of: Span) -> tuple[bytes, bool]:
     start, end = of
     if end == successor(start):
         return start, False
+    if end is None:
+        return b"", True
 
-    prefix = b"" if end is None else start
-    while prefix and ((last := prefix_end(prefix)) is None or end is None or end > last):
+    prefix = start
+    while prefix:
+        covered_until = prefix_end(prefix)
+        if covered_until is not None and end <= covered_until:
+            break
         prefix = prefix[:-1]
     return prefix, True
