@@ -48,7 +48,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
 BY_NAME: Final = {
     spelt: command for command in COMMANDS for spelt in (command.name.encode(), command.name.lower().encode())
 }
-"""As most clients spell them; `find` knows the other ways."""
+"""The commands by their names in upper and in lower case. `find` also takes mixed case."""
 
 
 def find(name: bytes) -> Command | None:

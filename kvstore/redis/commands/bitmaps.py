@@ -42,13 +42,15 @@ def _bytes_of(bits: range) -> slice:
 def _read(value: bytes | bytearray, bits: range) -> int:
     """`bits` of `value` as an unsigned number. Those beyond its end are 0."""
     span = _bytes_of(bits)
+    # `-bits.stop % 8` is the number of bits that follow `bits` in their last byte.
     whole = int.from_bytes(value[span].ljust(span.stop - span.start, b"\0"))
     return (whole >> (-bits.stop % 8)) & ((1 << len(bits)) - 1)
 
 
 def _write(value: bytearray, bits: range, number: int) -> None:
     """Store `number` in `bits`, which `value` must have; a negative one in two's complement."""
-    span, flipped = _bytes_of(bits), _read(value, bits) ^ (number % (1 << len(bits)))
+    span = _bytes_of(bits)
+    flipped = _read(value, bits) ^ (number % (1 << len(bits)))
     value[span] = (int.from_bytes(value[span]) ^ (flipped << (-bits.stop % 8))).to_bytes(span.stop - span.start)
 
 
@@ -90,29 +92,37 @@ def _unit(option: Sequence[bytes]) -> int:
 
 def bitcount(view: View, arguments: list[bytes]) -> Reply:
     """BITCOUNT key [start end [BYTE | BIT]]"""
-    value, given = view.string(arguments[1]), arguments[2:] or [b"0", b"-1"]
+    value = view.string(arguments[1])
+    range_arguments = arguments[2:] or [b"0", b"-1"]
     if value is None:
         return 0
-    if len(given) not in (2, 3):
+
+    if len(range_arguments) not in (2, 3):
         raise syntax_error()
-    start, end = map(integer, given[:2])
+    start, end = map(integer, range_arguments[:2])
     if end < start < 0:
         return 0
-    return _read(value, _searched_bits(view, value, start, end, _unit(given[2:]))).bit_count()
+    return _read(value, _searched_bits(view, value, start, end, _unit(range_arguments[2:]))).bit_count()
 
 
 def bitpos(view: View, arguments: list[bytes]) -> Reply:
     """BITPOS key 0|1 [start [end [BYTE | BIT]]]"""
-    bit, given = integer(arguments[2]), arguments[3:] or [b"0"]
+    bit = integer(arguments[2])
+    range_arguments = arguments[3:] or [b"0"]
     if bit not in (0, 1):
         raise CommandError("The bit argument must be 1 or 0.")
-    value, has_end = view.string(arguments[1]), len(given) > 1
+
+    value = view.string(arguments[1])
+    has_end = len(range_arguments) > 1
     if value is None:
         return -1 if bit else 0
-    if len(given) > 3:
+    if len(range_arguments) > 3:
         raise syntax_error()
-    start, unit = integer(given[0]), _unit(given[2:])
-    bits = _searched_bits(view, value, start, integer(given[1]) if has_end else -1, unit)
+
+    start = integer(range_arguments[0])
+    unit = _unit(range_arguments[2:])
+    bits = _searched_bits(view, value, start, integer(range_arguments[1]) if has_end else -1, unit)
+    # To find a 0, invert the bits and find a 1.
     matches = _read(value, bits) ^ (0 if bit else (1 << len(bits)) - 1)
     if matches:
         return bits.stop - matches.bit_length()
@@ -121,11 +131,14 @@ def bitpos(view: View, arguments: list[bytes]) -> Reply:
 
 def bitop(view: View, arguments: list[bytes]) -> Reply:
     """BITOP AND|OR|XOR|NOT destination key..."""
-    name, target, keys = upper(arguments[1]), arguments[2], arguments[3:]
+    name = upper(arguments[1])
+    target = arguments[2]
+    keys = arguments[3:]
     if name != "NOT" and name not in _OPERATORS:
         raise syntax_error()
     if name == "NOT" and len(keys) != 1:
         raise CommandError("BITOP NOT must be called with a single source key.")
+
     # Shortest first and little-endian, so that each operand costs its own length and needs no padding.
     values = sorted(_operands(view, keys), key=len)
     if name == "NOT":
@@ -133,6 +146,7 @@ def bitop(view: View, arguments: list[bytes]) -> Reply:
     else:
         numbers = (int.from_bytes(value, "little") for value in values)
         result = reduce(_OPERATORS[name], numbers).to_bytes(len(values[-1]), "little")
+
     if result and target in keys:
         view.edit(target, result)
         if view.has_ttl(target):
@@ -171,21 +185,25 @@ class _Field(NamedTuple):
         old = self.wrap(_read(value, self.bits))
         if self.action == "GET":
             return old
+
         if self.action == "INCRBY":
             exact = old + self.operand
         else:  # for an unsigned type, Redis takes a negative operand as a large positive one
             exact = self.operand if self.lowest else self.operand % (1 << 64)
+
         new = self.wrap(exact)
         if new != exact and self.overflow == "FAIL":
             return None
         if new != exact and self.overflow == "SAT":
             new = self.lowest if exact < self.lowest else self.lowest + (1 << len(self.bits)) - 1
+
         _write(value, self.bits, new)
         return new if self.action == "INCRBY" else old
 
 
 def _parse_fields(arguments: list[bytes]) -> list[_Field]:
-    fields, overflow = [], "WRAP"
+    fields = []
+    overflow = "WRAP"
     for action, rest in options(arguments, 2):
         if action == "OVERFLOW":
             overflow = upper(value_of(rest))
@@ -194,7 +212,10 @@ def _parse_fields(arguments: list[bytes]) -> list[_Field]:
             continue
         if action not in ("GET", "SET", "INCRBY"):
             raise syntax_error()
-        kind, offset, operand = value_of(rest), value_of(rest), b"0" if action == "GET" else value_of(rest)
+
+        kind = value_of(rest)
+        offset = value_of(rest)
+        operand = b"0" if action == "GET" else value_of(rest)
         if kind not in _FIELD_TYPES:
             raise CommandError(
                 "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."

@@ -10,6 +10,7 @@ from kvstore.errors import Unauthenticated
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, Session, integer, options, upper
+from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.wire.replies import NO_REPLY, OK, RESP2, RESP3, Reply, Simple, Text
@@ -96,6 +97,7 @@ async def _caller(client: Client, user: str, secret: str) -> Caller:
             if user not in (_DEFAULT_USER, caller.user):
                 raise Unauthenticated("the token belongs to another user")
             return caller
+
     return await authenticator.authenticate_password(
         user, secret, client.session.login.address, limits.REDIS_COMMAND_S_MAX
     )
@@ -118,7 +120,8 @@ def select(client: Client, arguments: list[bytes]) -> Reply:
 async def hello(client: Client, arguments: list[bytes]) -> Reply:
     """HELLO [protover [AUTH username password] [SETNAME clientname]]"""
     session = client.session
-    protocol, name = session.protocol, session.name
+    protocol = session.protocol
+    name = session.name
     if len(arguments) > 1:
         try:
             protocol = integer(arguments[1])
@@ -126,6 +129,7 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
             raise CommandError("Protocol version is not an integer or out of range") from None
         if protocol not in (RESP2, RESP3):
             raise CommandError("unsupported protocol version", "NOPROTO")
+
     for option, rest in options(arguments, 2):
         values = list(islice(rest, {"AUTH": 2, "SETNAME": 1}.get(option, 0)))
         if option == "AUTH" and len(values) == 2:
@@ -134,8 +138,10 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
             name = _checked_name(values[0])
         else:
             raise CommandError(f"Syntax error in HELLO option '{option}'")
+
     client.permit(permissions.any_user)
-    session.protocol, session.name = protocol, name
+    session.protocol = protocol
+    session.name = name
     session.settle()
     return {
         "server": "kvstore",
@@ -163,29 +169,29 @@ def reset(client: Client, arguments: list[bytes]) -> Reply:
 
 def client_(client: Client, arguments: list[bytes]) -> Reply:
     """CLIENT subcommand"""
-    answer = _SUBCOMMANDS.get(upper(arguments[1]))
-    if answer is None:
+    subcommand = _SUBCOMMANDS.get(upper(arguments[1]))
+    if subcommand is None:
         raise CommandError(f"CLIENT {upper(arguments[1])} is not supported")
-    return answer(client, arguments)
+    return subcommand(client, arguments)
 
 
-def _count(arguments: list[bytes], count: int) -> None:
+def _check_arity(arguments: list[bytes], count: int) -> None:
     if len(arguments) != count:
         raise wrong_number(f"client|{upper(arguments[1]).lower()}")
 
 
 def _id(client: Client, arguments: list[bytes]) -> Reply:
-    _count(arguments, 2)
+    _check_arity(arguments, 2)
     return client.session.id
 
 
 def _get_name(client: Client, arguments: list[bytes]) -> Reply:
-    _count(arguments, 2)
+    _check_arity(arguments, 2)
     return client.session.name or None
 
 
 def _set_name(client: Client, arguments: list[bytes]) -> Reply:
-    _count(arguments, 3)
+    _check_arity(arguments, 3)
     client.session.name = _checked_name(arguments[2])
     return OK
 
@@ -199,7 +205,7 @@ def _checked_name(name: bytes) -> bytes:
 
 
 def _set_info(client: Client, arguments: list[bytes]) -> Reply:
-    _count(arguments, 4)
+    _check_arity(arguments, 4)
     attribute = upper(arguments[2])
     if attribute not in ("LIB-NAME", "LIB-VER"):
         raise CommandError(f"Unrecognized option '{attribute.lower()}'")
@@ -208,7 +214,7 @@ def _set_info(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def _info(client: Client, arguments: list[bytes]) -> Reply:
-    _count(arguments, 2)
+    _check_arity(arguments, 2)
     return Text(line(client.session, client.services.loop.time()) + "\n")
 
 
@@ -259,7 +265,7 @@ def line(session: Session, now_s: float) -> str:
 
 def _switch(client: Client, arguments: list[bytes]) -> Reply:
     """NO-EVICT and NO-TOUCH are accepted, and change nothing."""
-    _count(arguments, 3)
+    _check_arity(arguments, 3)
     if upper(arguments[2]) not in ("ON", "OFF"):
         raise syntax_error()
     return OK
@@ -276,32 +282,29 @@ _SUBCOMMANDS: Final = {
     "NO-TOUCH": _switch,
 }
 
-_NONE: Final = (0, 0, 0)
 _FAST: Final = ("noscript", "loading", "stale", "fast")
 
 COMMANDS: Final = (
     Command(
         "PING",
         -1,
-        _NONE,
+        NO_KEYS,
         ("fast",),
         "connection",
         "1.0.0",
         "PONG, or the message.",
-        "",
-        pure_ping,
-        ping,
-        None,
-        True,
+        pure=pure_ping,
+        local=ping,
+        subscribed=True,
         needs="known",
     ),
     Command(
-        "ECHO", 2, _NONE, ("fast",), "connection", "1.0.0", "The message.", pure=pure_echo, local=echo, needs="known"
+        "ECHO", 2, NO_KEYS, ("fast",), "connection", "1.0.0", "The message.", pure=pure_echo, local=echo, needs="known"
     ),
     Command(
         "HELLO",
         -1,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "6.0.0",
@@ -312,7 +315,7 @@ COMMANDS: Final = (
     Command(
         "AUTH",
         -2,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "1.0.0",
@@ -324,7 +327,7 @@ COMMANDS: Final = (
     Command(
         "SELECT",
         2,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "1.0.0",
@@ -336,37 +339,31 @@ COMMANDS: Final = (
     Command(
         "QUIT",
         -1,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "1.0.0",
         "Closes the connection.",
-        "",
-        None,
-        quit_,
-        None,
-        True,
+        local=quit_,
+        subscribed=True,
         needs="open",
     ),
     Command(
         "RESET",
         1,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "6.2.0",
         "Resets the connection to its initial state.",
-        "",
-        None,
-        reset,
-        None,
-        True,
+        local=reset,
+        subscribed=True,
         needs="open",
     ),
     Command(
         "CLIENT",
         -2,
-        _NONE,
+        NO_KEYS,
         _FAST,
         "connection",
         "2.4.0",
@@ -398,13 +395,16 @@ def level(client: Client, arguments: list[bytes]) -> Reply:
     session = client.session
     if len(arguments) == 1:
         return [session.write_level.value, session.read_level.value]
+
     try:
         chosen = Level(arguments[1].decode("ascii", "replace"))
     except ValueError:
         raise CommandError("the level must be one, quorum or all") from None
     if len(arguments) > 2:
         raise CommandError("syntax error")
-    session.write_level = session.read_level = chosen
+
+    session.write_level = chosen
+    session.read_level = chosen
     return OK
 
 
@@ -422,14 +422,17 @@ async def receipt(client: Client, arguments: list[bytes]) -> Reply:
 
 async def wait(client: Client, arguments: list[bytes]) -> Reply:
     """WAIT numreplicas timeout"""
-    wanted, timeout_ms = integer(arguments[1]), integer(arguments[2])
+    wanted_count = integer(arguments[1])
+    timeout_ms = integer(arguments[2])
     if timeout_ms < 0:
         raise CommandError("timeout is negative")
+
     store = client.services.store
     loop = asyncio.get_running_loop()
-    until = loop.time() + (min(timeout_ms, limits.TIMEOUT_MS_MAX) or limits.TIMEOUT_MS_MAX) / 1_000
+    deadline = loop.time() + (min(timeout_ms, limits.TIMEOUT_MS_MAX) or limits.TIMEOUT_MS_MAX) / 1_000
     pause_s = limits.REDIS_WAIT_POLL_S_MIN
-    index: int | None = None
+    index: int | None = None  # a log index that includes the connection's last write
+
     while True:
         count = 0
         if index is None and await _is_applied(client):
@@ -437,20 +440,23 @@ async def wait(client: Client, arguments: list[bytes]) -> Reply:
         if index is not None:
             view = await store.cluster()
             count = sum(
-                each.voter and each.applied_index is not None and each.applied_index >= index for each in view.members
+                member.voter and member.applied_index is not None and member.applied_index >= index
+                for member in view.members
             )
-        if count >= wanted or loop.time() >= until:
+        if count >= wanted_count or loop.time() >= deadline:
             return count
-        # Others apply when they do: there is no event to wait for, only a question to repeat.
-        await client.block(asyncio.sleep(min(pause_s, max(until - loop.time(), 0))), client.session.write_level)
+
+        # No event announces that another member has applied it, so poll.
+        await client.block(asyncio.sleep(min(pause_s, max(deadline - loop.time(), 0))), client.session.write_level)
         pause_s = min(2 * pause_s, limits.REDIS_WAIT_POLL_S_MAX)
 
 
 async def _is_applied(client: Client) -> bool:
     """Whether this node has applied what the connection wrote last."""
-    store, written = client.services.store, client.session.receipt
-    if written is not None:
-        result = await store.receipt(written, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    store = client.services.store
+    last_receipt = client.session.receipt
+    if last_receipt is not None:
+        result = await store.receipt(last_receipt, timeout_s=limits.REDIS_COMMAND_S_MAX)
         if result.state == "pending":
             return False
         client.session.receipt = None
@@ -464,7 +470,7 @@ LEVEL_COMMANDS: Final = (
     Command(
         "READONLY",
         1,
-        _NONE,
+        NO_KEYS,
         _LEVEL_FLAGS,
         "cluster",
         "3.0.0",
@@ -476,7 +482,7 @@ LEVEL_COMMANDS: Final = (
     Command(
         "READWRITE",
         1,
-        _NONE,
+        NO_KEYS,
         _LEVEL_FLAGS,
         "cluster",
         "3.0.0",
@@ -487,7 +493,7 @@ LEVEL_COMMANDS: Final = (
     Command(
         "KV.LEVEL",
         -1,
-        _NONE,
+        NO_KEYS,
         _LEVEL_FLAGS,
         "kvstore",
         "1.0.0",
@@ -499,7 +505,7 @@ LEVEL_COMMANDS: Final = (
     Command(
         "KV.RECEIPT",
         -1,
-        _NONE,
+        NO_KEYS,
         ("stale",),
         "kvstore",
         "1.0.0",
@@ -511,7 +517,7 @@ LEVEL_COMMANDS: Final = (
     Command(
         "WAIT",
         3,
-        _NONE,
+        NO_KEYS,
         ("blocking",),
         "generic",
         "3.0.0",

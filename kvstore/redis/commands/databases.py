@@ -61,6 +61,7 @@ async def _read(client: Client, prefix: bytes, query: queries.Query[T]) -> T:
     need = permissions.on_prefix(READ, prefix)
     if level is Level.ALL:
         raise CommandError("keys are listed at level one or quorum, not all")
+
     client.permit(need)
     deadline = client.new_deadline()
     with slices.stop_when(lambda: deadline.has_passed):
@@ -108,6 +109,7 @@ def _scan_options(arguments: list[bytes]) -> _ScanOptions:
             type_name = value_of(rest).lower()
         else:
             raise syntax_error()
+
     if count <= 0:
         raise syntax_error()
     return _ScanOptions(pattern(match), min(count, limits.REDIS_SCAN_COUNT_MAX), type_name)
@@ -145,6 +147,7 @@ async def scan(client: Client, arguments: list[bytes]) -> Reply:
     after = services.cursors.key_of(arguments[1])
     deadline = services.loop.time() + limits.REDIS_COMMAND_S_MAX
     page = await _page(client, client.session.prefix + glob.prefix, after, limit)
+
     names = page.names
     if type_name is not None:
         names = [name for name in names if _type_name(services.store.machine, name) == type_name]
@@ -162,6 +165,7 @@ async def keys(client: Client, arguments: list[bytes]) -> Reply:
     glob = pattern(arguments[1])
     prefix = client.session.prefix + glob.prefix
     deadline = client.services.loop.time() + limits.REDIS_COMMAND_S_MAX
+
     matching: list[bytes] = []
     after: bytes | None = None
     revision: int | None = None
@@ -172,6 +176,7 @@ async def keys(client: Client, arguments: list[bytes]) -> Reply:
             raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys match; use SCAN")
         if page.last is None:
             return matching
+
         after = page.last
         deadline += REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
         if client.session.read_level is not Level.ONE:  # pending writes belong to no revision
@@ -183,6 +188,7 @@ def queued_keys(view: View, arguments: list[bytes]) -> Reply:
     glob = pattern(arguments[1])
     database = view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
+
     names = list(islice(_visible_names(view, glob.prefix), limits.REDIS_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)  # matching a pattern costs about as much
     if len(names) > limits.REDIS_KEYS_MAX:
@@ -230,6 +236,7 @@ def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
     machine = client.services.store.machine
     prefix = view.context.prefix
     client.permit(permissions.on_prefix(READ, prefix))
+
     changed = list(view.read_range(prefix, start=prefix))
     view.charge(len(changed) + len(machine.streams), work.CHANGE_COST)
     count = count_keys(machine, database_of(prefix))
@@ -242,7 +249,7 @@ def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
 
 def _flushes_everything(arguments: list[bytes]) -> bool:
     """Whether the command is FLUSHALL. Raises CommandError for a wrong option."""
-    if [upper(each) for each in arguments[1:]] not in ([], ["ASYNC"], ["SYNC"]):
+    if [upper(option) for option in arguments[1:]] not in ([], ["ASYNC"], ["SYNC"]):
         raise syntax_error()
     return upper(arguments[0]) == "FLUSHALL"
 
@@ -251,6 +258,7 @@ def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
     everything = _flushes_everything(arguments)
     prefix = b"" if everything else view.context.prefix
     client.permit(permissions.on_prefix(DELETE, prefix))
+
     all_names = view.names(b"") if everything else _visible_names(view)
     names = list(islice(all_names, _QUEUED_FLUSH_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)
@@ -269,6 +277,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     prefix = b"" if everything else client.session.prefix
     need = permissions.on_prefix(DELETE, prefix)
     client.permit(need)
+
     start, end = prefix_range(prefix)
     wait_until_fresh = partial(client.services.executor.wait_until_fresh, client.session.write_level, [(start, end)])
     await wait_until_fresh()
@@ -286,6 +295,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
         if not everything:
             selected = [name for name in selected if _is_visible(name, prefix)]
         deletable = unprotected(store.machine, selected)
+
         await slices.take(len(names))
         reply = await _commit_flush_steps(client, _delete_steps(deletable), need)
         if type(reply) is Error:

@@ -71,6 +71,7 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
     # The id `>` requests new events. Any other requests the consumer's pending events after it.
     pending_after = {name: id_of(written) for name, written in ids.items() if written != b">"}
     new = [name for name in ids if name not in pending_after]
+
     delivered: dict[bytes, Delivered] = {}
     try:
         for name, event in pending_after.items():
@@ -79,6 +80,7 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
             delivered |= await _read_new(client, options, new, wait=not pending_after)
     except StreamNotFound:
         await _raise_no_group(client, options)
+
     replies = [(name, _events_reply(delivered[name].events)) for name in ids if name in delivered]
     return by_stream(client, client.session.prefix, replies)
 
@@ -112,17 +114,17 @@ def _queued_xreadgroup(client: Client, view: View, arguments: list[bytes]) -> Re
         reads.append(as_step(view, commands.consume(name, request), partial(events_of, name)))
 
     def reply(*values: Any) -> Reply:
-        found = []
+        stream_events = []
         refusal = None
         for name, read, value in zip(requests, reads, values, strict=True):
             events = read.shape(value)
             if type(events) is Error:
                 refusal = events
             elif events or type(requests[name]) is stream_actions.ReadOwn:  # as in Redis, also without events
-                found.append((name, events))
-        if refusal and not found:  # otherwise the client must get the events that were delivered
+                stream_events.append((name, events))
+        if refusal and not stream_events:  # otherwise the client must get the events that were delivered
             return refusal
-        return by_stream(client, prefix, found)
+        return by_stream(client, prefix, stream_events)
 
     positions = range(reads[0].positions.start, reads[-1].positions.stop)
     return Deferred(positions, reply)
@@ -150,6 +152,7 @@ async def _read_pending(client: Client, options: ReadOptions, name: bytes, after
         raise StreamNotFound("no such group")
     if not needs_write:
         return Delivered(())
+
     op = commands.consume(
         name,
         stream_actions.ReadOwn(options.group, options.consumer, options.limit, limits.EVENTS_BYTES_AT_ONCE_MAX, after),
@@ -220,6 +223,7 @@ class ScriptAcks:
             raise CommandError(
                 "a script cannot call XACK after its transaction has replaced the stream or changed a group"
             )
+
         view.charge(len(events))
         remaining = (event for event in events if (name, group, event) not in self._acknowledged)
         pending = tuple(event for event in remaining if view.was_pending(name, group, event))
@@ -256,12 +260,14 @@ def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupRea
     key = stored_key.removeprefix(prefix)
     if not rest:
         return lambda stream: _summary(_existing_group(stream, key, name))
+
     idle_ms = 0
     if upper(rest[0]) == "IDLE" and len(rest) > 1:
         idle_ms = integer(rest[1])
         rest = rest[2:]
     if len(rest) not in (3, 4):
         raise syntax_error()
+
     start = bound(rest[0], end=False)
     end = bound(rest[1], end=True)
     count = count_of(rest[2])
@@ -290,10 +296,10 @@ def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupRea
 
 
 def _existing_group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> Group:
-    result = None if stream is None else stream.groups.get(name)
-    if result is None:
+    group = None if stream is None else stream.groups.get(name)
+    if group is None:
         raise _no_group_error(key, name, where)
-    return result
+    return group
 
 
 def _summary(group: Group) -> Reply:
@@ -315,7 +321,7 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
     """
     _, key, group, consumer, min_idle, *rest = arguments
     idle_ms = _parse_idle_ms(min_idle, "XCLAIM")
-    events = ids_of([*takewhile(lambda each: each[:1].isdigit(), rest)])
+    events = ids_of([*takewhile(lambda argument: argument[:1].isdigit(), rest)])
     options = _claim_options(rest[len(events) :])
     request = stream_actions.Claim(group, consumer, idle_ms, events, options, limits.EVENTS_BYTES_AT_ONCE_MAX)
 
@@ -365,7 +371,7 @@ def _parse_idle_ms(written: bytes, command: str) -> int:
 
 
 def _claimed_reply(events: Sequence[Any], *, ids_only: bool) -> Reply:
-    return [show_id(each) for each in events] if ids_only else _events_reply(events)
+    return [show_id(event) for event in events] if ids_only else _events_reply(events)
 
 
 def _xautoclaim(arguments: list[bytes]) -> _Claim:
@@ -373,6 +379,7 @@ def _xautoclaim(arguments: list[bytes]) -> _Claim:
     _, key, group, consumer, min_idle, start, *rest = arguments
     idle_ms = _parse_idle_ms(min_idle, "XAUTOCLAIM")
     first = bound(start, end=False)
+
     count = _COUNT_DEFAULT
     ids_only = 0
     while rest:
@@ -385,6 +392,7 @@ def _xautoclaim(arguments: list[bytes]) -> _Claim:
                 raise CommandError("COUNT must be > 0")
         else:
             raise syntax_error()
+
     count = min(count, limits.EVENTS_AT_ONCE_MAX)
     bytes_max = limits.EVENTS_BYTES_AT_ONCE_MAX
     request = stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, ids_only, bytes_max)
@@ -419,6 +427,7 @@ def _parse_xgroup(arguments: list[bytes]) -> stream_actions.Change:
     minimum, maximum = _XGROUP_ARGUMENTS[action]
     if not minimum <= len(arguments) <= maximum:
         raise wrong_number(f"xgroup|{action.lower()}")
+
     if action in ("CREATE", "SETID"):
         return _parse_position(action, arguments)
     if action == "DESTROY":
@@ -434,7 +443,9 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
     key = arguments[2]
     try:
         if isinstance(action, stream_actions.CreateGroup):
-            await create_group(store_of(client), key, action, lambda each: change(client, commands.stream(key, each)))
+            await create_group(
+                store_of(client), key, action, lambda creation: change(client, commands.stream(key, creation))
+            )
             return OK
         result = await change(client, commands.stream(key, action))
     except GroupExists:
@@ -480,26 +491,28 @@ def _no_key() -> CommandError:
 def _parse_position(action: str, arguments: list[bytes]) -> stream_actions.Change:
     group, start, *rest = arguments[3:]
     create_stream = 0
-    read = UNKNOWN
+    entries_read = UNKNOWN
     while rest:
         name = upper(rest.pop(0))
         if name == "MKSTREAM" and action == "CREATE":
             create_stream = 1
         elif name == "ENTRIESREAD" and rest:
-            read = integer(rest.pop(0))
-            if read < UNKNOWN:
+            entries_read = integer(rest.pop(0))
+            if entries_read < UNKNOWN:
                 raise CommandError("value for ENTRIESREAD must be positive or -1")
         else:
             raise syntax_error()
+
     if start == b"$":
         after = b""  # the stream's last id when the action is applied
     elif start in (b"-", b"+") and action == "SETID":
         after = FIRST_ID if start == b"-" else LAST_ID
     else:
         after = id_of(start)
+
     if action == "CREATE":
-        return stream_actions.CreateGroup(group, after, read, create_stream)
-    return stream_actions.SetGroupId(group, after, read)
+        return stream_actions.CreateGroup(group, after, entries_read, create_stream)
+    return stream_actions.SetGroupId(group, after, entries_read)
 
 
 _NEEDS: Final = "read consume"
@@ -508,7 +521,7 @@ _CLAIM_DIFFERS: Final = f"Claims {limits.EVENTS_BYTES_AT_ONCE_MAX >> 20} MiB of 
 
 def _claim_needs(arguments: Sequence[bytes]) -> str:
     """FORCE and LASTID reset the group. In a transaction or script, this is their only check."""
-    return "read watch" if any(each.upper() in (b"FORCE", b"LASTID") for each in arguments[5:]) else _NEEDS
+    return "read watch" if any(option.upper() in (b"FORCE", b"LASTID") for option in arguments[5:]) else _NEEDS
 
 
 def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, since: str) -> Command:

@@ -45,8 +45,9 @@ def hincrbyfloat(view: View, arguments: list[bytes]) -> Reply:
     _, key, field, amount = arguments
     if math.isinf(number(amount)):
         raise CommandError("value is NaN or Infinity")
+
     present = _fields(view, arguments).get(field, b"0")
-    number(present, "hash value is not a float")
+    number(present, "hash value is not a float")  # raises for an invalid one
     total = add_decimals(present, amount)
     return view.step(steps.HashSet((key,), (field, total), 0), shape=lambda _: total)
 
@@ -62,7 +63,8 @@ def hmget(view: View, arguments: list[bytes]) -> Reply:
 def hgetall(view: View, arguments: list[bytes]) -> Reply:
     """HGETALL key"""
     fields = _fields(view, arguments)
-    names, values = list(fields), list(fields.values())
+    names = list(fields)
+    values = list(fields.values())
     return listing(view, len(names), lambda part: dict(zip(names[part], values[part], strict=True)))
 
 
@@ -70,7 +72,9 @@ def hrandfield(view: View, arguments: list[bytes]) -> Reply:
     """HRANDFIELD key [count [WITHVALUES]]"""
     if len(arguments) == 2:
         return next(iter(sample(view, _fields(view, arguments), 1)), None)
-    count, with_values = integer(arguments[2]), [upper(each) for each in arguments[3:]]
+
+    count = integer(arguments[2])
+    with_values = [upper(option) for option in arguments[3:]]
     if with_values not in ([], ["WITHVALUES"]):
         raise syntax_error()
     return sample_reply(view, _fields(view, arguments), count, with_values=bool(with_values))

@@ -18,7 +18,7 @@ from kvstore.redis.wire.replies import OK, Reply
 
 
 class Idiom(NamedTuple):
-    """`run` takes KEYS and ARGV; `arguments_min` is the least length of ARGV, `needs` the permissions on KEYS."""
+    """A script in Python. `run` takes KEYS and ARGV; `needs` are the permissions on KEYS."""
 
     run: Callable[[View, list[bytes], list[bytes]], Reply]
     arguments_min: int
@@ -74,6 +74,7 @@ def _compare_then(
     value = view.get(keys[0])
     if value != argv[0]:
         return if_absent if value is None else if_other
+
     ttl_ms = ttl_of(view, _EXPIRY[command], argv[1], command) if command in _EXPIRY else 0
     if ttl_ms:
         view.set_ttl(keys[0], ttl_ms)
@@ -127,6 +128,7 @@ BY_SHA1: Final = {
 
 # The normal form of a script is its tokens in lower case, separated by spaces, without comments, semicolons and commas.
 # Strings lose their quotes and get a `$`; brackets go, as no idiom is ambiguous without them.
+# So `return redis.call("GET", KEYS[1])` becomes `return redis.call $get keys 1`.
 
 _IDIOM_BYTES_MAX: Final = 2_048
 _TOKEN: Final = re.compile(r"""--\[\[.*?\]\]|--[^\n]*|"(\w+)"|'(\w+)'|([\w.]+|[=~]=|[^\s()\[\],;])""", re.DOTALL)
@@ -161,6 +163,8 @@ _COUNTERS: Final = {
 def _normal_form(script: bytes) -> str:
     tokens = _TOKEN.findall(script.decode("latin-1").lower())
     text = " ".join(other or f"${double or single}" for double, single, other in tokens if double or single or other)
+
+    # A leading `local name = redis.call(...)` is inlined, so that one form matches both spellings.
     local = _LOCAL.match(text)
     if local is None:
         return text
@@ -176,6 +180,7 @@ def recognize(script: bytes) -> Idiom | None:
     """The idiom that `script` spells; None if it needs an interpreter."""
     if len(script) > _IDIOM_BYTES_MAX:
         return None
+
     text = _normal_form(script)
     for form in _COMPARISONS:
         if (match := form.fullmatch(text)) is not None:

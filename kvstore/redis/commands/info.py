@@ -59,7 +59,7 @@ def _sizes(name: str, size: int) -> _Section:
 
 
 def _resident() -> _Section:
-    """Only Linux reports it."""
+    """The resident memory of this process. Only Linux reports it."""
     try:
         with open("/proc/self/statm") as statm:
             return _sizes("used_memory_rss", int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
@@ -69,7 +69,8 @@ def _resident() -> _Section:
 
 def eviction_policy(client: Client) -> str:
     """The policy of the selected database, by its name in Redis. Job libraries warn unless it is `noeviction`."""
-    settings, database = client.services.store.machine.settings, client.session.database
+    settings = client.services.store.machine.settings
+    database = client.session.database
     policy = settings.get(eviction_setting_name(database), 0) if settings.get(database_bytes_max(database)) else 0
     return {EVICT_VOLATILE: "volatile-lru", EVICT_ANY: "allkeys-lru"}.get(policy, "noeviction")
 
@@ -144,7 +145,8 @@ async def _cluster(client: Client) -> _Section:
 
 async def _keyspace(client: Client) -> _Section:
     """As this node has applied it. redis_exporter reads the first three fields by their position."""
-    machine, now_ms = client.services.store.machine, client.services.store.clock_ms()
+    machine = client.services.store.machine
+    now_ms = client.services.store.clock_ms()
     return {
         f"db{database}": f"keys={count},expires={machine.deadlines.key_count_in(database)}"
         + f",avg_ttl={machine.deadlines.mean_remaining_ms(database, now_ms)}"

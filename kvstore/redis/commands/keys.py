@@ -46,7 +46,8 @@ def delete(view: View, arguments: list[bytes]) -> Reply:
 
 async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
     """DEL outside a transaction. Where there can be no collections, strings are deleted without reading them."""
-    keys, services = list(dict.fromkeys(arguments[1:])), client.services
+    keys = list(dict.fromkeys(arguments[1:]))
+    services = client.services
 
     def only_strings() -> bool:
         return all(services.store.machine.kind_of(key) in (None, steps.STRING) for key in keys)
@@ -55,6 +56,7 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
         if not only_strings():
             raise CommandError("level one deletes only strings; send KV.LEVEL quorum first", "LEVELONE")
         return await _delete_at_one(client, keys)
+
     deleted = 0
     if services.store.machine.feature_level < COLLECTIONS and len(keys) <= limits.TXN_OPS_MAX and only_strings():
         deleted, absent = await delete_strings(services.batcher, client.session.write_level, keys)
@@ -63,6 +65,7 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
         keys = [key for key in absent if services.store.machine.kind_of(key) not in (None, steps.STRING)]
         if not keys:
             return deleted
+
     command = services.commands["DEL"]
     reply = await services.executor.execute(command, keys, client.call(command, [b"DEL", *keys]), client.session)
     return reply + deleted if type(reply) is int else reply
@@ -113,20 +116,22 @@ def _conditions(arguments: Sequence[bytes]) -> set[str]:
     for option in arguments:
         if upper(option) not in _CONDITIONS:
             raise CommandError(f"Unsupported option {option[:64].decode('ascii', 'backslashreplace')}")
-    given = set(map(upper, arguments))
-    if "NX" in given and len(given) > 1:
+
+    conditions = set(map(upper, arguments))
+    if "NX" in conditions and len(conditions) > 1:
         raise CommandError("NX and XX, GT or LT options at the same time are not compatible")
-    if {"GT", "LT"} <= given:
+    if {"GT", "LT"} <= conditions:
         raise CommandError("GT and LT options at the same time are not compatible")
-    return given
+    return conditions
 
 
-def _hold(view: View, key: bytes, conditions: set[str], ttl_ms: int) -> bool:
-    """A key without a time to live counts as living longest."""
+def _conditions_hold(view: View, key: bytes, conditions: set[str], ttl_ms: int) -> bool:
+    """Whether NX, XX, GT and LT allow the new time to live. A key without one counts as living longest."""
     if conditions & {"NX", "XX"} and view.has_ttl(key) == ("NX" in conditions):
         return False
     if not conditions & {"GT", "LT"}:
         return True
+
     remaining_ms = view.remaining_ms(key)
     if remaining_ms is None:
         return "LT" in conditions
@@ -135,11 +140,14 @@ def _hold(view: View, key: bytes, conditions: set[str], ttl_ms: int) -> bool:
 
 def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
     """EXPIRE key seconds [NX | XX | GT | LT], and its variants"""
-    key, conditions = arguments[1], _conditions(arguments[3:])
+    key = arguments[1]
+    conditions = _conditions(arguments[3:])
     ttl_ms = ttl_of(view, option, arguments[2], upper(arguments[0]).lower())
     if view.upgraded and ttl_ms and not conditions & {"GT", "LT"}:
-        return view.step(steps.Expire((key,), ttl_ms, sum(_CONDITIONS[each] for each in conditions)))
-    if not view.has(key) or not _hold(view, key, conditions, ttl_ms):
+        return view.step(steps.Expire((key,), ttl_ms, sum(_CONDITIONS[condition] for condition in conditions)))
+
+    # No single step does the rest, so the key is read.
+    if not view.has(key) or not _conditions_hold(view, key, conditions, ttl_ms):
         return 0
     if ttl_ms:
         view.set_ttl(key, ttl_ms)

@@ -48,7 +48,7 @@ def _pop(*, left: int) -> Function:
 
 def _blocking_pop(*, left: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
-        timeout_of(arguments[-1])
+        timeout_of(arguments[-1])  # raises for an invalid one
         return pop(view, arguments[1:-1], LIST, left, 1, lambda name, elements: [name, *elements], NIL_ARRAY)
 
     return run
@@ -62,16 +62,16 @@ def lmpop(view: View, arguments: list[bytes], position: int = 1) -> Reply:
 
 def blmpop(view: View, arguments: list[bytes]) -> Reply:
     """BLMPOP timeout numkeys key... LEFT | RIGHT [COUNT count]"""
-    timeout_of(arguments[1])
+    timeout_of(arguments[1])  # raises for an invalid one
     return lmpop(view, arguments, 2)
 
 
 def _move(view: View, source: bytes, target: bytes, from_left: int, to_left: int, timeout: list[bytes]) -> Reply:
     if timeout:
-        timeout_of(timeout[0])
+        timeout_of(timeout[0])  # raises for an invalid one
     if view.seems_absent(source):
         view.rely(source)
-        return None
+        return None  # polling an empty queue costs no log entry
     return view.defer([steps.Move((source, target), from_left, to_left)])
 
 
@@ -122,7 +122,8 @@ def lindex(view: View, arguments: list[bytes]) -> Reply:
 
 def lrange(view: View, arguments: list[bytes]) -> Reply:
     """LRANGE key start stop"""
-    start, stop = integer(arguments[2]), integer(arguments[3])
+    start = integer(arguments[2])
+    stop = integer(arguments[3])
     source = view.collection(arguments[1], List)
     positions = index_range(start, stop, len(source))
     view.charge(min(positions.start, len(source) - positions.stop), work.COMPARE_COST)
@@ -131,7 +132,9 @@ def lrange(view: View, arguments: list[bytes]) -> Reply:
 
 def lpos(view: View, arguments: list[bytes]) -> Reply:
     """LPOS key element [RANK rank] [COUNT count] [MAXLEN length]"""
-    rank, count, compared = 1, None, 0
+    rank = 1
+    count = None
+    max_length = 0
     for name, rest in options(arguments, 3):
         if name == "RANK":
             rank = integer(value_of(rest))
@@ -143,18 +146,21 @@ def lpos(view: View, arguments: list[bytes]) -> Reply:
         elif name == "COUNT":
             count = at_least(value_of(rest), 0, "COUNT can't be negative")
         elif name == "MAXLEN":
-            compared = at_least(value_of(rest), 0, "MAXLEN can't be negative")
+            max_length = at_least(value_of(rest), 0, "MAXLEN can't be negative")
         else:
             raise syntax_error()
+
     source = view.collection(arguments[1], List)
     view.charge(len(source), work.COMPARE_COST + len(arguments[2]) // work.COMPARED_BYTES_PER_UNIT)
     view.charge(min(abs(rank) + (1 if count is None else count or len(source)), len(source)))
+
     first = len(source) - 1 if rank < 0 else 0
     positions = source.positions(arguments[2], reverse=rank < 0)
-    near = takewhile(lambda position: not compared or abs(position - first) < compared, positions)
-    matches = islice(near, min(abs(rank) - 1, len(source)), None)
+    within_max_length = takewhile(lambda position: not max_length or abs(position - first) < max_length, positions)
+    matches = islice(within_max_length, min(abs(rank) - 1, len(source)), None)
     if count is None:
         return next(matches, None)
+
     indices = list(islice(matches, count or None))
     view.counted(b"%d" % index for index in indices)
     return indices

@@ -69,11 +69,11 @@ def by_channel(channel: bytes) -> Topic:
         if channel.startswith(_SPACES[database]) and (key := prefix + channel.removeprefix(_SPACES[database])):
             if len(key) > limits.KEY_BYTES_MAX:
                 raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
-            return Topic(key, False, messages, False)
+            return Topic(key, prefix=False, messages=messages, has_expired=False)
         if channel in (_EVENTS[database] + _SET, _EVENTS[database] + _DEL):
-            return Topic(prefix, True, messages, False)
+            return Topic(prefix, prefix=True, messages=messages, has_expired=False)
         if channel == EXPIRED_CHANNELS[database]:
-            return Topic(prefix, True, None, True)
+            return Topic(prefix, prefix=True, messages=None, has_expired=True)
     raise _unknown_channel_error(channel)
 
 
@@ -82,7 +82,10 @@ def by_pattern(pattern: bytes) -> Topic | None:
     if len(pattern) > len(_SPACES[0]) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
-    changed, expired = [], []  # the prefixes of the keys whose changes, or whose expiry, it may select
+
+    # The prefixes of the keys whose changes, and of those whose expiry, the pattern may select.
+    changed = []
+    expired = []
     for database in _DATABASES if any(map(glob.may_extend, RESERVED)) else ():
         prefix = database_prefix(database)
         if glob.matches(_EVENTS[database] + _SET) or glob.matches(_EVENTS[database] + _DEL):
@@ -91,17 +94,19 @@ def by_pattern(pattern: bytes) -> Topic | None:
             changed.append(prefix + glob.prefix[len(_SPACES[database]) :])
         if glob.matches(EXPIRED_CHANNELS[database]):
             expired.append(prefix)
+
     if changed or expired:
         messages = _messages([b"pmessage", pattern], glob.prefix, glob.matches) if changed else None
-        return Topic(_common_prefix(changed + expired), True, messages, bool(expired))
+        return Topic(_common_prefix(changed + expired), prefix=True, messages=messages, has_expired=bool(expired))
     if glob.prefix.startswith(RESERVED):
         raise _unknown_channel_error(pattern)
     return None
 
 
 def _common_prefix(prefixes: list[bytes]) -> bytes:
-    first, last = min(prefixes), max(prefixes)
-    return next((first[:at] for at, byte in enumerate(first) if byte != last[at]), first)
+    first = min(prefixes)
+    last = max(prefixes)
+    return next((first[:position] for position, byte in enumerate(first) if byte != last[position]), first)
 
 
 def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool]) -> Messages:
@@ -111,17 +116,18 @@ def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool
 
     def messages(change: Change) -> list[Push]:
         database = 0 if uses_stored_names else database_of(change.key)
-        key, event = change.key.removeprefix(database_prefix(database)), _DEL if change.record is None else _SET
-        both = (_SPACES[database] + key, event), (_EVENTS[database] + event, key)
-        return [Push([*head, channel, message]) for channel, message in both if matches(channel)]
+        key = change.key.removeprefix(database_prefix(database))
+        event = _DEL if change.record is None else _SET
+        notifications = (_SPACES[database] + key, event), (_EVENTS[database] + event, key)
+        return [Push([*head, channel, message]) for channel, message in notifications if matches(channel)]
 
     return messages
 
 
 def _unknown_channel_error(channel: bytes) -> CommandError:
-    shown = channel[:64].decode("ascii", "backslashreplace")
+    name = channel[:64].decode("ascii", "backslashreplace")
     return CommandError(
-        f"'{shown}' is not a keyspace channel of this store; there are __keyspace@N__:KEY, and __keyevent@N__:set, "
+        f"'{name}' is not a keyspace channel of this store; there are __keyspace@N__:KEY, and __keyevent@N__:set, "
         f"del and expired, for the databases 0 to {_DATABASES[-1]}"
     )
 

@@ -13,6 +13,7 @@ from kvstore.node.local.watches import WatchTarget
 from kvstore.redis import sentinel_events
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
 from kvstore.redis.commands.notifications import RESERVED, Listener, Topic, by_channel, by_pattern
+from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, too_large
@@ -48,7 +49,7 @@ class _Request(NamedTuple):
     accepts: Callable[[bytes], bool] | None = None
     """Whether the user may receive a channel, if `need` does not cover all that are selected."""
     events: frozenset[bytes] = frozenset()
-    """Those of Sentinel, which are open to every user."""
+    """The channels of Sentinel's events, which are open to every user."""
 
 
 def _allows(client: Client, need: Need) -> bool:
@@ -79,11 +80,14 @@ def _pattern_request(client: Client, pattern: bytes) -> _Request:
         if request.need is not None:
             _channel_glob(pattern)  # it is matched with published messages, so their bound applies
         return request
+
     glob = _channel_glob(pattern)
     events = sentinel_events.matching(glob)
     if client.session.on_sentinel_port:
         return _Request(events=events)
-    topic, need = by_pattern(pattern), permissions.subscribe(glob.prefix, prefix=True)
+
+    topic = by_pattern(pattern)
+    need = permissions.subscribe(glob.prefix, prefix=True)
     # A user who has all channels but no keys may use a pattern that starts with a wildcard.
     if not glob.prefix and not _allows(client, _need_of(topic)):
         topic = None
@@ -102,7 +106,7 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
         raise too_large(f"a connection may have at most {limits.REDIS_CHANNELS_MAX:,} channels")
 
     def costly(subscriptions: Iterable[tuple[str, bytes]]) -> int:
-        return sum(each == _PATTERN or name.startswith(RESERVED) for each, name in subscriptions)
+        return sum(its_kind == _PATTERN or name.startswith(RESERVED) for its_kind, name in subscriptions)
 
     added = costly((kind, name) for name in new)
     if added and costly(session.subscriptions) + added > limits.REDIS_SUBSCRIPTIONS_MAX:
@@ -115,14 +119,15 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
 async def _subscribe(
     client: Client, kind: str, names: list[bytes], parse: Callable[[Client, bytes], _Request]
 ) -> Reply:
-    session, services = client.session, client.services
+    session = client.session
+    services = client.services
     _check_count(session, kind, {name for name in names if (kind, name) not in session.subscriptions})
     # All are checked before one begins.
     requests = await slices.each(partial(parse, client), names, size=lambda name: _PATTERN_SIZE * match_size(name))
     for request in requests:
         client.permit(permissions.all_of(request.need or permissions.any_user, _need_of(request.topic)))
 
-    topics = [each.topic for each in requests if each.topic is not None and each.topic.messages is not None]
+    topics = [request.topic for request in requests if request.topic is not None and request.topic.messages is not None]
     if topics or any(request.need is not None for request in requests):
         watched = [WatchTarget(topic.key, topic.prefix, None).key_range for topic in topics]
         await services.executor.wait_until_fresh(Level.QUORUM, watched)  # so that nothing earlier is delivered
@@ -139,8 +144,10 @@ async def _subscribe(
 
 async def _begin(client: Client, name: bytes, request: _Request, *, pattern: bool) -> _Subscription:
     topic, need, accepts, events = request
-    services, subscription = client.services, _Subscription(need or permissions.any_user)
+    services = client.services
+    subscription = _Subscription(need or permissions.any_user)
     client.permit(subscription.need)  # it may have been revoked while the command waited
+
     if topic is not None and topic.messages is not None:
         start = services.store.machine.revision + 1
         timeout_s = limits.REDIS_COMMAND_S_MAX
@@ -148,6 +155,7 @@ async def _begin(client: Client, name: bytes, request: _Request, *, pattern: boo
         # The listener starts in a later turn of the loop: after the confirmation.
         guarded = GuardedWatch(watch, services.authenticator, partial(client.permit, _need_of(topic)))
         subscription.on_end.append(Listener(client, guarded, topic.messages).end)
+
     if need is not None:
         subscription.on_end.append(services.channels.subscribe(client, name, need, pattern=pattern, accepts=accepts))
     if events:
@@ -172,13 +180,15 @@ async def psubscribe(client: Client, arguments: list[bytes]) -> Reply:
 def _unsubscribe(client: Client, kind: str, names: list[bytes]) -> Reply:
     session = client.session
     ending: list[bytes | None] = list(names) or [name for of_kind, name in session.subscriptions if of_kind == kind]
-    word, confirmations = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe", []
-    for name in ending or [None]:
-        listener = None if name is None else session.subscriptions.pop((kind, name), None)
-        if name is not None and listener is not None:
-            listener.end()
+    word = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe"
+    confirmations = []
+    for name in ending or [None]:  # with nothing to end, there is one confirmation without a name
+        subscription = None if name is None else session.subscriptions.pop((kind, name), None)
+        if name is not None and subscription is not None:
+            subscription.end()
             session.subscribed_memory -= name_memory(name)
         confirmations.append(Push([word, name, len(session.subscriptions)]))
+
     client.push(*confirmations)
     session.settle()
     return NO_REPLY
@@ -207,23 +217,26 @@ def publish(view: View, arguments: list[bytes]) -> Reply:
 
 async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     """PUBSUB CHANNELS [pattern] | NUMSUB channel... | NUMPAT"""
-    action, given, store = upper(arguments[1]), arguments[2:], client.services.store
+    action = upper(arguments[1])
+    operands = arguments[2:]
+    store = client.services.store
     await store.refresh_subscriber_counts()
     counts = store.subscriber_counts
-    if action == "NUMPAT" and not given:
+
+    if action == "NUMPAT" and not operands:
         return len(counts.patterns())
     if action == "NUMSUB":
-        client.permit(permissions.all_of(*(permissions.subscribe(channel, prefix=False) for channel in given)))
-        return [part for channel in given for part in (channel, counts.of_channel(channel))]
-    if action != "CHANNELS" or len(given) > 1:
+        client.permit(permissions.all_of(*(permissions.subscribe(channel, prefix=False) for channel in operands)))
+        return [part for channel in operands for part in (channel, counts.of_channel(channel))]
+    if action != "CHANNELS" or len(operands) > 1:
         raise CommandError(f"PUBSUB {action} is not supported with these arguments")
-    glob = _channel_glob(given[0] if given else b"*")
+
+    glob = _channel_glob(operands[0] if operands else b"*")
     client.permit(permissions.subscribe(glob.prefix, prefix=True))
     names = list(counts.channels())
     return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
 
 
-_NONE: Final = (0, 0, 0)
 _FLAGS: Final = ("pubsub", "noscript", "loading", "stale")
 _DIFFERS: Final = "See Channels."
 
@@ -231,67 +244,57 @@ COMMANDS: Final = (
     Command(
         "SUBSCRIBE",
         -2,
-        _NONE,
+        NO_KEYS,
         _FLAGS,
         "pubsub",
         "2.0.0",
         "Subscribes to channels.",
         _DIFFERS,
-        None,
-        None,
-        subscribe,
-        True,
+        served=subscribe,
+        subscribed=True,
         needs="channels",
     ),
     Command(
         "PSUBSCRIBE",
         -2,
-        _NONE,
+        NO_KEYS,
         _FLAGS,
         "pubsub",
         "2.0.0",
         "Subscribes to patterns of channels.",
         _DIFFERS,
-        None,
-        None,
-        psubscribe,
-        True,
+        served=psubscribe,
+        subscribed=True,
         needs="channels",
     ),
     Command(
         "UNSUBSCRIBE",
         -1,
-        _NONE,
+        NO_KEYS,
         _FLAGS,
         "pubsub",
         "2.0.0",
         "Ends it.",
-        "",
-        None,
-        unsubscribe,
-        None,
-        True,
+        local=unsubscribe,
+        subscribed=True,
         needs="known",
     ),
     Command(
         "PUNSUBSCRIBE",
         -1,
-        _NONE,
+        NO_KEYS,
         _FLAGS,
         "pubsub",
         "2.0.0",
         "Ends it.",
-        "",
-        None,
-        punsubscribe,
-        None,
-        True,
+        local=punsubscribe,
+        subscribed=True,
         needs="known",
     ),
     Command(
         "PUBLISH",
         3,
-        _NONE,
+        NO_KEYS,
         ("write", "pubsub"),
         "pubsub",
         "2.0.0",
@@ -304,7 +307,7 @@ COMMANDS: Final = (
     Command(
         "PUBSUB",
         -2,
-        _NONE,
+        NO_KEYS,
         _FLAGS,
         "pubsub",
         "2.8.0",

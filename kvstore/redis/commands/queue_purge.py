@@ -46,8 +46,10 @@ def recognize(script: bytes) -> Affixes | None:
 
 async def purge(client: Client, arguments: list[bytes], queue: bytes, affixes: Affixes) -> Reply:
     """The number of deleted jobs. After an error, the slices before it stay deleted."""
-    command, executor = client.services.commands["EVAL"], client.services.executor
+    command = client.services.commands["EVAL"]
+    executor = client.services.executor
     call = client.call(command, arguments)._replace(function=partial(_delete_slice, queue, affixes))
+
     total = 0
     while type(count := await executor.execute(command, [queue], call, client.session)) is int:
         total += count
@@ -57,14 +59,18 @@ async def purge(client: Client, arguments: list[bytes], queue: bytes, affixes: A
 
 
 def _delete_slice(queue: bytes, affixes: Affixes, view: View, _arguments: list[bytes]) -> Reply:
-    database, permit, audited = view.context.prefix, view.context.permit, view.context.script_keys
+    database = view.context.prefix
+    permit = view.context.permit
+    audited_keys = view.context.script_keys
     permit(permissions.all_of(permissions.on_key(READ, queue), permissions.on_key(WRITE, queue)))
+
     source = view.collection(queue, List)
     jobs = source.slice(range(min(len(source), limits.REDIS_FLUSHED_KEYS_MAX)))
     keys = [check_key(database + prefix + job + suffix) for job in jobs for prefix, suffix in affixes]
     permit(permissions.all_of(*(permissions.on_key(DELETE, key) for key in keys)))
-    if audited is not None:
-        audited.add([queue, *keys], writes=True)
+    if audited_keys is not None:
+        audited_keys.add([queue, *keys], writes=True)
+
     if jobs:
         view.defer([steps.ListTrim((queue,), len(jobs), -1), *(steps.Delete((key,)) for key in keys)])
     return len(jobs)

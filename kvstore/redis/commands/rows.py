@@ -36,11 +36,11 @@ _SCAN_WORK: Final = 8 * work.VISIT_COST  # to order a member and match it
 def rows_of(group: str) -> Callable[..., Command]:
     """A function that makes the rows of a group of commands. Those that need more than `read` are writes."""
 
-    def row(name: str, arity: int, pure: Function, needs: str, summary: str, **more: Any) -> Command:
-        blocks = name[0] == "B" and "served" in more
+    def row(name: str, arity: int, pure: Function, needs: str, summary: str, **fields: Any) -> Command:
+        blocks = name[0] == "B" and "served" in fields
         flags = ("readonly",) if needs == "read" else ("write", "blocking") if blocks else ("write",)
-        more = {"keys": ONE_KEY, "since": "2.0.0", "blind": needs != "read", **more}
-        return Command(name, arity, flags=flags, group=group, summary=summary, pure=pure, needs=needs, **more)
+        fields = {"keys": ONE_KEY, "since": "2.0.0", "blind": needs != "read", **fields}
+        return Command(name, arity, flags=flags, group=group, summary=summary, pure=pure, needs=needs, **fields)
 
     return row
 
@@ -135,11 +135,13 @@ def pop(
 
 def multi_pop_arguments(arguments: list[bytes], position: int, ends: tuple[str, str]) -> tuple[list[bytes], int, int]:
     """(keys, 1 for the first of `ends`, count) of `numkeys key... end [COUNT count]` at `position`."""
-    keys = [arguments[each] for each in keys_after_count(arguments, position)]
+    keys = [arguments[key_position] for key_position in keys_after_count(arguments, position)]
     rest = arguments[position + 1 + len(keys) :]
     if not rest:
         raise syntax_error()
-    end, count = one_of(rest[0], *ends), 1
+
+    end = one_of(rest[0], *ends)
+    count = 1
     if len(rest) > 2 and upper(rest[1]) == "COUNT":
         count = at_least(rest[2], 1, "count should be greater than 0")
         del rest[1:3]
@@ -168,13 +170,13 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
 
         async def attempt() -> Reply:
             """A client that is prepared to wait also waits for room among the node's pending writes."""
-            until = services.loop.time() + limits.REDIS_COMMAND_S_MAX
+            deadline = services.loop.time() + limits.REDIS_COMMAND_S_MAX
             while True:
                 call = client.call(command, arguments)
                 try:
                     reply = await services.executor.execute(command, keys, call, client.session)
                 except Overloaded:
-                    if services.loop.time() >= until:
+                    if services.loop.time() >= deadline:
                         raise
                     await client.block(asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S))
                 else:
@@ -205,6 +207,7 @@ def listing(view: View, length: int, part: Callable[[slice], Reply]) -> Reply:
     if length > limits.SLICE_ITEMS_MAX and not view.suspended:
         view.charge(length, work.COMPARE_COST)
         return Paged(length, part)
+
     reply = part(slice(None))
     view.counted((member for member, _ in reply) if type(reply) is Pairs else reply)
     if type(reply) is dict:
@@ -233,14 +236,17 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
         pairs = Pairs((member, members[member]) for member in chosen)
         view.counted(value for _, value in pairs if type(value) is bytes)
         return pairs
-    view.charge(len(members), work.COMPARE_COST)
-    names, values = list(members), list(members.values()) if with_values else []
-    parts, positions = _random_positions(len(names), count), list[int]()
 
-    def part(some: slice) -> Reply:
+    view.charge(len(members), work.COMPARE_COST)
+    names = list(members)
+    values = list(members.values()) if with_values else []
+    parts = _random_positions(len(names), count)
+    positions = list[int]()
+
+    def part(page: slice) -> Reply:
         if with_values:
-            return Pairs((names[position], values[position]) for position in positions[some])
-        return [names[position] for position in positions[some]]
+            return Pairs((names[position], values[position]) for position in positions[page])
+        return [names[position] for position in positions[page]]
 
     def draw() -> Generator[None, None, Reply]:
         for drawn in parts:
@@ -252,7 +258,7 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
 
 
 def _random_positions(length: int, count: int) -> Iterator[list[int]]:
-    """Those of `sample`, a slice at a time. Raises CommandError at once."""
+    """The positions of the members of a `sample`, a slice at a time. Raises CommandError at once."""
     if -count > limits.REDIS_KEYS_MAX and length:
         raise too_large(f"a sample may have at most {limits.REDIS_KEYS_MAX:,} members")
     moved: dict[int, int] = {}
@@ -276,13 +282,16 @@ def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, 
         raise CommandError("invalid cursor")
     if not len(source):
         return b"0", []
-    glob, count = None, 1
+
+    glob = None
+    count = 1
     for name, rest in options(arguments, 3):
         if name == "MATCH":
             glob = pattern(value_of(rest))
         elif name != "COUNT" or (count := integer(value_of(rest))) < 1:
             raise syntax_error()
-    least = min(_PAGE_MEMBERS_MIN, _PAGE_BYTES * len(source) // source.size)
-    cursor, page = source.scan(int(arguments[2]), max(least, min(count, limits.REDIS_SCAN_COUNT_MAX)))
+
+    count_min = min(_PAGE_MEMBERS_MIN, _PAGE_BYTES * len(source) // source.size)
+    cursor, page = source.scan(int(arguments[2]), max(count_min, min(count, limits.REDIS_SCAN_COUNT_MAX)))
     view.charge(len(page), _SCAN_WORK)
     return b"%d" % cursor, page if glob is None else list(filter(glob.matches, page))

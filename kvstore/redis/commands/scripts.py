@@ -52,12 +52,14 @@ def _parse_shebang(text: bytes) -> list[bytes]:
     """The flags of a first line `#!lua flags=...`. Raises CommandError."""
     if not text.startswith(b"#!"):
         return []
+
     line, newline, _ = text.partition(b"\n")
     if not newline:
         raise CommandError("Invalid script shebang")
     engine, *options = line.split()
     if engine != b"#!lua":
         raise CommandError(f"Unexpected engine in script shebang: {engine.decode('latin-1')}")
+
     flags: list[bytes] = []
     for option in options:
         if not option.startswith(b"flags="):
@@ -90,6 +92,7 @@ def _load(text: bytes, *, cache: bool = True) -> Script:
     script = _cached(digest)
     if script is not None:
         return script
+
     script = _parse(text)
     if cache:
         _cache[digest] = script
@@ -142,6 +145,7 @@ def evaluate(view: View, arguments: list[bytes]) -> Reply:
         if not keys or len(argv) < script.arguments_min:
             raise CommandError(f"this script needs its keys, followed by at least {script.arguments_min} arguments")
         return script.run(view, keys, argv)
+
     # Lua sees the keys as the client has named them. Each command that it calls adds the database's prefix again.
     client_keys = [key.removeprefix(view.context.prefix) for key in keys]
     assert view.context.run_script is not None
@@ -196,6 +200,7 @@ class _ScriptCommands:
             return error.reply
         finally:
             self._view.suspend()  # the node applies other writes while the script continues
+
         if self._audited_keys is not None:
             names = command.keys_and_channels(words)
             if is_refusal(reply):
@@ -234,12 +239,14 @@ class _ScriptCommands:
         name = upper(words[0])
         if name not in _LOOKUPS:
             return None
+
         key = words[1]
         source = self._view.collection(key, _LOOKUPS[name])
         self._lookups_by_key[key] += 1
         affordable_fields = (self._lookups_by_key[key] - _CALLS_BEFORE_LOOKUP) * _FIELDS_PER_CALL
         if affordable_fields < len(source):
             return None
+
         del self._lookups_by_key[key]
         # The script's further reads of this key are not seen here, so assume that they find data.
         self._client.on_script_reply(self._client.services.commands[name], words, len(source))
@@ -254,7 +261,7 @@ def _value_table(source: Hash) -> lua.Lookup | None:
 
 
 def _membership_table(source: Hash) -> lua.Lookup | None:
-    """The same for HEXISTS and SISMEMBER."""
+    """Like `_value_table`, for HEXISTS and SISMEMBER."""
     if sum(map(len, source.fields)) > LUA_LOOKUP_BYTES_MAX:
         return None
     return dict.fromkeys(source.fields, 1), 0
@@ -310,9 +317,9 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
     if name == "LOAD" and len(operands) == 1:
         return await _compile(client, operands[0])
     if name == "EXISTS" and operands:
-        return [int(_cached(upper(each).lower()) is not None) for each in operands]
+        return [int(_cached(upper(digest).lower()) is not None) for digest in operands]
     if name == "FLUSH":
-        mode = [upper(each) for each in operands]
+        mode = [upper(option) for option in operands]
         if mode not in ([], ["ASYNC"], ["SYNC"]):
             raise CommandError("SCRIPT FLUSH only support SYNC|ASYNC option")
         _cache.clear()
@@ -327,8 +334,9 @@ def link_queued_script(session: Session, command: Command, arguments: list[bytes
     if command.name == "EVALSHA":
         text = session.queued_scripts.get(upper(arguments[1]).lower())
         if text is not None:
-            arguments[1] = digest = _QueuedDigest(arguments[1])
+            digest = _QueuedDigest(arguments[1])
             digest.text = text
+            arguments[1] = digest
     elif command.name == "EVAL":
         session.queued_scripts[_sha1(arguments[1])] = arguments[1]
     elif len(arguments) == 3 and upper(arguments[1]) == "LOAD":

@@ -77,8 +77,8 @@ async def _masters(client: Client) -> Reply:
 async def _sentinels(client: Client, name: bytes) -> Reply:
     _known_name(client.services.sentinel, name)
     return [
-        _fields(client, run_id(each.name), each, "sentinel" if each.connected else "s_down,sentinel,disconnected")
-        for each in _other_sentinels(client)
+        _fields(client, run_id(other.name), other, "sentinel" if other.connected else "s_down,sentinel,disconnected")
+        for other in _other_sentinels(client)
     ]
 
 
@@ -138,7 +138,8 @@ async def info_section(client: Client) -> dict[str, object]:
     sentinel = client.services.sentinel
     master = sentinel.master()
     address = ":".join(_host_and_port(client.session, master or sentinel.last_master or sentinel.myself))
-    status, count = "odown" if master is None else "ok", len(_other_sentinels(client)) + 1
+    status = "odown" if master is None else "ok"
+    count = len(_other_sentinels(client)) + 1
     return {
         "sentinel_masters": len(sentinel.names),
         **{
@@ -155,21 +156,27 @@ def publish_event(services: Services, event: Event) -> None:
 
 def _messages(client: Client, event: Event) -> list[str]:
     """An event as Redis Sentinel writes it, once for each name of the master."""
-    names, consensus = client.services.sentinel.names, client.services.sentinel.consensus
+    names = client.services.sentinel.names
+    consensus = client.services.sentinel.consensus
 
-    def at(instance: Instance) -> str:
+    def address(instance: Instance) -> str:
         return " ".join(_host_and_port(client.session, instance))
 
     if event.sentinel is not None:
         other = _as_sentinel(client.session, event.sentinel)
-        return [f"sentinel {run_id(other.name)} {at(other)} @ {name} {at(event.master)}" for name in names if other]
+        return [
+            f"sentinel {run_id(other.name)} {address(other)} @ {name} {address(event.master)}"
+            for name in names
+            if other
+        ]
     if event.channel == NEW_EPOCH:
         return [str(consensus.term)]
     if event.channel == SWITCH_MASTER and event.new_master is not None:
-        return [f"{name} {at(event.master)} {at(event.new_master)}" for name in names]
+        return [f"{name} {address(event.master)} {address(event.new_master)}" for name in names]
+
     quorum = majority(len(consensus.configuration.voters))
     votes = f" #quorum {quorum}/{quorum}" if event.channel == ODOWN else ""
-    return [f"master {name} {at(event.master)}{votes}" for name in names]
+    return [f"master {name} {address(event.master)}{votes}" for name in names]
 
 
 SENTINEL_PORT_COMMANDS: Final = frozenset(

@@ -7,6 +7,7 @@ from kvstore import limits
 from kvstore.redis.command import Client, Command, pattern, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
 from kvstore.redis.commands.info import SECTIONS, eviction_policy, info
+from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.wire.replies import Reply, Simple, Text
@@ -26,78 +27,87 @@ def command(client: Client, arguments: list[bytes]) -> Reply:
     """COMMAND [subcommand]"""
     table = client.services.commands
     if len(arguments) == 1:
-        return [_row(each) for each in table.values()]
+        return [_description(row) for row in table.values()]
+
     name = upper(arguments[1])
-    requested = [upper(each) for each in arguments[2:]]
+    requested = [upper(argument) for argument in arguments[2:]]
     if name == "COUNT":
         if requested:
             raise wrong_number("command|count")
         return len(table)
     if name == "LIST":
-        return [each.name.lower() for each in table.values() if _listed(each, arguments[2:])]
+        return [row.name.lower() for row in table.values() if _listed(row, arguments[2:])]
     if name == "GETKEYS":
         return _keys_of(table, arguments[2:])
     if name == "INFO":
-        return [_row(table[each]) if each in table else None for each in requested or table]
+        return [
+            _description(table[command_name]) if command_name in table else None for command_name in requested or table
+        ]
     if name == "DOCS":
-        return {each.lower(): _docs(table[each]) for each in requested or table if each in table}
+        return {
+            command_name.lower(): _docs(table[command_name])
+            for command_name in requested or table
+            if command_name in table
+        }
     raise CommandError(f"COMMAND {name} is not supported")
 
 
-def _listed(each: Command, requested: list[bytes]) -> bool:
-    """Whether COMMAND LIST has it: FILTERBY MODULE name | ACLCAT category | PATTERN pattern."""
+def _listed(row: Command, requested: list[bytes]) -> bool:
+    """Whether `row` passes the filter of COMMAND LIST: FILTERBY MODULE name | ACLCAT category | PATTERN pattern."""
     if not requested:
         return True
     if len(requested) != 3 or upper(requested[0]) != "FILTERBY":
         raise syntax_error()
-    by, value = upper(requested[1]), requested[2].lower()
-    if by == "PATTERN":
-        return pattern(value).matches(each.name.lower().encode())
-    if by == "ACLCAT":
-        return value.decode("ascii", "replace") in _categories(each)
-    if by != "MODULE":
+
+    filter_kind = upper(requested[1])
+    value = requested[2].lower()
+    if filter_kind == "PATTERN":
+        return pattern(value).matches(row.name.lower().encode())
+    if filter_kind == "ACLCAT":
+        return value.decode("ascii", "replace") in _categories(row)
+    if filter_kind != "MODULE":
         raise syntax_error()
     return False
 
 
-def _categories(each: Command) -> set[str]:
+def _categories(row: Command) -> set[str]:
     kinds = {"readonly": "read", "write": "write", "admin": "admin", "blocking": "blocking"}
-    speed = "fast" if "fast" in each.flags else "slow"
-    group = {"generic": "keyspace", "transactions": "transaction"}.get(each.group, each.group)
-    return {speed, group} | {kinds[flag] for flag in each.flags if flag in kinds}
+    speed = "fast" if "fast" in row.flags else "slow"
+    group = {"generic": "keyspace", "transactions": "transaction"}.get(row.group, row.group)
+    return {speed, group} | {kinds[flag] for flag in row.flags if flag in kinds}
 
 
 def _keys_of(table: Mapping[str, Command], arguments: list[bytes]) -> Reply:
     if len(arguments) < 2:
         raise wrong_number("command|getkeys")
-    each = table.get(upper(arguments[0]))
-    if each is None:
+    row = table.get(upper(arguments[0]))
+    if row is None:
         raise CommandError("Invalid command specified")
-    if not each.keys[0] and each.keys_in is None:
+    if not row.keys[0] and row.keys_in is None:
         raise CommandError("The command has no key arguments")
-    if not each.fits(len(arguments)):
+    if not row.fits(len(arguments)):
         raise CommandError("Invalid number of arguments specified for command")
-    return each.keys_of(arguments)
+    return row.keys_of(arguments)
 
 
-def _row(each: Command) -> Reply:
-    first, last, step = each.keys
+def _description(row: Command) -> Reply:
+    first, last, step = row.keys
     return [
-        each.name.lower(),
-        each.arity,
-        [Simple(flag.encode()) for flag in each.flags],
+        row.name.lower(),
+        row.arity,
+        [Simple(flag.encode()) for flag in row.flags],
         first,
         last,
         step,
-        [],
-        [],
-        [],
-        [],
+        [],  # ACL categories
+        [],  # tips
+        [],  # key specifications
+        [],  # subcommands
     ]
 
 
-def _docs(each: Command) -> Reply:
-    return {"summary": each.summary.replace("`", ""), "since": each.since, "group": each.group}
+def _docs(row: Command) -> Reply:
+    return {"summary": row.summary.replace("`", ""), "since": row.since, "group": row.group}
 
 
 # -- CONFIG
@@ -114,13 +124,14 @@ def config(client: Client, arguments: list[bytes]) -> Reply:
         raise wrong_number("config|get")
     if sum(map(len, arguments[2:])) > limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"patterns of settings have {limits.REDIS_PATTERN_BYTES_MAX:,} bytes at most together")
-    globs = [Glob(each.lower()) for each in arguments[2:]]
+
+    globs = [Glob(argument.lower()) for argument in arguments[2:]]
     values = _CONFIG | {
         "maxmemory": str(client.services.store.data_bytes_max),
         "maxmemory-policy": eviction_policy(client),
         "port": str(client.services.port),
     }
-    return {key: values[key] for key in sorted(values) if any(each.matches(key.encode()) for each in globs)}
+    return {key: values[key] for key in sorted(values) if any(glob.matches(key.encode()) for glob in globs)}
 
 
 _CONFIG: Final = {
@@ -135,14 +146,13 @@ _CONFIG: Final = {
 }
 
 
-_NONE: Final = (0, 0, 0)
 _STALE: Final = ("loading", "stale")
 
 COMMANDS: Final = (
     Command(
         "TIME",
         1,
-        _NONE,
+        NO_KEYS,
         ("loading", "stale", "fast"),
         "server",
         "2.6.0",
@@ -154,7 +164,7 @@ COMMANDS: Final = (
     Command(
         "COMMAND",
         -1,
-        _NONE,
+        NO_KEYS,
         _STALE,
         "server",
         "2.8.13",
@@ -166,7 +176,7 @@ COMMANDS: Final = (
     Command(
         "CONFIG",
         -2,
-        _NONE,
+        NO_KEYS,
         ("admin", *_STALE),
         "server",
         "2.0.0",
@@ -178,7 +188,7 @@ COMMANDS: Final = (
     Command(
         "INFO",
         -1,
-        _NONE,
+        NO_KEYS,
         _STALE,
         "server",
         "1.0.0",

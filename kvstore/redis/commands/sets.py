@@ -78,13 +78,15 @@ def spop(view: View, arguments: list[bytes]) -> Reply:
 
 
 def _some_members(view: View, source: Set, count: int) -> list[bytes]:
-    """Of a large set, those that follow a random cursor: that costs in proportion to `count`, not to the set."""
+    """`count` random members. Of a large set, those after a random cursor, which costs in proportion to `count`."""
     if len(source) <= UNINDEXED_MEMBERS_MAX or count >= len(source):
         return sample(view, source.fields, count)
+
     view.charge(count + UNINDEXED_MEMBERS_MAX, work.VISIT_COST)
     cursor, page = source.scan(random.randrange(CRC_END), count)
     if len(page) >= count:
         return page[:count]
+
     chosen = dict.fromkeys(page)
     while len(chosen) < count:
         cursor, page = source.scan(cursor, count - len(chosen))
@@ -98,7 +100,7 @@ def smove(view: View, arguments: list[bytes]) -> Reply:
     if not view.has(source):
         return 0
     present = member in _members(view, source)
-    _members(view, target)
+    _members(view, target)  # raises if it holds another type
     if present and source != target:
         view.defer([steps.SetAdd((target,), (member,)), steps.Remove((source,), steps.SET, (member,))])
     return int(present)
@@ -175,19 +177,22 @@ def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
 
 def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Steps[list[bytes]]:
     """`combine`, for one share of the members at a time: growing or freeing a large dict cannot be interrupted."""
-    count = sum(map(len, sets)) // REDIS_SET_SHARD_MEMBERS_MAX + 1
-    if count == 1:
+    shard_count = sum(map(len, sets)) // REDIS_SET_SHARD_MEMBERS_MAX + 1
+    if shard_count == 1:
         return list((yield from combine(sets)))
+
+    # A member goes into the same shard of every set, so the shards can be combined independently.
     sharded = []
     while sets:
-        shards: list[list[bytes]] = [[] for _ in range(count)]
+        shards: list[list[bytes]] = [[] for _ in range(shard_count)]
         for part in _parts(sets.pop(0)):
             for member in part:
-                shards[crc32(member) % count].append(member)
+                shards[crc32(member) % shard_count].append(member)
             yield
         sharded.append(shards)
+
     members: list[bytes] = []
-    for _ in range(count):
+    for _ in range(shard_count):
         members += yield from combine([shards.pop() for shards in sharded])
     return members
 
@@ -199,7 +204,9 @@ def _narrowed(combine: _Combine, sets: list[Collection[bytes]]) -> list[Collecti
     candidates = min(sets, key=len) if combine is _intersection else sets[0]
     if len(candidates) > _slice_length():
         return sets
-    return [[*filter(each.__contains__, candidates)] if len(each) > len(candidates) else each for each in sets]
+    return [
+        [*filter(operand.__contains__, candidates)] if len(operand) > len(candidates) else operand for operand in sets
+    ]
 
 
 def _finish(steps: _Steps[T]) -> T:
@@ -257,12 +264,13 @@ def _stored(combine: _Combine) -> Function:
 
 def sintercard(view: View, arguments: list[bytes]) -> Reply:
     """SINTERCARD numkeys key... [LIMIT limit]"""
-    positions, limit = keys_after_count(arguments, 1), 0
+    positions = keys_after_count(arguments, 1)
+    limit = 0
     for name, rest in options(arguments, positions[-1] + 1):
         if name != "LIMIT":
             raise syntax_error()
         limit = at_least(value_of(rest), 0, "LIMIT can't be negative")
-    return _read(view, _intersection, (arguments[each] for each in positions), count_up_to=limit or INTEGER_MAX)
+    return _read(view, _intersection, (arguments[position] for position in positions), count_up_to=limit or INTEGER_MAX)
 
 
 _row: Final = rows_of("set")

@@ -171,6 +171,7 @@ def _range_options(arguments: list[bytes], by: str | None, reverse: bool | None)
             by = name
         else:
             raise syntax_error()
+
     if count != -1 and not by:
         raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     if with_scores and by == "BYLEX":
@@ -332,8 +333,9 @@ def zrandmember(view: View, arguments: list[bytes]) -> Reply:
     if len(arguments) == 2:
         members = sample(view, _scores(view, arguments), 1)
         return next(iter(members), None)
+
     count = integer(arguments[2])
-    with_scores = [upper(each) for each in arguments[3:]]
+    with_scores = [upper(option) for option in arguments[3:]]
     if with_scores not in ([], ["WITHSCORES"]):
         raise syntax_error()
     return sample_reply(view, _scores(view, arguments), count, with_values=bool(with_scores))
@@ -375,7 +377,7 @@ def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[floa
             values = list(islice(rest, count))
             if len(values) != count:
                 raise syntax_error()
-            weights = [number(each, "weight value is not a float") for each in values]
+            weights = [number(value, "weight value is not a float") for value in values]
         elif name == "AGGREGATE":
             aggregate = upper(value_of(rest))
             if aggregate not in _AGGREGATES:
@@ -403,6 +405,7 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
         raise CommandError("at least 1 input key is needed for 'zinterstore' command")
     sources = [_source_scores(view, arguments[position]) for position in keys_after_count(arguments, 2)]
     weights, aggregate = _intersection_options(arguments, len(sources))
+
     by_size = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
     smallest, weight = by_size[0]
     lookups = len(smallest) * len(sources)
@@ -417,6 +420,7 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
             for member, total in totals.items()
             if member in scores
         }
+
     changes: list[steps.Step] = [steps.Delete((arguments[1],))]
     if totals:
         changes.append(steps.Score((arguments[1],), _flatten(totals.items()), 0))

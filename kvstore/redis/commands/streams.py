@@ -86,14 +86,17 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
     atomic batch reports WRONGTYPE. So an action that would succeed without a stream is written as a step.
     """
     machine = client.services.store.machine
-    name, action = op.stream, op.action
+    name = op.stream
+    action = op.action
     if machine.feature_level < STREAM_STEPS_CHECK_TYPE or type(action) not in _TYPED_ACTIONS:
         return await _write(client, op)
+
     if type(action) is stream_actions.Add and machine.streams.get(name) is not None:
         # The plain operation is cheaper, and is safe as long as it cannot create the stream.
         result = await _write(client, commands.stream(name, replace(action, must_exist=1)))
         if result.status != NOT_FOUND:
             return result
+
     if (error := check_group_names(machine, op)) is not None:
         raise error  # the node checks only plain operations for this
     return await _write_as_step(client, name, action)
@@ -210,6 +213,7 @@ def bound(written: bytes, *, end: bool) -> EventId:
     """Parse one end of a range: `-`, `+`, an id, or `(` and an id for an exclusive bound."""
     if written in (b"-", b"+"):
         return FIRST_ID if written == b"-" else LAST_ID
+
     default_sequence = _SEQUENCE_MAX if end else 0
     if not written.startswith(b"("):
         return id_of(written, default_sequence)
@@ -233,7 +237,9 @@ def _trim_options(arguments: Sequence[bytes], *, is_xadd: bool) -> _TrimOptions:
     """Parse [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]]. Raises CommandError."""
     rule: stream_actions.TrimRule | None = None
     limit: int | None = None
-    must_exist = is_approximate = False
+    must_exist = False
+    is_approximate = False
+
     position = 2
     while position < len(arguments):
         name = upper(arguments[position])
@@ -256,6 +262,7 @@ def _trim_options(arguments: Sequence[bytes], *, is_xadd: bool) -> _TrimOptions:
             break  # this is the event's id
         else:
             raise syntax_error()
+
     if limit is not None:
         if rule is None:
             raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
@@ -308,6 +315,7 @@ def _range_reply(
         raise above_budget()
     if count > limits.SLICE_ITEMS_MAX:  # for the copy, which a query does not charge if it fails or nests the events
         slices.spend(count)
+
     reply = _events_reply(stream.copy_records(first, last, count, reverse=reverse), budgeted=True)
     if type(reply) is Paged and (reply.size or 0) > bytes_max:
         raise above_budget()
@@ -339,6 +347,7 @@ def _parse_xadd(arguments: Sequence[bytes]) -> stream_actions.Add:
     fields = arguments[options.end + 1 :]
     if not fields or len(fields) % 2:
         raise wrong_number("xadd")
+
     requested_id = _requested_id(arguments[options.end])
     packed = pack_fields(fields)
     if len(packed) > limits.EVENT_BYTES_MAX:
@@ -424,6 +433,7 @@ def _range_reader(arguments: list[bytes]) -> _Reader:
         start, end = end, start
     first = bound(start, end=False)
     last = bound(end, end=True)
+
     count = _UNBOUNDED
     rest = arguments[4:]
     while rest:
@@ -478,6 +488,7 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     wait_s = None
     no_ack = False
     group: tuple[bytes, bytes] | None = None
+
     position = 1
     first_key = _streams_at(arguments)
     while position < first_key - 1:  # `_streams_at` has checked that each option has its values
@@ -498,11 +509,13 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
             position += 1
         else:
             raise syntax_error()
+
     rest = arguments[first_key:]
     if not rest or len(rest) % 2:
         raise CommandError("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
     if command == "xreadgroup" and group is None:
         raise CommandError("Missing GROUP option for XREADGROUP")
+
     half = len(rest) // 2
     ids = rest[half:]
     _check_special_ids(command, ids)
@@ -538,7 +551,7 @@ def by_stream(client: Client, prefix: bytes, result: list[tuple[bytes, list[Repl
     if not result:
         return NIL_ARRAY
     result = [(name.removeprefix(prefix), events) for name, events in result]
-    return dict(result) if client.session.protocol == RESP3 else [list(each) for each in result]
+    return dict(result) if client.session.protocol == RESP3 else [list(pair) for pair in result]
 
 
 async def xread(client: Client, arguments: list[bytes]) -> Reply:
@@ -546,12 +559,14 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
     options = read_options(arguments, "xread")
     store = store_of(client)
     loop = client.services.loop
+
     after: dict[bytes, EventId] = {}
     for name, written in zip(options.names, options.ids, strict=True):
         if written == b"$":
             after[name] = await read_stream(client, name, _last_id)
         else:
             after[name] = id_of(written)
+
     deadline = loop.time() + (options.wait_s or 0.0)
     level = client.session.read_level
     while True:
@@ -560,6 +575,7 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
             events = await _view(client, queries.stream(name, partial(_events_after, options, event)))
             if events:
                 result.append((name, events))
+
         left_s = deadline - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, client.session.prefix, result)
@@ -657,6 +673,7 @@ def _stream_row(stream: Stream, options: list[bytes], bytes_max: int) -> Reply:
         "entries-added": stream.added,
         "recorded-first-entry-id": show_id(stream.first_id),
     }
+
     if options:
         count = _parse_full_count(options)
         groups = sorted(stream.groups.items())
@@ -815,6 +832,7 @@ def group_read_row(
         if stream is not None:  # an upper bound on what the command visits
             for group in stream.groups.values():
                 view.charge(1 + len(group.pending) + len(group.consumers))
+
         reply = read(stream)
         if isinstance(reply, dict):  # of XINFO STREAM
             ends = [reply[end] for end in ("first-entry", "last-entry") if reply.get(end)]

@@ -8,7 +8,7 @@ from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.steps import STRING, StringIncrement
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, options, upper, value_of
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
-from kvstore.redis.commands.rows import add_decimals, number, rows_of
+from kvstore.redis.commands.rows import ONE_KEY, add_decimals, number, rows_of
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
 from kvstore.redis.transactions.view import NewTtl, Ttl, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
@@ -45,44 +45,51 @@ def _option_ttl_ms(view: View, option: str, written: bytes, command: str) -> int
 
 
 def _set_options(view: View, arguments: list[bytes]) -> _SetOptions:
-    absent = exist = returns_old = expired = False
+    must_be_absent = False
+    must_exist = False
+    returns_old = False
+    expired = False
     ttl: Ttl | None = None
-    said = ""
+    ttl_option = ""  # it may be repeated, but not combined with another
+
     for name, rest in options(arguments, 3):
         if name in (*EXPIRY_OPTIONS, "KEEPTTL"):
-            if said not in ("", name):
+            if ttl_option not in ("", name):
                 raise syntax_error()
-            said = name
+            ttl_option = name
         if name in EXPIRY_OPTIONS:
             ttl = NewTtl(_option_ttl_ms(view, name, value_of(rest), "set"))
             expired = not ttl.ttl_ms
         elif name == "KEEPTTL":
             ttl = KEEP_LEASE
         elif name == "NX":
-            absent = True
+            must_be_absent = True
         elif name == "XX":
-            exist = True
+            must_exist = True
         elif name == "GET":
             returns_old = True
         elif name in ("IFEQ", "IFNE", "IFDEQ", "IFDNE"):
             raise CommandError(f"the option {name} of SET is not supported")
         else:
             raise syntax_error()
-    if absent and exist:
+
+    if must_be_absent and must_exist:
         raise syntax_error()
-    return _SetOptions(absent, exist, returns_old, NO_LEASE if ttl is None else ttl, expired)
+    return _SetOptions(must_be_absent, must_exist, returns_old, NO_LEASE if ttl is None else ttl, expired)
 
 
 def set_(view: View, arguments: list[bytes]) -> Reply:
     """SET key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]"""
-    _, key, value, *more = arguments
-    if not more:
+    _, key, value, *option_words = arguments
+    if not option_words:
         view.put(key, value, NO_LEASE)
         return OK
+
     parsed = _set_options(view, arguments)
     old = view.get(key) if parsed.returns_old else None
     if (parsed.must_be_absent or parsed.must_exist) and view.has(key) is parsed.must_be_absent:
         return old
+
     if not parsed.expired:
         view.put(key, value, parsed.ttl)
     elif view.upgraded or view.has(key):  # another node may hold a pending write of an absent key
@@ -91,27 +98,30 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
 
 
 def _set_needs(arguments: Sequence[bytes]) -> str:
-    given = [upper(each) for each in arguments[3:]]
-    return "read " * ("GET" in given) + _expiry_needs(given)
+    words = [upper(argument) for argument in arguments[3:]]
+    return "read " * ("GET" in words) + _expiry_needs(words)
 
 
-def _expiry_needs(given: Sequence[str]) -> str:
+def _expiry_needs(words: Sequence[str]) -> str:
     """A time in the past deletes the key."""
-    return "write delete" if "EXAT" in given or "PXAT" in given else "write"
+    return "write delete" if "EXAT" in words or "PXAT" in words else "write"
 
 
 def getex(view: View, arguments: list[bytes]) -> Reply:
     """GETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST]"""
-    key, given = arguments[1], [upper(each) for each in arguments[2:]]
-    if given not in ([], ["PERSIST"]) and (len(given) != 2 or given[0] not in EXPIRY_OPTIONS):
+    key = arguments[1]
+    words = [upper(argument) for argument in arguments[2:]]
+    if words not in ([], ["PERSIST"]) and (len(words) != 2 or words[0] not in EXPIRY_OPTIONS):
         raise syntax_error()
+
     value = view.get(key)
-    if value is None or not given:
+    if value is None or not words:
         return value
-    if given == ["PERSIST"]:
+
+    if words == ["PERSIST"]:
         if view.has_ttl(key):
             view.set_ttl(key, 0)
-    elif ttl_ms := _option_ttl_ms(view, given[0], arguments[3], "getex"):
+    elif ttl_ms := _option_ttl_ms(view, words[0], arguments[3], "getex"):
         view.set_ttl(key, ttl_ms)
     else:
         view.delete(key)
@@ -172,7 +182,7 @@ def mset(view: View, arguments: list[bytes]) -> Reply:
 
 async def serve_mset(client: Client, arguments: list[bytes]) -> Reply:
     """MSET outside a transaction: it reads nothing, so it need not wait for its keys' locks."""
-    _pairs(arguments)
+    _pairs(arguments)  # raises if a key has no value
     executor = client.services.executor
     (reply,) = await executor.commit(
         [client.call(client.services.commands["MSET"], arguments)], client.session.write_level, {}
@@ -203,7 +213,7 @@ def clamped_range(start: int, end: int, length: int) -> range:
 
     Unlike in a list, an end before the first position means the first position.
     """
-    first, last = (max(each + length, 0) if each < 0 else each for each in (start, end))
+    first, last = (max(index + length, 0) if index < 0 else index for index in (start, end))
     return range(min(first, length), min(last + 1, length))
 
 
@@ -226,9 +236,12 @@ def getrange(view: View, arguments: list[bytes]) -> Reply:
 
 def setrange(view: View, arguments: list[bytes]) -> Reply:
     """SETRANGE key offset value"""
-    key, offset, part = arguments[1], integer(arguments[2]), arguments[3]
+    key = arguments[1]
+    offset = integer(arguments[2])
+    part = arguments[3]
     if offset < 0:
         raise CommandError("offset is out of range")
+
     old = view.string(key) or b""
     if not part:
         return len(old)
@@ -242,6 +255,7 @@ def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = Fa
     """The new value of a counter. A step never conflicts; a script has to read the value anyway."""
     if view.has_counters and not view.suspended:
         return view.step(StringIncrement((key,), amount, int(only_if_present)))
+
     present = view.get(key)
     if present is None and only_if_present:
         return None
@@ -257,7 +271,7 @@ def incrbyfloat(view: View, arguments: list[bytes]) -> Reply:
     _, key, amount = arguments
     present = view.get(key)
     present = b"0" if present is None else present
-    number(present)
+    number(present)  # both raise for an invalid number
     number(amount)
     total = add_decimals(present, amount)
     view.edit(key, total)
@@ -288,18 +302,17 @@ def decrby(view: View, arguments: list[bytes]) -> Reply:
 
 
 _row: Final = rows_of("string")
-_ONE: Final = (1, 1, 1)
 _READ: Final = ("readonly", "fast")
 _WRITE: Final = ("write", "denyoom", "fast")
 _MODIFY: Final = ("write", "denyoom")
 _TTL: Final = "See Times to live."
 
 COMMANDS: Final = (
-    Command("GET", 2, _ONE, _READ, "string", "1.0.0", "The value of a key.", pure=get, needs="read"),
+    Command("GET", 2, ONE_KEY, _READ, "string", "1.0.0", "The value of a key.", pure=get, needs="read"),
     Command(
         "SET",
         -3,
-        _ONE,
+        ONE_KEY,
         _MODIFY,
         "string",
         "1.0.0",
@@ -311,12 +324,12 @@ COMMANDS: Final = (
         blind=lambda arguments: {b"NX", b"XX", b"GET"}.isdisjoint(map(bytes.upper, arguments[3:])),
     ),
     Command(
-        "SETNX", 3, _ONE, _WRITE, "string", "1.0.0", "Sets a string if the key is absent.", pure=setnx, needs="write"
+        "SETNX", 3, ONE_KEY, _WRITE, "string", "1.0.0", "Sets a string if the key is absent.", pure=setnx, needs="write"
     ),
     Command(
         "SETEX",
         4,
-        _ONE,
+        ONE_KEY,
         _MODIFY,
         "string",
         "2.0.0",
@@ -329,7 +342,7 @@ COMMANDS: Final = (
     Command(
         "PSETEX",
         4,
-        _ONE,
+        ONE_KEY,
         _MODIFY,
         "string",
         "2.6.0",
@@ -342,7 +355,7 @@ COMMANDS: Final = (
     Command(
         "GETSET",
         3,
-        _ONE,
+        ONE_KEY,
         _WRITE,
         "string",
         "1.0.0",
@@ -353,7 +366,7 @@ COMMANDS: Final = (
     Command(
         "GETDEL",
         2,
-        _ONE,
+        ONE_KEY,
         ("write", "fast"),
         "string",
         "6.2.0",
@@ -364,14 +377,14 @@ COMMANDS: Final = (
     Command(
         "GETEX",
         -2,
-        _ONE,
+        ONE_KEY,
         _WRITE,
         "string",
         "6.2.0",
         "Gets a value and sets its time to live.",
         pure=getex,
         needs="read write",
-        needs_for=lambda arguments: "read " + _expiry_needs([upper(each) for each in arguments[2:]]),
+        needs_for=lambda arguments: "read " + _expiry_needs([upper(argument) for argument in arguments[2:]]),
     ),
     Command(
         "MGET",
@@ -408,11 +421,13 @@ COMMANDS: Final = (
         pure=msetnx,
         needs="write",
     ),
-    Command("STRLEN", 2, _ONE, _READ, "string", "2.2.0", "The length of a value in bytes.", pure=strlen, needs="read"),
+    Command(
+        "STRLEN", 2, ONE_KEY, _READ, "string", "2.2.0", "The length of a value in bytes.", pure=strlen, needs="read"
+    ),
     Command(
         "APPEND",
         3,
-        _ONE,
+        ONE_KEY,
         _WRITE,
         "string",
         "2.0.0",
@@ -433,13 +448,13 @@ COMMANDS: Final = (
         blind=False,
     ),
     Command(
-        "INCR", 2, _ONE, _WRITE, "string", "1.0.0", "Adds one to a number of 64 bits.", pure=incr, needs="read write"
+        "INCR", 2, ONE_KEY, _WRITE, "string", "1.0.0", "Adds one to a number of 64 bits.", pure=incr, needs="read write"
     ),
-    Command("INCRBY", 3, _ONE, _WRITE, "string", "1.0.0", "Adds to a number.", pure=incrby, needs="read write"),
+    Command("INCRBY", 3, ONE_KEY, _WRITE, "string", "1.0.0", "Adds to a number.", pure=incrby, needs="read write"),
     Command(
         "INCRBYFLOAT",
         3,
-        _ONE,
+        ONE_KEY,
         _WRITE,
         "string",
         "2.6.0",
@@ -447,6 +462,10 @@ COMMANDS: Final = (
         pure=incrbyfloat,
         needs="read write",
     ),
-    Command("DECR", 2, _ONE, _WRITE, "string", "1.0.0", "Subtracts one from a number.", pure=decr, needs="read write"),
-    Command("DECRBY", 3, _ONE, _WRITE, "string", "1.0.0", "Subtracts from a number.", pure=decrby, needs="read write"),
+    Command(
+        "DECR", 2, ONE_KEY, _WRITE, "string", "1.0.0", "Subtracts one from a number.", pure=decr, needs="read write"
+    ),
+    Command(
+        "DECRBY", 3, ONE_KEY, _WRITE, "string", "1.0.0", "Subtracts from a number.", pure=decrby, needs="read write"
+    ),
 )
