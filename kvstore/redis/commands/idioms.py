@@ -55,8 +55,11 @@ def _extend(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
     """Like `_renew` for one key; the time is added to the remaining time, unless argv[2] says otherwise."""
     if view.get(keys[0]) != argv[0] or (remaining_ms := view.remaining_ms(keys[0])) is None:
         return 0
-    adds = len(argv) < 3 or argv[2] == b"0"
-    return _renew(view, keys[:1], [argv[0], b"%d" % (integer(argv[1]) + (remaining_ms if adds else 0))])
+
+    ttl_ms = integer(argv[1])
+    if len(argv) < 3 or argv[2] == b"0":
+        ttl_ms += remaining_ms
+    return _renew(view, keys[:1], [argv[0], b"%d" % ttl_ms])
 
 
 def _release(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -161,8 +164,13 @@ _COUNTERS: Final = {
 
 
 def _normal_form(script: bytes) -> str:
-    tokens = _TOKEN.findall(script.decode("latin-1").lower())
-    text = " ".join(other or f"${double or single}" for double, single, other in tokens if double or single or other)
+    tokens = []
+    for double_quoted, single_quoted, other in _TOKEN.findall(script.decode("latin-1").lower()):
+        if other:
+            tokens.append(other)
+        elif double_quoted or single_quoted:  # otherwise it is a comment
+            tokens.append("$" + (double_quoted or single_quoted))
+    text = " ".join(tokens)
 
     # A leading `local name = redis.call(...)` is inlined, so that one form matches both spellings.
     local = _LOCAL.match(text)
@@ -185,8 +193,8 @@ def recognize(script: bytes) -> Idiom | None:
     for form in _COMPARISONS:
         if (match := form.fullmatch(text)) is not None:
             command = next((name for name in _EXPIRY if f"${name} " in text), "del")
-            other = match["other"]
-            replies = _reply_of(match.groupdict().get("absent") or other), _reply_of(other)
-            run = partial(_compare_then, command, *replies)
+            if_other = match["other"]
+            if_absent = match.groupdict().get("absent") or if_other
+            run = partial(_compare_then, command, _reply_of(if_absent), _reply_of(if_other))
             return Idiom(run, 2, "read write") if command in _EXPIRY else Idiom(run, 1, "read delete")
     return next((idiom for form, idiom in _COUNTERS.items() if form.fullmatch(text)), None)

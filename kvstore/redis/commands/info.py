@@ -18,13 +18,15 @@ _Section = dict[str, object]
 
 async def info(client: Client, arguments: list[bytes]) -> Reply:
     """INFO [section...]"""
-    requested = {upper(each).lower() for each in arguments[1:]}
-    every = not requested or not requested.isdisjoint(("default", "all", "everything"))
-    sections = [
-        f"# {title}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in (await section(client)).items())
-        for title, section in (_SENTINEL_SECTIONS if client.session.on_sentinel_port else SECTIONS).items()
-        if every or title.lower() in requested
-    ]
+    requested = {upper(argument).lower() for argument in arguments[1:]}
+    wants_all = not requested or not requested.isdisjoint(("default", "all", "everything"))
+    available = _SENTINEL_SECTIONS if client.session.on_sentinel_port else SECTIONS
+
+    sections = []
+    for title, fields_of in available.items():
+        if wants_all or title.lower() in requested:
+            fields = await fields_of(client)
+            sections.append(f"# {title}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in fields.items()))
     return Text("\r\n".join(sections))
 
 
@@ -147,13 +149,17 @@ async def _keyspace(client: Client) -> _Section:
     """As this node has applied it. redis_exporter reads the first three fields by their position."""
     machine = client.services.store.machine
     now_ms = client.services.store.clock_ms()
-    return {
-        f"db{database}": f"keys={count},expires={machine.deadlines.key_count_in(database)}"
-        + f",avg_ttl={machine.deadlines.mean_remaining_ms(database, now_ms)}"
-        + (f",bytes={machine.database_bytes(database)}" if database else "")
-        for database in range(limits.REDIS_DATABASES)
-        if (count := count_keys(machine, database))
-    }
+
+    section: _Section = {}
+    for database in range(limits.REDIS_DATABASES):
+        key_count = count_keys(machine, database)
+        if not key_count:
+            continue
+        expiring = machine.deadlines.key_count_in(database)
+        mean_ttl_ms = machine.deadlines.mean_remaining_ms(database, now_ms)
+        size_field = f",bytes={machine.database_bytes(database)}" if database else ""
+        section[f"db{database}"] = f"keys={key_count},expires={expiring},avg_ttl={mean_ttl_ms}{size_field}"
+    return section
 
 
 SECTIONS: Final[dict[str, Callable[[Client], Awaitable[_Section]]]] = {

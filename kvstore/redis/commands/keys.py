@@ -127,7 +127,9 @@ def _conditions(arguments: Sequence[bytes]) -> set[str]:
 
 def _conditions_hold(view: View, key: bytes, conditions: set[str], ttl_ms: int) -> bool:
     """Whether NX, XX, GT and LT allow the new time to live. A key without one counts as living longest."""
-    if conditions & {"NX", "XX"} and view.has_ttl(key) == ("NX" in conditions):
+    if "NX" in conditions and view.has_ttl(key):
+        return False
+    if "XX" in conditions and not view.has_ttl(key):
         return False
     if not conditions & {"GT", "LT"}:
         return True

@@ -114,8 +114,12 @@ def llen(view: View, arguments: list[bytes]) -> Reply:
 def lindex(view: View, arguments: list[bytes]) -> Reply:
     """LINDEX key index"""
     elements = view.collection(arguments[1], List).elements
-    if not elements or not -len(elements) <= (index := integer(arguments[2])) < len(elements):
+    if not elements:
         return None
+    index = integer(arguments[2])
+    if not -len(elements) <= index < len(elements):
+        return None
+
     view.charge(len(elements) // _BLOCK_ELEMENTS, work.COMPARE_COST)
     return view.counted([elements[index]])[0]
 
@@ -152,7 +156,8 @@ def lpos(view: View, arguments: list[bytes]) -> Reply:
 
     source = view.collection(arguments[1], List)
     view.charge(len(source), work.COMPARE_COST + len(arguments[2]) // work.COMPARED_BYTES_PER_UNIT)
-    view.charge(min(abs(rank) + (1 if count is None else count or len(source)), len(source)))
+    matches_max = 1 if count is None else (count or len(source))  # COUNT 0 means all
+    view.charge(min(abs(rank) + matches_max, len(source)))
 
     first = len(source) - 1 if rank < 0 else 0
     positions = source.positions(arguments[2], reverse=rank < 0)

@@ -36,7 +36,11 @@ def _recognize(script: bytes) -> Affixes | None:
     match = _SCRIPT.fullmatch(_IGNORED.sub(rb"\1", script))
     if match is None:
         return None
-    return (match["job"], b""), (match["job"], b":dependents"), *([(match["result"], b"")] if match["result"] else [])
+
+    affixes = [(match["job"], b""), (match["job"], b":dependents")]
+    if match["result"]:
+        affixes.append((match["result"], b""))
+    return tuple(affixes)
 
 
 def recognize(script: bytes) -> Affixes | None:
@@ -51,11 +55,13 @@ async def purge(client: Client, arguments: list[bytes], queue: bytes, affixes: A
     call = client.call(command, arguments)._replace(function=partial(_delete_slice, queue, affixes))
 
     total = 0
-    while type(count := await executor.execute(command, [queue], call, client.session)) is int:
-        total += count
-        if count < limits.REDIS_FLUSHED_KEYS_MAX:
+    while True:
+        reply = await executor.execute(command, [queue], call, client.session)
+        if type(reply) is not int:  # an error
+            return reply
+        total += reply
+        if reply < limits.REDIS_FLUSHED_KEYS_MAX:
             return total
-    return count
 
 
 def _delete_slice(queue: bytes, affixes: Affixes, view: View, _arguments: list[bytes]) -> Reply:

@@ -18,6 +18,7 @@ from kvstore.redis.wire.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
 from kvstore.state.datatypes.collection_types import Scannable
 from kvstore.state.effects import work
 
+# The positions of a command's keys: the first, the last, and the step.
 ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
 ALL_KEYS: Final = (1, -1, 1)
@@ -25,7 +26,7 @@ NO_KEYS: Final = (0, 0, 0)
 POPS: Final = "read write"
 """The permissions of a command that removes elements and returns them."""
 
-_FLOAT: Final = re.compile(rb"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,6})?|(inf|infinity))", re.IGNORECASE)
+_FLOAT: Final = re.compile(rb"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,6})?|(?P<infinity>inf|infinity))", re.IGNORECASE)
 _DECIMAL: Final = Context(prec=400)
 # Whatever COUNT says, a page has this many members, as long as they take no more than this many bytes.
 _PAGE_MEMBERS_MIN: Final = 100
@@ -37,8 +38,11 @@ def rows_of(group: str) -> Callable[..., Command]:
     """A function that makes the rows of a group of commands. Those that need more than `read` are writes."""
 
     def row(name: str, arity: int, pure: Function, needs: str, summary: str, **fields: Any) -> Command:
-        blocks = name[0] == "B" and "served" in fields
-        flags = ("readonly",) if needs == "read" else ("write", "blocking") if blocks else ("write",)
+        flags: tuple[str, ...] = ("write",)
+        if needs == "read":
+            flags = ("readonly",)
+        elif name.startswith("B") and "served" in fields:  # BLPOP, but not BITOP
+            flags = ("write", "blocking")
         fields = {"keys": ONE_KEY, "since": "2.0.0", "blind": needs != "read", **fields}
         return Command(name, arity, flags=flags, group=group, summary=summary, pure=pure, needs=needs, **fields)
 
@@ -87,7 +91,11 @@ def count_of(written: bytes) -> int:
 def number(written: bytes, message: str = "value is not a valid float") -> float:
     """A double, which may be infinite but not NaN. Raises CommandError with `message`."""
     match = _FLOAT.fullmatch(written) if len(written) <= limits.REDIS_NUMBER_BYTES_MAX else None
-    if match is None or (math.isinf(value := float(written)) and not match[1]):
+    if match is None:
+        raise CommandError(message)
+
+    value = float(written)
+    if math.isinf(value) and not match["infinity"]:  # an overflow, such as 1e999
         raise CommandError(message)
     return value
 
@@ -288,7 +296,11 @@ def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, 
     for name, rest in options(arguments, 3):
         if name == "MATCH":
             glob = pattern(value_of(rest))
-        elif name != "COUNT" or (count := integer(value_of(rest))) < 1:
+        elif name == "COUNT":
+            count = integer(value_of(rest))
+            if count < 1:
+                raise syntax_error()
+        else:
             raise syntax_error()
 
     count_min = min(_PAGE_MEMBERS_MIN, _PAGE_BYTES * len(source) // source.size)

@@ -31,7 +31,8 @@ def _as_sentinel(session: Session, member: Instance) -> Instance | None:
 
 
 def _other_sentinels(client: Client) -> list[Instance]:
-    return [each for member in client.services.sentinel.others() if (each := _as_sentinel(client.session, member))]
+    others = (_as_sentinel(client.session, member) for member in client.services.sentinel.others())
+    return [other for other in others if other is not None]
 
 
 def _fields(client: Client, name: str, instance: Instance, flags: str) -> dict[str, str]:

@@ -87,7 +87,9 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
 
     parsed = _set_options(view, arguments)
     old = view.get(key) if parsed.returns_old else None
-    if (parsed.must_be_absent or parsed.must_exist) and view.has(key) is parsed.must_be_absent:
+    if parsed.must_be_absent and view.has(key):
+        return old
+    if parsed.must_exist and not view.has(key):
         return old
 
     if not parsed.expired:
@@ -99,7 +101,8 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
 
 def _set_needs(arguments: Sequence[bytes]) -> str:
     words = [upper(argument) for argument in arguments[3:]]
-    return "read " * ("GET" in words) + _expiry_needs(words)
+    needs = _expiry_needs(words)
+    return f"read {needs}" if "GET" in words else needs
 
 
 def _expiry_needs(words: Sequence[str]) -> str:
