@@ -51,7 +51,10 @@ class CacheReads:
         detach_from_client()
         while self._keys:
             await asyncio.sleep(REDIS_TOUCH_DELAY_S)
-            keys, self._keys, auth = tuple(self._keys), {}, self._store.auth
+            keys = tuple(self._keys)
+            self._keys = {}
+
+            auth = self._store.auth
             batch = commands.atomic_batch((), [steps.Touch(keys)])
             op = commands.checked(batch, auth.revision if auth.enabled else 0)
             with suppress(KvError):

@@ -87,27 +87,33 @@ class _Feed(NamedTuple):
         return mark + b"4\r\n$8\r\npmessage\r\n" + bulk(self.pattern)
 
     def messages_for(self, subscriber: Subscriber) -> list[_Message]:
-        """Those that it gets. Raises CommandError if it has lost its permission."""
+        """The messages that `subscriber` gets. Raises CommandError if it has lost its permission."""
         if subscriber not in self.subscriptions:
             return []
         need, first, accepts = self.subscriptions[subscriber]
         subscriber.permit(need)
         if accepts is None and first <= self.messages[0].number:
             return self.messages
-        return [each for each in self.messages if each.number >= first and (accepts is None or accepts(each.channel))]
+        return [
+            message
+            for message in self.messages
+            if message.number >= first and (accepts is None or accepts(message.channel))
+        ]
 
 
 def _send(subscriber: Subscriber, feeds: list[_Feed]) -> None:
     """Send a subscriber its messages of one batch. Raises CommandError."""
     if len(feeds) == 1:  # the usual case needs no sorting
         head = feeds[0].head(subscriber.protocol)
-        if bodies := [each.body for each in feeds[0].messages_for(subscriber)]:
+        if bodies := [message.body for message in feeds[0].messages_for(subscriber)]:
             subscriber.deliver(head.join([b"", *bodies]))
         return
+
     numbered = []
     for feed in feeds:
         head = feed.head(subscriber.protocol)
-        numbered += [(each.number, head, each.body) for each in feed.messages_for(subscriber)]
+        numbered += [(message.number, head, message.body) for message in feed.messages_for(subscriber)]
+
     data = bytearray()
     for _, head, body in sorted(numbered, key=itemgetter(0)):
         data += head + body
@@ -131,17 +137,20 @@ class Channels:
         self.throttle = publisher_throttle.PublisherThrottle(store, loop, atomic_batches)
         self._store = store
         self._loop = loop
+
         self.by_channel: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self.by_pattern: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self._counts = store.subscriber_counts
         self._globs = {pattern: Glob(pattern) for pattern in self._counts.patterns()}
         """The patterns of the whole cluster, and some that are no longer in use."""
         self._counts.observers.append(self._compile_patterns)
+
         self._published = 0
         self._backlog: deque[_Message] = deque()
         self._account = store.budget.account("messages")
         self._dropped: dict[bytes, _Message] = {}
         """The last dropped message of each channel, without its body, until its subscribers are disconnected."""
+
         self._tasks = Tasks("Redis channels", loop)
         store.on_collections_changed(self._on_applied)
         self._listening = ExitStack()  # to the node's health, while there are subscribers
@@ -185,6 +194,7 @@ class Channels:
         return total
 
     def _compile_patterns(self, _source: Source, rows: Sequence[Row] | None) -> None:
+        """Compile the patterns among `rows`. Drop the unused ones once they outnumber the others."""
         if self._globs and len(self._globs) > 2 * sum(len(table.patterns) for table in self._counts.tables.values()):
             self._globs = {pattern: self._globs[pattern] for pattern in self._counts.patterns()}
         for name, is_pattern, count in rows or ():
@@ -195,6 +205,7 @@ class Channels:
         if filled is None:
             self._disconnect_all()  # a snapshot has replaced entries that may have held messages
             return
+
         for channel, payload in published:
             if channel == publisher_throttle.CHANNEL:
                 self.throttle.on_notice()
@@ -219,11 +230,13 @@ class Channels:
                 await self._deliver_next_batch()
 
     async def _deliver_next_batch(self) -> None:
-        batch, account = [self._backlog.popleft()], self._account
+        batch = [self._backlog.popleft()]
+        account = self._account
         size = batch[0].size
         while self._backlog and size + self._backlog[0].size <= _BATCH_BYTES_MAX:
             batch.append(self._backlog.popleft())
             size += batch[-1].size
+
         await self._deliver(batch)
         if not account.closed:  # an eviction has released everything
             self._charge(-size)
@@ -234,7 +247,8 @@ class Channels:
             await slices.take(1 + len(feed.subscriptions) // _MESSAGES_PER_ITEM)
             for subscriber in feed.subscriptions:
                 feeds_of.setdefault(subscriber, []).append(feed)
-        mean_bytes = sum(len(each.body) for each in batch) // len(batch)
+
+        mean_bytes = sum(len(message.body) for message in batch) // len(batch)
         for subscriber, feeds in feeds_of.items():
             if mean_bytes > limits.BUFFER_SMALL_BYTES:
                 await self._wait_for_room(mean_bytes)
@@ -253,12 +267,16 @@ class Channels:
         of_pattern: dict[bytes, list[_Message]] = {}
         for message in batch:
             of_channel.setdefault(message.channel, []).append(message)
+
         for channel, messages in of_channel.items():
             weight = 1 + match_size(channel) // limits.SLICE_ITEM_BYTES
-            async for globs in slices.split([(each, self._globs[each]) for each in self.by_pattern], weight=weight):
+            async for globs in slices.split(
+                [(pattern, self._globs[pattern]) for pattern in self.by_pattern], weight=weight
+            ):
                 for pattern, glob in globs:
                     if glob.matches(channel):
                         of_pattern.setdefault(pattern, []).extend(messages)
+
         feeds = [_Feed(None, messages, self.by_channel.get(name, {})) for name, messages in of_channel.items()]
         for pattern, messages in of_pattern.items():
             await slices.take(1 + len(messages) // _MESSAGES_PER_ITEM)
@@ -277,6 +295,7 @@ class Channels:
         last_messages = {message.channel: message for message in self._backlog}
         self._backlog.clear()
         self._account = self._store.budget.account("messages")
+
         has_unrecorded = False
         for channel, message in last_messages.items():
             if channel in self.by_channel or len(self._dropped) < _DROPPED_CHANNELS_MAX:
@@ -287,7 +306,8 @@ class Channels:
             _disconnect(self.by_pattern, LAGGED)
 
     async def _disconnect_subscribers_of_dropped(self) -> None:
-        dropped, self._dropped = self._dropped, {}
+        dropped = self._dropped
+        self._dropped = {}
         for feed in await self._feeds(list(dropped.values())):
             for subscriber in list(feed.subscriptions):
                 await slices.take(_DELIVERY_ITEMS + len(feed.messages) // _MESSAGES_PER_ITEM)

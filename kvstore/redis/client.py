@@ -38,8 +38,9 @@ def parsed(address: str) -> tuple[str, int]:
 
 
 class RedisClient:
-    """One caller; one `request` at a time. `first`: what every new connection begins with, KV.LEVEL say. `tls`: for
-    a server that speaks it. A reply above `reply_bytes_max` ends the connection.
+    """A client for one caller, with one `request` at a time.
+
+    Every new connection begins with the commands `first`, such as KV.LEVEL. A reply above `reply_bytes_max` ends it.
     """
 
     def __init__(
@@ -52,9 +53,9 @@ class RedisClient:
         """Raises ValueError, BadCertificates."""
         self._host, self._port = parsed(address)
         self._first = first
-        self._new_line = lambda: _Connection(reply_bytes_max)
+        self._new_connection = lambda: _Connection(reply_bytes_max)
         self._context = None if tls is None else tls.context()
-        self._line: _Connection | None = None
+        self._connection: _Connection | None = None
 
     async def __aenter__(self) -> "RedisClient":
         return self
@@ -64,18 +65,18 @@ class RedisClient:
 
     def close(self) -> None:
         """End the connection."""
-        if self._line is not None:
-            self._line.end("it was closed")
-            self._line = None
+        if self._connection is not None:
+            self._connection.end("it was closed")
+            self._connection = None
 
     async def request(self, *commands: Command, timeout_s: float) -> list[Answer]:
         """Send the commands as one pipeline, and return the answer to each. `timeout_s` covers them all."""
-        until = asyncio.get_running_loop().time() + timeout_s
+        deadline = asyncio.get_running_loop().time() + timeout_s
         try:
-            line = await self._connected(until)
+            connection = await self._connected(deadline)
         except CannotConnect as error:
             return [error] * len(commands)
-        return await line.request(commands, until)
+        return await connection.request(commands, deadline)
 
     async def one(self, *command: bytes, timeout_s: float) -> Answer:
         """The reply to one command. Raises KvError, or LocalError."""
@@ -84,22 +85,26 @@ class RedisClient:
             raise answer
         return answer
 
-    async def _connected(self, until: float) -> "_Connection":
-        if self._line is not None and not self._line.lost:
-            return self._line
+    async def _connected(self, deadline: float) -> "_Connection":
+        if self._connection is not None and not self._connection.lost:
+            return self._connection
+
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout_at(until):
-                _, line = await loop.create_connection(self._new_line, self._host, self._port, ssl=self._context)
+            async with asyncio.timeout_at(deadline):
+                _, connection = await loop.create_connection(
+                    self._new_connection, self._host, self._port, ssl=self._context
+                )
         except (OSError, TimeoutError) as error:
             raise CannotConnect(f"{self._host}:{self._port}: {str(error) or type(error).__name__}") from error
-        self._line = line
+        self._connection = connection
+
         if self._first:
-            for answer in await line.request(self._first, until):
+            for answer in await connection.request(self._first, deadline):
                 if isinstance(answer, (KvError, LocalError)):
-                    line.end("the server refused the connection's setup commands")
+                    connection.end("the server refused the connection's setup commands")
                     raise CannotConnect(f"{self._host}:{self._port}: {answer}")
-        return line
+        return connection
 
 
 class _Refusal(Exception):
@@ -114,20 +119,23 @@ class _Connection(asyncio.Protocol):
         self.lost = False
         self._reader = hiredis.Reader(replyError=_Refusal)
         self._answers: list[Any] = []
-        self._wanted = 0
-        self._bytes = 0
+        self._expected_count = 0
+        self._reply_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
-        self._late = False
+        self._timed_out = False
         self._why = ""
 
-    async def request(self, commands: Sequence[Command], until: float) -> list[Answer]:
+    async def request(self, commands: Sequence[Command], deadline: float) -> list[Answer]:
         """See RedisClient."""
         assert self._waiter is None, "one at a time"
         loop = asyncio.get_running_loop()
-        self._answers, self._wanted, self._bytes = [], len(commands), 0
+        self._answers = []
+        self._expected_count = len(commands)
+        self._reply_bytes = 0
         self._waiter = loop.create_future()
         self._transport.write(b"".join([hiredis.pack_command(command) for command in commands]))  # type: ignore[arg-type]
-        timer = loop.call_at(until, self._on_timeout)
+
+        timer = loop.call_at(deadline, self._on_timeout)
         try:
             await self._waiter
         except asyncio.CancelledError:
@@ -136,6 +144,7 @@ class _Connection(asyncio.Protocol):
         finally:
             timer.cancel()
             self._waiter = None
+
         answers = [
             _to_exception(command, reply) if isinstance(reply, _Refusal) else reply
             for command, reply in zip(commands, self._answers, strict=False)
@@ -143,18 +152,19 @@ class _Connection(asyncio.Protocol):
         return answers + [self._unanswered(command) for command in commands[len(answers) :]]
 
     def _unanswered(self, command: Command) -> KvError | LocalError:
-        if self._late:
+        if self._timed_out:
             return DeadlineExceeded("no answer in time", read=_only_reads(command))
         return ConnectionLost(f"the connection was lost before the reply arrived: {self._why}")
 
     def _on_timeout(self) -> None:
-        self._late = True
+        self._timed_out = True
         self.end("no answer in time")
 
     def end(self, why: str) -> None:
         """Close the connection."""
         if not self.lost:
-            self.lost, self._why = True, why
+            self.lost = True
+            self._why = why
             self._transport.abort()
         self._done()
 
@@ -170,20 +180,21 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.lost:
             return
-        self._bytes += len(data)
+        self._reply_bytes += len(data)
         try:
             self._reader.feed(data)
             while (reply := self._reader.gets()) is not False:
                 self._answers.append(reply)
-                self._bytes = 0
+                self._reply_bytes = 0
         except hiredis.HiredisError as error:
             self.end(f"the server sent an invalid reply: {error}")
             return
-        if len(self._answers) > self._wanted:
+
+        if len(self._answers) > self._expected_count:
             self.end("the server sent an unexpected reply")
-        elif self._bytes > self._reply_bytes_max:
+        elif self._reply_bytes > self._reply_bytes_max:
             self.end("the reply exceeds the size limit")
-        elif len(self._answers) == self._wanted:
+        elif len(self._answers) == self._expected_count:
             self._done()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -108,32 +108,34 @@ _NOT_IN_TRANSACTIONS: Final = frozenset(
 
 
 class Command(NamedTuple):
-    """`arity`: how many arguments there are, the name among them; -n for n at least. `keys`: the first, the last
-    (negative from the end) and the step between arguments that are keys; (0, 0, 0) for none. `differs`: what is not as
-    in Redis. `subscribed`: whether it may be sent in RESP2 by a subscriber. `at_one`: a write that level ONE
-    takes by itself. `needs`: the permissions that it needs, see `connections.access`; `needs_for`: the same for some
-    arguments, where they decide. `keys_in`: the positions of the keys, where they are not fixed; it raises CommandError
-    for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other; a function where the
-    arguments decide.
-    """
+    """One row of the table of commands."""
 
     name: str
     arity: int
+    """The number of arguments, including the name; -n for at least n."""
     keys: tuple[int, int, int]
+    """The positions of the first and the last key (negative from the end), and their step; (0, 0, 0) for none."""
     flags: tuple[str, ...]
     group: str
     since: str
     summary: str
     differs: str = ""
+    """What is not as in Redis."""
     pure: Function | None = None
     local: Local | None = None
     served: Served | None = None
     subscribed: bool = False
+    """Whether a subscriber may send it in RESP2."""
     at_one: bool = False
+    """Whether it can write at level ONE, outside a transaction."""
     needs: str = ""
+    """The permissions that it needs; see `connections.access`."""
     needs_for: Callable[[Sequence[bytes]], str] | None = None
+    """Replaces `needs` where the arguments decide."""
     keys_in: Callable[[Sequence[bytes]], Sequence[int]] | None = None
+    """Replaces `keys` where the positions are not fixed. Raises CommandError for malformed arguments."""
     blind: bool | Callable[[Sequence[bytes]], bool] = False
+    """Whether it only adds steps, and so conflicts with no other write; a function where the arguments decide."""
     queued: Queued | None = None
 
     @property
@@ -226,21 +228,24 @@ class Session:
         self.login = login
         self.address = address
         self.local_address = local_address
-        self.since_s = self.active_s = now_s
+        self.since_s = now_s
+        self.active_s = now_s
         self.buffered_bytes: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """The bytes that were received and not executed yet, and those that the client has not read."""
         self.name = b""
         self.library: dict[str, str] = {}
         self.last_command = ""
+
         self.protocol = RESP2
         self.read_level = Level.QUORUM
         self.write_level = Level.QUORUM
         self.is_fresh = False
         """Whether the keys of the current command are already as fresh as `read_level` requires."""
         self.receipt: str | None = None
-        """Of the last write at level ONE."""
+        """The receipt of the last write at level ONE."""
+
         self.queue: list[tuple[Command, list[bytes]]] | None = None
-        """The commands behind MULTI."""
+        """The commands since MULTI; None outside a transaction."""
         self.queued_database = 0
         """What `database` will be after them, since they may include SELECT."""
         self.queued_bytes = 0
@@ -250,11 +255,14 @@ class Session:
         """Whether one of them was refused."""
         self.queued_scripts: dict[str, bytes] = {}
         """The scripts that they will load, by SHA1."""
+
         self.watched: dict[bytes, Watched] = {}
         self.subscriptions: dict[tuple[str, bytes], Subscription] = {}
         """(subscribe or psubscribe, channel or pattern) -> what listens."""
-        self.watched_memory = self.subscribed_memory = 0
-        """Of the names in `watched` and `subscriptions`: the sums of `name_memory`."""
+        self.watched_memory = 0
+        self.subscribed_memory = 0
+        """The sum of `name_memory` over `subscriptions`, as `watched_memory` is over `watched`."""
+
         self.on_sentinel_port = False
         self.plain = True
         self.database = 0
@@ -282,27 +290,32 @@ class Session:
 
     def select(self, database: int) -> None:
         """Use another database."""
-        self.database, self.prefix = database, database_prefix(database)
+        self.database = database
+        self.prefix = database_prefix(database)
 
     def abort_transaction(self) -> None:
         """A command was refused. If it was to be queued, EXEC will fail, so the queued ones are not kept."""
         if self.queue is not None:
-            self.queue, self.aborted = [], True
+            self.queue = []
+            self.aborted = True
             self.queued_scripts.clear()
-            self.queued_bytes = self.queued_memory = 0
+            self.queued_bytes = 0
+            self.queued_memory = 0
 
     def end_transaction(self) -> None:
         """Discard the queued commands and the watched keys."""
         self.queue = None
         self.queued_scripts.clear()
-        self.queued_bytes = self.queued_memory = 0
+        self.queued_bytes = 0
+        self.queued_memory = 0
         self.aborted = False
         self.unwatch()
         self.settle()
 
     def unwatch(self) -> None:
         """Forget the watched keys."""
-        self.watched, self.watched_memory = {}, 0
+        self.watched = {}
+        self.watched_memory = 0
 
     def reset(self) -> None:
         """Restore the state of a new connection, keeping the id and address."""
@@ -312,18 +325,20 @@ class Session:
         self.login.set_caller(None)
         self.select(0)
         self.protocol = RESP2
-        self.read_level = self.write_level = Level.QUORUM
+        self.read_level = Level.QUORUM
+        self.write_level = Level.QUORUM
         self.settle()
 
     def end_subscriptions(self) -> None:
         """End all subscriptions."""
         for subscription in list(self.subscriptions.values()):
             subscription.end()
-        self.subscriptions, self.subscribed_memory = {}, 0
+        self.subscriptions = {}
+        self.subscribed_memory = 0
         self.settle()
 
 
-# Cursors of SCAN. A place between keys is a key, and clients take a cursor to be a number: the node keeps a table.
+# Cursors of SCAN. A scan continues after a key, but clients expect a number, so the node keeps a table.
 
 _CURSOR_MAX: Final = (1 << 53) - 1  # JavaScript and Lua keep it in a double
 
@@ -368,13 +383,15 @@ class Services:
         peers: Peers,
         sentinel: Sentinel,
     ) -> None:
+        store = service.node
         self.service = service
-        self.store = store = service.node
+        self.store = store
         self.loop = loop
         self.meter = meter
         self.commands = commands
         self.peers = peers
         self.sentinel = sentinel
+
         self.stalls = StallGuard(store.has_peers)
         self.authenticator = service.authenticator
         self.batcher = Batcher(service, loop, meter)
@@ -385,8 +402,10 @@ class Services:
         self.sentinel_events = SentinelEvents(store)
         self.lua = Interpreter()
         self.cursors = Cursors()
+
         self.since_s = loop.time()
-        self.port = self.sentinel_port = 0
+        self.port = 0
+        self.sentinel_port = 0
         self.blocked_clients = 0
         self.connections_total = 0
         self.refused_total = 0

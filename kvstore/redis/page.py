@@ -19,9 +19,9 @@ _TOPICS = {
 def commands_table() -> str:
     """The supported commands."""
     rows = []
-    for each in COMMANDS:
-        in_multi = "yes" if each.in_transactions else "no"
-        rows.append(f"| `{each.name}` | {each.summary} | {in_multi} | {each.needs} | {each.differs} |")
+    for command in COMMANDS:
+        in_multi = "yes" if command.in_transactions else "no"
+        rows.append(f"| `{command.name}` | {command.summary} | {in_multi} | {command.needs} | {command.differs} |")
     return "\n".join(
         ["| command | meaning | in `MULTI` | needs | differs from Redis |", "|---|---|---|---|---|", *rows]
     )

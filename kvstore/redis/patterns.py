@@ -1,15 +1,14 @@
-"""Patterns of keys and channels."""
+"""Patterns of keys and channels, as Redis has them. Pure.
+
+`*` matches any bytes, `?` one, `[abc]` and `[a-c]` one of some, `[^a]` one of all others. A backslash escapes.
+
+A *piece*, the part between two stars, has a fixed length, so its leftmost match is always right and nothing backtracks.
+Pieces are found with the shift-and algorithm, so no pattern takes longer than its length times that of the text.
+"""
 
 from collections.abc import Iterator, Sequence
 from operator import contains
 from typing import Final
-
-# Patterns as Redis has them: `*` any bytes, `?` one, `[abc]` and `[a-c]` one of some, `[^a]` one of all others, and a
-# backslash to escape the next character. Pure.
-#
-# Between two stars everything has a fixed length, so that the leftmost place of each piece is always the right one: a
-# match looks at each byte of the text once. What a byte says of all places of a piece is one number, a bit for each
-# place, so no pattern takes longer than its length times that of the text.
 
 _STAR: Final = 0x2A
 _ANY: Final = 0x3F
@@ -23,7 +22,7 @@ _ESCAPE: Final = 0x5C
 _REQUIRED_BYTES_MAX: Final = 8
 _SEARCHED_BYTES_MAX: Final = 256
 
-_EACH: Final = [bytes((byte,)) for byte in range(256)]
+_SINGLE_BYTES: Final = [bytes((byte,)) for byte in range(256)]
 _ALL: Final = bytes(range(256))
 
 
@@ -62,13 +61,15 @@ class Glob:
             return False
         if self._last is None:
             return len(text) == self._length
+
         end = len(text) - self._last.length
         if not self._last.matches_at(text, end):
             return False
-        at = self._first.length
+
+        offset = self._first.length
         for piece in self._between:
-            at = piece.find_end(text, at, end)
-            if at < 0:
+            offset = piece.find_end(text, offset, end)
+            if offset < 0:
                 return False
         return True
 
@@ -81,17 +82,17 @@ class _Piece:
     def __init__(self, members: Sequence[bytes]) -> None:
         self.length = len(members)
         self._bytes = members
-        self._literal = b"".join(members) if all(len(each) == 1 for each in members) else None
+        self._literal = b"".join(members) if all(len(allowed) == 1 for allowed in members) else None
 
     def agrees_with(self, text: bytes) -> bool:
         """Whether it matches `text` as far as both go."""
         return all(map(contains, self._bytes, text))
 
-    def matches_at(self, text: bytes, at: int) -> bool:
-        """Whether it matches `text` at offset `at`. The text must be long enough."""
+    def matches_at(self, text: bytes, offset: int) -> bool:
+        """Whether it matches `text` at `offset`. The text must be long enough."""
         if self._literal is not None:
-            return text.startswith(self._literal, at)
-        return all(map(contains, self._bytes, text[at : at + self.length]))
+            return text.startswith(self._literal, offset)
+        return all(map(contains, self._bytes, text[offset : offset + self.length]))
 
 
 class _SearchPiece(_Piece):
@@ -107,73 +108,79 @@ class _SearchPiece(_Piece):
     def find_end(self, text: bytes, start: int, end: int) -> int:
         """The end offset of its first match in `text[start:end]`; -1 if there is none."""
         if self._literal is not None:
-            at = text.find(self._literal, start, end)
-            return at if at < 0 else at + self.length
-        begun, fits, whole = 0, self._fits, self._whole
-        for at in range(start, end):
-            # Bit n: the last n + 1 bytes fit the first n + 1 places.
-            begun = (begun << 1 | 1) & fits[text[at]]
-            if begun >= whole:
-                return at + 1
+            offset = text.find(self._literal, start, end)
+            return offset if offset < 0 else offset + self.length
+
+        partial_matches = 0
+        fits = self._fits
+        whole = self._whole
+        for offset in range(start, end):
+            # Bit n is set if the last n + 1 bytes match the first n + 1 positions of the piece.
+            partial_matches = (partial_matches << 1 | 1) & fits[text[offset]]
+            if partial_matches >= whole:
+                return offset + 1
         return -1
 
 
 def _position_masks(members: Sequence[bytes]) -> list[int]:
     """For each byte value, a bit mask of the positions that allow it."""
-    places: dict[bytes, int] = {}
-    for place, some in enumerate(members):
-        places[some] = places.get(some, 0) | 1 << place
-    fits = [0] * 256
-    for some, bits in places.items():
-        if len(some) == len(_ALL):
-            fits = [known | bits for known in fits]
+    mask_by_class: dict[bytes, int] = {}
+    for position, allowed in enumerate(members):
+        mask_by_class[allowed] = mask_by_class.get(allowed, 0) | 1 << position
+
+    masks = [0] * 256
+    for allowed, bits in mask_by_class.items():
+        if len(allowed) == len(_ALL):
+            masks = [mask | bits for mask in masks]
             continue
-        for byte in some:
-            fits[byte] |= bits
-    return fits
+        for byte in allowed:
+            masks[byte] |= bits
+    return masks
 
 
 def _pieces(pattern: bytes) -> Iterator[list[bytes]]:
     """Split a pattern at its stars. Each piece lists the allowed bytes for each position."""
     piece: list[bytes] = []
-    place = 0
-    while place < len(pattern):
-        byte = pattern[place]
-        place += 1
+    position = 0
+    while position < len(pattern):
+        byte = pattern[position]
+        position += 1
         if byte == _STAR:
             yield piece
             piece = []
         elif byte == _ANY:
             piece.append(_ALL)
         elif byte == _OPEN:
-            members, place = _members(pattern, place)
+            members, position = _members(pattern, position)
             piece.append(members)
         else:
-            if byte == _ESCAPE and place < len(pattern):
-                byte = pattern[place]
-                place += 1
-            piece.append(_EACH[byte])
+            if byte == _ESCAPE and position < len(pattern):
+                byte = pattern[position]
+                position += 1
+            piece.append(_SINGLE_BYTES[byte])
     yield piece
 
 
-def _members(pattern: bytes, place: int) -> tuple[bytes, int]:
+def _members(pattern: bytes, position: int) -> tuple[bytes, int]:
     """The bytes of the character class that `[` opens, and its end. Without `]` it extends to the pattern's end."""
-    negated = place < len(pattern) and pattern[place] == _NOT
-    place += negated
+    negated = position < len(pattern) and pattern[position] == _NOT
+    position += negated
+
     members: set[int] = set()
-    while place < len(pattern) and pattern[place] != _CLOSE:
-        if pattern[place] == _ESCAPE and place + 1 < len(pattern):
-            place += 1
-            members.add(pattern[place])
-        elif place + 2 < len(pattern) and pattern[place + 1] == _DASH:
-            low, high = sorted((pattern[place], pattern[place + 2]))
+    while position < len(pattern) and pattern[position] != _CLOSE:
+        if pattern[position] == _ESCAPE and position + 1 < len(pattern):
+            position += 1
+            members.add(pattern[position])
+        elif position + 2 < len(pattern) and pattern[position + 1] == _DASH:
+            low, high = sorted((pattern[position], pattern[position + 2]))
             members.update(range(low, high + 1))
-            place += 2
+            position += 2
         else:
-            members.add(pattern[place])
-        place += 1
+            members.add(pattern[position])
+        position += 1
+
     matched = bytes(sorted(members))
-    return (_ALL.translate(None, matched) if negated else matched), place + 1
+    return (_ALL.translate(None, matched) if negated else matched), position + 1
 
 
 def _literal_head(piece: list[bytes]) -> bytes:

@@ -20,7 +20,7 @@ from kvstore.util.request_context import detach_from_client
 from kvstore.util.tasks import Tasks
 
 CHANNEL: Final = b"__keyspace@lag"
-"""Of the notices. Clients cannot publish to it."""
+"""The channel of the notices. Clients cannot publish to it."""
 
 _LAG_S_MAX: Final = 0.1
 _NOTICE_INTERVAL_S: Final = 0.1

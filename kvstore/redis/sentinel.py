@@ -62,7 +62,8 @@ class SingleNode:
     term = 0
 
     def __init__(self, name: str) -> None:
-        self.name = self.leader = name
+        self.name = name
+        self.leader = name
         self.configuration = Configuration(0, (Member(name, "", "", True, ""),))
 
     def peer(self, name: str) -> Peer | None:
@@ -123,7 +124,7 @@ class Sentinel:
 
     def others(self) -> list[Instance]:
         """The other members with a Redis address. A disconnected one is listed with the address that it had."""
-        members = (each for each in self.consensus.configuration.members if each.name != self.consensus.name)
+        members = (member for member in self.consensus.configuration.members if member.name != self.consensus.name)
         return [instance for member in members if (instance := self._instance(member)) is not None]
 
     def _instance(self, member: Member) -> Instance | None:
@@ -131,6 +132,7 @@ class Sentinel:
         if peer is None:
             known = self._instances.get(member.name)
             return known and known._replace(connected=False)
+
         if (address := _advertised(peer.redis, member)) is None:
             self._instances.pop(member.name, None)
         else:
@@ -163,18 +165,25 @@ class Sentinel:
         """
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_event, on_cut_off)
-        was_ready, self._was_ready = self._was_ready, self._ready() is None
+
+        was_ready = self._was_ready
+        self._was_ready = self._ready() is None
         if was_ready and not self._was_ready:
             on_cut_off(math.inf)
         elif not self._was_ready and loop.time() >= self._next_sweep_s:
             self._next_sweep_s = loop.time() + _SWEEP_INTERVAL_S
             on_cut_off(loop.time() - _CUT_OFF_CONNECTION_S_MAX)
+
         for event in (*self._master_events(), *self._sentinel_events()):
             on_event(event)
 
     def _master_events(self) -> Iterator[Event]:
-        old, new, was_down = self.last_master, self.master(), self._master_is_down
-        self.last_master, self._master_is_down = new or old, new is None
+        old = self.last_master
+        new = self.master()
+        was_down = self._master_is_down
+        self.last_master = new or old
+        self._master_is_down = new is None
+
         if old is None:
             return
         if new is not None and new.address == old.address:
@@ -190,13 +199,15 @@ class Sentinel:
     def _sentinel_events(self) -> Iterator[Event]:
         if self.last_master is None:
             return
-        others, before = self.others(), self._connected
-        self._connected = {each.name: each.connected for each in others}
-        for each in others:
-            if each.name not in before:
-                yield Event(b"+sentinel", self.last_master, each)
-            elif each.connected != before[each.name]:
-                yield Event(b"-sdown" if each.connected else b"+sdown", self.last_master, each)
+
+        others = self.others()
+        was_connected = self._connected
+        self._connected = {other.name: other.connected for other in others}
+        for other in others:
+            if other.name not in was_connected:
+                yield Event(b"+sentinel", self.last_master, other)
+            elif other.connected != was_connected[other.name]:
+                yield Event(b"-sdown" if other.connected else b"+sdown", self.last_master, other)
 
     def close(self) -> None:
         """Stop monitoring."""

@@ -55,7 +55,8 @@ class SentinelEvents:
         self, subscriber: Subscriber, channels: frozenset[bytes], pattern: bytes | None
     ) -> Callable[[], None]:
         """Subscribe to `channels`, by `pattern` or by name. Returns the function that unsubscribes."""
-        subscription, stack = _Subscription(subscriber, channels, pattern), ExitStack()
+        subscription = _Subscription(subscriber, channels, pattern)
+        stack = ExitStack()
         # A node that is cut off would miss the failover, so its clients must subscribe elsewhere.
         stack.enter_context(self._store.on_unavailable(lambda _reason: subscriber.end()))
         self._subscriptions[subscription] = None
@@ -83,6 +84,7 @@ class SentinelEvents:
                 except CommandError as error:
                     subscriber.end(error.reply)
                     continue
+
                 head = [b"message"] if pattern is None else [b"pmessage", pattern]
                 for message in messages_for(subscriber):
                     subscriber.deliver(encode(Push([*head, channel, message]), subscriber.protocol))

@@ -48,10 +48,12 @@ class Sandbox:
     """A Lua 5.1 state, as in Redis."""
 
     def __init__(self, memory_bytes: int) -> None:
-        lupa, self._msgpack = import_module("lupa.lua51"), import_module("msgspec.msgpack")
+        lupa = import_module("lupa.lua51")
+        self._msgpack = import_module("msgspec.msgpack")
         libraries, source = (run_path(str(Path(__file__).with_name(name))) for name in ("libraries.py", "source.py"))
         self._type_of = lupa.lua_type
-        self._lua = lua = lupa.LuaRuntime(
+
+        lua = lupa.LuaRuntime(
             encoding=None,
             register_eval=False,
             register_builtins=False,
@@ -59,8 +61,10 @@ class Sandbox:
             attribute_filter=_deny,
             max_memory=memory_bytes,
         )
+        self._lua = lua
         # Metamethods of a script's tables must not run outside its protected call.
         self._rawget = lua.eval(b"rawget")
+
         null = lua.eval(b"newproxy()")
         serializers = libraries["Serializers"](lua.table_from, lupa.lua_type, null)
         functions: dict[str, dict[str, Callable[..., Any]]] = {
@@ -72,9 +76,10 @@ class Sandbox:
             "struct": libraries["STRUCT"],
         }
         tables = {
-            library.encode(): lua.table_from({name.encode(): _guarded(each) for name, each in members.items()})
+            library.encode(): lua.table_from({name.encode(): _guarded(function) for name, function in members.items()})
             for library, members in functions.items()
         }
+
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX)
         self._reset()
@@ -83,7 +88,10 @@ class Sandbox:
         self._protocol = 2
         self._aborted = False
         self._sent: list[tuple[int, list[bytes]]] = []
-        self._sent_words = self._sent_bytes = self._calls = 0
+        self._sent_words = 0
+        self._sent_bytes = 0
+        self._calls = 0
+        # By key: the command, its replies by argument, and the default reply.
         self._lookups: dict[bytes, tuple[bytes, dict[bytes, Any], Any]] = {}
 
     def serve(self, cpu_s: float) -> None:
@@ -103,7 +111,9 @@ class Sandbox:
     def send(self, kind: int, body: Any) -> None:
         """Send a message, with the commands that need no reply."""
         packed = self._msgpack.encode([kind, self._sent, body])
-        self._sent, self._sent_words, self._sent_bytes = [], 0, 0
+        self._sent = []
+        self._sent_words = 0
+        self._sent_bytes = 0
         sys.stdout.buffer.write(len(packed).to_bytes(4, "big") + packed)
         sys.stdout.buffer.flush()
 
@@ -120,27 +130,31 @@ class Sandbox:
         self._lookups.clear()
         return ()
 
-    def _execute(self, line: int, count: int, *given: Any) -> Any:
+    def _execute(self, line: int, count: int, *arguments: Any) -> Any:
         """One command; with a `line`, the script does not read its reply. Many words come in a table."""
         if self._aborted:
             raise ValueError(_ABORTED)
-        values = given if len(given) == count else [given[0][index + 1] for index in range(count)]
+
+        values = arguments if len(arguments) == count else [arguments[0][index + 1] for index in range(count)]
         if not values:
             return self._to_lua({"err": b"ERR Please specify at least one argument for this redis lib call"})
         try:
-            words = [each if type(each) is bytes else _digits(each) for each in values]
+            words = [value if type(value) is bytes else _digits(value) for value in values]
         except TypeError:
             return self._to_lua({"err": b"ERR Lua redis lib command arguments must be strings or integers"})
+
         self._calls += 1
         if not self._calls % _CALLS_PER_CREDIT:
             left_s, _ = signal.getitimer(signal.ITIMER_PROF)
             signal.setitimer(signal.ITIMER_PROF, left_s + _CALLS_PER_CREDIT * _CALL_CPU_S)
+
         if self._lookups:
             lookup = self._lookups.get(words[1]) if count == 3 else None
             if lookup is not None and lookup[0] == words[0]:
                 return self._to_lua(lookup[1].get(words[2], lookup[2]))
             for word in words:
                 self._lookups.pop(word, None)
+
         if not line:
             return self._call(words)
         self._queue(line, words)
@@ -148,16 +162,17 @@ class Sandbox:
 
     def _queue(self, line: int, words: list[bytes]) -> None:
         """A loop that adds or removes one element at a time becomes one command with many."""
-        last_line, last = self._sent[-1] if self._sent else (0, [])
+        last_line, last_words = self._sent[-1] if self._sent else (0, [])
         if (
             last_line == line
-            and last[:2] == words[:2]
-            and min(len(last), len(words)) > 2
+            and last_words[:2] == words[:2]
+            and min(len(last_words), len(words)) > 2
             and words[0].lower() in _VARIADIC
         ):
-            last += words[2:]
+            last_words += words[2:]
         else:
             self._sent.append((line, words))
+
         self._sent_words += len(words)
         self._sent_bytes += sum(map(len, words))
         if self._sent_words >= _SENT_WORDS_MAX or self._sent_bytes >= _SENT_BYTES_MAX:
@@ -169,13 +184,15 @@ class Sandbox:
         if answer is None:
             self._aborted = True
             raise ValueError(_ABORTED)
+
         reply, lookup = answer
         if lookup is not None:
             self._lookups[words[1]] = (words[0], *lookup)
         return self._to_lua(reply)
 
     def _to_lua(self, reply: Any) -> Any:
-        kind, table = type(reply), self._lua.table_from
+        kind = type(reply)
+        table = self._lua.table_from
         if kind is list:
             return table([*map(self._to_lua, reply)])
         if kind is dict:
@@ -196,6 +213,7 @@ class Sandbox:
             return int(value) if math.isfinite(value) and int(value) in _INTEGERS else _INTEGERS.start
         if self._type_of(value) != "table":
             return None
+
         if depth > _DEPTH_MAX:
             raise ValueError("the script's reply is nested too deeply")
         typed = self._typed_reply(value, depth + 1)
@@ -261,6 +279,7 @@ def main(memory_bytes: str, cpu_s: str, *import_path: str) -> None:
     # systemd signals every process of a unit at once. The node ends this one, after its last script.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+
     sys.path += import_path
     sandbox = Sandbox(int(memory_bytes))
     for name in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE):

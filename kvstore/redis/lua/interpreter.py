@@ -119,7 +119,8 @@ class Interpreter:
         async with self._turn(request[0], deadline):
             started = False
             try:
-                process, started = await self._started(), True
+                process = await self._started()
+                started = True
                 async with asyncio.timeout(limits.LUA_SCRIPT_S_MAX):
                     _send(process, request)
                     return await serve(process)
@@ -145,7 +146,8 @@ class Interpreter:
 
     async def _end(self) -> None:
         self._kill()
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             await process.communicate()
 
@@ -161,6 +163,7 @@ class Interpreter:
                 cwd="/",
                 start_new_session=True,
             )
+
             try:
                 await asyncio.wait_for(_receive(self._process), limits.LUA_START_S_MAX)
             except (EOFError, TimeoutError) as failure:
@@ -188,6 +191,7 @@ class _Run:
                 if type(reply := await self._execute(words)) is Error:
                     digest = sha1(self._script, usedforsecurity=False).hexdigest().encode()
                     self.error = Error(b"%b script: %b, on @user_script:%d." % (reply, digest, line))
+
             if kind == child.RETURN:
                 return await _convert(_from_lua, body)
             if kind == child.CALL:
@@ -234,10 +238,12 @@ async def _convert(function: Callable[[Any], Any], value: Any) -> Any:
     if type(value) is not list:
         return function(value)
     if len(value) <= limits.SLICE_SMALL_ITEMS_MAX:
-        return [await _convert(function, each) if type(each) is list else function(each) for each in value]
+        return [await _convert(function, element) if type(element) is list else function(element) for element in value]
     converted = []
     async for part in slices.split(value):
-        converted += [await _convert(function, each) if type(each) is list else function(each) for each in part]
+        converted += [
+            await _convert(function, element) if type(element) is list else function(element) for element in part
+        ]
     return converted
 
 
@@ -258,7 +264,7 @@ def _to_lua(reply: Reply, protocol: int) -> Any:
     if protocol == RESP2 and isinstance(reply, dict | Pairs):
         reply = _flat(reply)
     if isinstance(reply, list | tuple):
-        return [each if type(each) is bytes else _to_lua(each, protocol) for each in reply]
+        return [element if type(element) is bytes else _to_lua(element, protocol) for element in reply]
     if isinstance(reply, str | float):
         return reply.encode() if isinstance(reply, str) else double(reply)
     return None if reply is NIL_ARRAY else reply
@@ -279,7 +285,7 @@ def _from_lua(value: Any) -> Reply:
         case {"double": float(number)}:
             return number
         case {"map": list(pairs)}:
-            return {_from_lua(key): _from_lua(each) for key, each in pairs}
+            return {_from_lua(key): _from_lua(element) for key, element in pairs}
         case {"set": list(members)}:
             return Members(map(_from_lua, members))
     raise ValueError("a script's reply is malformed")

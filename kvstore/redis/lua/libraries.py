@@ -49,6 +49,7 @@ class Serializers:
             return b"%.14g" % value
         if type(value) is bool:
             return b"true" if value else b"false"
+
         kind = self._type_of(value)
         if value is None or kind == "userdata":
             return b"null"
@@ -56,13 +57,14 @@ class Serializers:
             raise ValueError(f"Cannot serialise {kind}: type not supported")
         if depth >= _JSON_DEPTH_MAX:
             raise ValueError(f"Cannot serialise, excessive nesting ({depth + 1})")
+
         items = dict(value.items())
         if items and all(type(key) is int and key > 0 for key in items):
             length = max(items)
             if length > max(_SPARSE_SAFE, 2 * len(items)):
                 raise ValueError("Cannot serialise table: excessively sparse array")
             return b"[%b]" % b",".join([self._json(items.get(index + 1), depth + 1) for index in range(length)])
-        return b"{%b}" % b",".join([self._name(key) + self._json(each, depth + 1) for key, each in items.items()])
+        return b"{%b}" % b",".join([self._name(key) + self._json(element, depth + 1) for key, element in items.items()])
 
     def _name(self, key: Any) -> bytes:
         if type(key) not in (bytes, int, float):
@@ -80,7 +82,9 @@ class Serializers:
         """The Lua value for decoded JSON or MessagePack."""
         if type(value) in (list, dict):
             items = value.items() if type(value) is dict else enumerate(value, 1)
-            return self._table_from({self._from_data(key, null): self._from_data(each, null) for key, each in items})
+            return self._table_from(
+                {self._from_data(key, null): self._from_data(element, null) for key, element in items}
+            )
         if value is None or type(value) in (bool, bytes):
             return null if value is None else value
         return value.encode(errors="surrogateescape") if type(value) is str else float(value)
@@ -91,7 +95,8 @@ class Serializers:
             return int(value) if math.isfinite(value) and value == int(value) and int(value) in INTEGERS else value
         if self._type_of(value) != "table" or depth >= _PACKED_DEPTH_MAX:
             return value if type(value) in (bool, bytes) else None
-        items = {self._to_data(key, depth + 1): self._to_data(each, depth + 1) for key, each in value.items()}
+
+        items = {self._to_data(key, depth + 1): self._to_data(element, depth + 1) for key, element in value.items()}
         is_array = items.keys() == set(range(1, len(items) + 1))
         return [items[index + 1] for index in range(len(items))] if is_array else items
 
@@ -167,7 +172,8 @@ BIT: Final[dict[str, Callable[..., Any]]] = {
 
 def _fields(layout: Any) -> Iterator[tuple[str, int, Any, int]]:
     """(option, size, byte order, alignment) of each field of a format."""
-    order, alignment = "little", 1
+    order = "little"
+    alignment = 1
     for counted, digits, plain in _STRUCT_OPTION.findall(_text(layout)):
         option = (counted or plain).decode("latin-1")
         if option in "<>":
@@ -190,10 +196,11 @@ def _float_format(option: str, order: str) -> str:
 
 
 def _pack(layout: Any, *values: Any) -> bytes:
-    packed, given = bytearray(), iter(values)
+    packed = bytearray()
+    remaining_values = iter(values)
     for option, size, order, alignment in _fields(layout):
         packed += bytes(-len(packed) & alignment - 1)
-        value = None if option == "x" else next(given, None)
+        value = None if option == "x" else next(remaining_values, None)
         if option in "cs":
             text = _text(value)
             if len(text) < size:
@@ -208,31 +215,35 @@ def _pack(layout: Any, *values: Any) -> bytes:
 
 
 def _unpack(layout: Any, data: Any, start: Any = 1) -> tuple[Any, ...]:
-    packed, at = _text(data), int(_number(start)) - 1
-    if at < 0:
+    packed = _text(data)
+    position = int(_number(start)) - 1
+    if position < 0:
         raise ValueError("offset must be 1 or greater")
+
     values: list[Any] = []
-    for option, given_size, order, alignment in _fields(layout):
-        at += -at & alignment - 1
-        size = given_size
+    for option, declared_size, order, alignment in _fields(layout):
+        position += -position & alignment - 1
+        size = declared_size
         if option == "s":
-            size = packed.find(b"\0", at) - at
+            size = packed.find(b"\0", position) - position
             if size < 0:
                 raise ValueError("unfinished string in data")
         elif option == "c" and not size:
             if not values or type(values[-1]) is not float:
                 raise ValueError("format 'c0' needs a previous size")
             size = int(values.pop())
-        if not 0 <= size <= len(packed) - at:
+        if not 0 <= size <= len(packed) - position:
             raise ValueError("data string too short")
-        part, at = packed[at : at + size], at + size + (option == "s")
+
+        part = packed[position : position + size]
+        position += size + (option == "s")  # a zero byte ends such a string
         if option in "cs":
             values.append(part)
         elif option in "fd":
             values += struct.unpack(_float_format(option, order), part)
         elif option != "x":
             values.append(float(int.from_bytes(part, order, signed=option.islower())))
-    return *values, at + 1
+    return *values, position + 1
 
 
 def _size(layout: Any) -> int:

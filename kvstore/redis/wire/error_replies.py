@@ -144,7 +144,7 @@ MEANINGS: Final = {
 }
 
 # The error class for each prefix: the first in PREFIXES that has it, or one named here.
-_UNDERSTOOD: Final[dict[str, type[KvError]]] = {
+_CLASS_BY_PREFIX: Final[dict[str, type[KvError]]] = {
     **{prefix: error for error, prefix in reversed(PREFIXES.items())},
     UNKNOWN_OUTCOME: DeadlineExceeded,
     LEVEL_NOT_MET: DeadlineExceeded,
@@ -253,7 +253,7 @@ LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed mes
 
 def error_reply(failure: KvError, *, read: bool = False) -> Error:
     """The reply for `failure`. `read`: it is known that nothing was to be changed."""
-    failure.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
+    failure.__traceback__ = None  # its frames may reference the error, and the values of the write
     had_no_effect = read or failure.outcome in (None, "not_applied")
     return error(prefix_of(failure, read=read), _text(failure), type(failure) if had_no_effect else None)
 
@@ -270,7 +270,7 @@ def prefix_of(failure: KvError, *, read: bool = False) -> str:
 
 
 def _text(failure: KvError) -> str:
-    known = [
+    details = [
         f"{name} {value}"
         for name, value in (
             ("level", failure.level),
@@ -281,12 +281,12 @@ def _text(failure: KvError) -> str:
         )
         if value is not None
     ]
-    return f"{failure.detail} ({', '.join(known)})" if known else failure.detail
+    return f"{failure.detail} ({', '.join(details)})" if details else failure.detail
 
 
 def status_of(prefix: str) -> int:
     """The HTTP status of errors with this prefix. Those that scripts make up are errors of the client."""
-    return _UNDERSTOOD.get(prefix, BadRequest).status
+    return _CLASS_BY_PREFIX.get(prefix, BadRequest).status
 
 
 def parse_error(text: str, *, read: bool = False) -> KvError:
@@ -296,12 +296,14 @@ def parse_error(text: str, *, read: bool = False) -> KvError:
     """
     if text == TOO_MANY_CLIENTS:
         return Overloaded(text, read=read)
+
     prefix, _, rest = text.partition(" ")
-    if prefix == LOADING and (second_word := rest.partition(" ")[0]) in _UNDERSTOOD:
+    if prefix == LOADING and (second_word := rest.partition(" ")[0]) in _CLASS_BY_PREFIX:
         prefix = second_word
-    kind = _UNDERSTOOD.get(prefix)
+    kind = _CLASS_BY_PREFIX.get(prefix)
     if kind is None:
         return InternalError(text, read=read)
+
     outcome: Outcome = "not_applied"
     if prefix == UNKNOWN_OUTCOME:
         outcome = "unknown"

@@ -41,7 +41,8 @@ def _counted_bytes(part: Reply) -> int:
     strings: Iterable[bytes] = part
     count = len(part)
     if type(part) is dict:
-        strings, count = chain(part, part.values()), 2 * count
+        strings = chain(part, part.values())
+        count = 2 * count
     elif type(part) is Pairs:
         strings = [string for pair in part for string in pair if type(string) is bytes]
         count = len(strings)
@@ -92,18 +93,21 @@ class LargeReply:
         return None
 
     async def _add_elements(self, reply: Reply) -> None:
-        protocol, kind = self._protocol, type(reply)
+        protocol = self._protocol
+        kind = type(reply)
         self._append(header(kind, len(reply), protocol))
         elements: Iterable[Reply] = reply
         if kind is dict or (kind is Pairs and protocol == RESP2):
             elements = chain.from_iterable(reply.items() if kind is dict else reply)
-        cost = limits.SLICE_ITEMS_MAX
+
+        cost = limits.SLICE_ITEMS_MAX  # since the last slice was taken; the first element takes one
         for element in elements:
             if cost >= limits.SLICE_ITEMS_MAX:
                 await slices.take(limits.SLICE_ITEMS_MAX)
                 cost = 0
                 if self._account.closed:
                     return
+
             data = encode_small(element, protocol)
             if data is None:
                 await self._add_or_error(element)
@@ -114,26 +118,32 @@ class LargeReply:
     async def _add_or_error(self, element: Reply) -> None:
         """An element above its bound becomes an error, so that the other replies of a transaction stay."""
         self._end_chunk()
-        chunks, size = len(self._chunks), self._size
+        earlier_chunks = len(self._chunks)
+        earlier_size = self._size
         try:
             await self._add(element)
         except CommandError as error:
-            del self._chunks[chunks:]
-            self._pending, self._pending_bytes, self._size = [], 0, size
+            del self._chunks[earlier_chunks:]
+            self._pending = []
+            self._pending_bytes = 0
+            self._size = earlier_size
             self._append(encode(error.reply, self._protocol))
 
     async def _add_pages(self, reply: Paged) -> None:
-        protocol, account = self._protocol, self._account
+        protocol = self._protocol
+        account = self._account
         if reply.size is not None and (missing := self._size + reply.size - account.size) > 0:
             if not account.admits(missing):
                 raise above_budget()
             account.add(missing)
+
         self._append(header(type(reply.part(slice(0))), len(reply), protocol))
         step = max(1, limits.SLICE_ITEMS_MAX // reply.weight)
         for start in range(0, len(reply), step):
             await slices.take(step * reply.weight)
             if account.closed:
                 return
+
             part = reply.part(slice(start, start + step))
             size = _counted_bytes(part)
             if reply.size is None:
@@ -142,6 +152,7 @@ class LargeReply:
                     raise reply_too_large()
             elif self._size > self._bytes_max:  # many short fields take more than `size` says
                 raise above_budget()
+
             slices.spend(0, size)
             self._append(encode(part, protocol)[len(header(type(part), len(part), protocol)) :])
 
@@ -156,5 +167,6 @@ class LargeReply:
         if self._pending:
             self._chunks.append(b"".join(self._pending))
             self._size += self._pending_bytes
-            self._pending, self._pending_bytes = [], 0
+            self._pending = []
+            self._pending_bytes = 0
             self._account.set(max(self._account.size, self._size))

@@ -193,11 +193,11 @@ def _encode(reply: Reply, protocol: int, parts: list[bytes], parts_max: int) -> 
         parts.append(header(kind, len(reply), protocol))
         if kind is dict or (kind is Pairs and protocol == RESP2):
             reply = chain.from_iterable(reply.items() if kind is dict else reply)
-        for each in reply:
-            if type(each) is bytes:
-                parts.append(b"$%d\r\n%b\r\n" % (len(each), each))
+        for element in reply:
+            if type(element) is bytes:
+                parts.append(b"$%d\r\n%b\r\n" % (len(element), element))
             else:
-                _encode(each, protocol, parts, parts_max)
+                _encode(element, protocol, parts, parts_max)
     elif kind is Paged or kind is Stepwise:
         raise _NotSmall
     else:

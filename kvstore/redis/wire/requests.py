@@ -1,15 +1,16 @@
 """Parses the bytes of a connection into commands. Pure.
 
-A short command with one argument or two, which is most of what comes, is taken apart at its line ends.
+There are three parsers, from the fastest to the most exact:
 
-hiredis reads what else arrives whole: one or many commands and nothing else. It was written to read replies, so it
-takes more than commands may be, keeps what is unfinished without a bound, and makes room for as many elements as an
-array says that it has. Therefore it is given whole commands only, without any number of elements above 9,999, and
-forgets everything afterwards. A third, exact reader does the rest: what arrives in pieces, lines without a length (what
-one types in a terminal), and whatever looks strange. It takes nothing in that is above its bound.
+1. A short command with one or two arguments, the most common input, is split at its line ends.
+2. hiredis parses other input that consists of whole commands. It was written for replies: it accepts more than
+   commands, buffers without a bound, and allocates as many elements as an array claims. So it never sees a number of
+   elements above 9,999, and keeps nothing between calls.
+3. `_IncrementalParser` does the rest: input in pieces, inline commands as typed in a terminal, and anything unusual.
+   It enforces the limits before it buffers an argument.
 
-Where hiredis stands after what it was given is not reported. So a mark that no client can know is put behind it: if
-that comes out last, by itself, all before it was whole.
+hiredis does not report how much it has consumed. So a random mark is appended to the input: if that comes out last, by
+itself, all commands before it were whole.
 """
 
 import re
@@ -152,7 +153,7 @@ class _IncrementalParser:
         self._admit = admit
         self._blocked = False
         self._buffer = bytearray()
-        self._left = 0  # arguments of the present command that are still to come
+        self._arguments_left = 0  # arguments of the present command that are still to come
         self._arguments: Command = []
         self._size = 0
         self._awaited = 0  # bytes of an argument that was admitted and is arriving
@@ -163,7 +164,7 @@ class _IncrementalParser:
     @property
     def idle(self) -> bool:
         """Whether nothing is unfinished."""
-        return not self._left and not self._buffer and not self._skip
+        return not self._arguments_left and not self._buffer and not self._skip
 
     @property
     def waiting(self) -> int:
@@ -174,13 +175,13 @@ class _IncrementalParser:
         self._buffer += data
         parsed: list[Item] = []
         while self._buffer:
-            before = len(self._buffer), self._left, self._skip
+            before = len(self._buffer), self._arguments_left, self._skip
             item = self._step()
             if item is not None:
                 parsed.append(item)
                 if isinstance(item, ProtocolError):
                     break
-            elif before == (len(self._buffer), self._left, self._skip):
+            elif before == (len(self._buffer), self._arguments_left, self._skip):
                 break  # nothing moves until more arrives
         return parsed
 
@@ -191,7 +192,7 @@ class _IncrementalParser:
             del self._buffer[:skipped]
             self._skip -= skipped
             return None if self._skip else self._argument_done()
-        if self._left:
+        if self._arguments_left:
             if self._refusal is None and not self._awaited:
                 self._take_short_arguments()
             return self._argument()
@@ -203,6 +204,7 @@ class _IncrementalParser:
         line = self._line(_HEADER_BYTES_MAX)
         if line is None or isinstance(line, ProtocolError):
             return line
+
         count = _parse_decimal(line[1:])
         if count is None:
             return ProtocolError("Protocol error: invalid multibulk length")
@@ -210,22 +212,24 @@ class _IncrementalParser:
             return ProtocolError(_TOO_MANY_ARGUMENTS, "TOOLARGE")
         if count > limits.REDIS_ARGUMENTS_MAX:
             self._refusal = Refused(too_large(_TOO_MANY_ARGUMENTS).reply)
-        self._left = max(count, 0)
+        self._arguments_left = max(count, 0)
         return None
 
     def _take_short_arguments(self) -> None:
         """What `_argument` does for those that have arrived whole, up to the last but one, at a third of its cost."""
-        buffer, arguments, at = self._buffer, self._arguments, 0
-        while self._left > 1 and (head := _SHORT_LENGTH(buffer, at)) is not None:
+        buffer = self._buffer
+        arguments = self._arguments
+        position = 0
+        while self._arguments_left > 1 and (head := _SHORT_LENGTH(buffer, position)) is not None:
             length = int(head[1])
             end = head.end() + length
             if end + 2 > len(buffer) or self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
                 break
             arguments.append(bytes(buffer[end - length : end]))
             self._size += length
-            self._left -= 1
-            at = end + 2
-        del buffer[:at]
+            self._arguments_left -= 1
+            position = end + 2
+        del buffer[:position]
 
     def _argument(self) -> Item | None:
         end = self._buffer.find(b"\r\n", 0, _HEADER_BYTES_MAX)
@@ -237,24 +241,26 @@ class _IncrementalParser:
         length = _parse_decimal(head[1:])
         if length is None or length < 0:
             return ProtocolError("Protocol error: invalid bulk length")
-        whole = end + 2 + length + 2
+
+        encoded_bytes = end + 2 + length + 2  # the header and the argument, each with its CRLF
         if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
             if self._blocked:
                 return None
         if self._refusal is not None:
-            self._skipped += whole
+            self._skipped += encoded_bytes
             if self._skipped > limits.REDIS_SKIPPED_BYTES_MAX:
                 return ProtocolError("Protocol error: invalid bulk length")
-            self._skip = whole
+            self._skip = encoded_bytes
             return None
-        if len(self._buffer) < whole:
-            self._awaited = whole
+
+        if len(self._buffer) < encoded_bytes:
+            self._awaited = encoded_bytes
             return None
         self._awaited = 0
         self._arguments.append(bytes(self._buffer[end + 2 : end + 2 + length]))
         self._size += length
-        del self._buffer[:whole]
+        del self._buffer[:encoded_bytes]
         return self._argument_done()
 
     def _refused(self, length: int) -> Refused | None:
@@ -272,12 +278,16 @@ class _IncrementalParser:
         return None
 
     def _argument_done(self) -> Item | None:
-        self._left -= 1
-        if self._left:
+        self._arguments_left -= 1
+        if self._arguments_left:
             return None
-        done: Item = self._refusal or self._arguments
-        self._arguments, self._size, self._refusal, self._skipped = [], 0, None, 0
-        return done
+
+        item: Item = self._refusal or self._arguments
+        self._arguments = []
+        self._size = 0
+        self._refusal = None
+        self._skipped = 0
+        return item
 
     def _overlong_header(self) -> ProtocolError | None:
         if len(self._buffer) < _HEADER_BYTES_MAX:
@@ -309,19 +319,19 @@ def _split_inline(line: bytes) -> list[bytes] | None:
     """The words of an inline command; quoted words keep their spaces. None if the quotes are unbalanced."""
     words: list[bytes] = []
     line = line.strip()
-    place = 0
-    while place < len(line):
-        parsed = _WORD.match(line, place)
-        if parsed is None:
+    position = 0
+    while position < len(line):
+        match = _WORD.match(line, position)
+        if match is None:
             return None
-        bare, double, single = parsed.groups(b"")
+        bare, double, single = match.groups(b"")
         words.append(bare + _ESCAPED.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
-        place = parsed.end()
+        position = match.end()
     return words
 
 
-def _unescaped(parsed: "re.Match[bytes]") -> bytes:
-    code = parsed[1]
+def _unescaped(match: "re.Match[bytes]") -> bytes:
+    code = match[1]
     return bytes((int(code[1:], 16),)) if len(code) == 3 else _NAMED.get(code, code)
 
 
