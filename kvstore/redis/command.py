@@ -162,8 +162,12 @@ class Command(NamedTuple):
         if self.keys_in is not None:
             return self.keys_in(arguments)
         first, last, step = self.keys
+        if not first:
+            return ()
         count = len(arguments)
-        return range(first, min(last + 1 if last > 0 else count + last + 1, count), step) if first else ()
+        if last < 0:
+            last += count
+        return range(first, min(last + 1, count), step)
 
     def add_key_prefix(self, arguments: list[bytes], prefix: bytes) -> None:
         """Give the keys among `arguments` the prefix of a database. Raises CommandError for an invalid key.

@@ -18,4 +18,6 @@ def _kind(name: str) -> str:
     command = find(name.encode())
     if command is None:
         return "other"
-    return "write" if command.writes or name == "EXEC" else "read" if "readonly" in command.flags else "other"
+    if command.writes or name == "EXEC":
+        return "write"
+    return "read" if "readonly" in command.flags else "other"

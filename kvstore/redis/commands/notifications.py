@@ -82,13 +82,12 @@ def by_pattern(pattern: bytes) -> Topic | None:
     if len(pattern) > len(_SPACES[0]) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
-    if not any(map(glob.may_extend, RESERVED)):
-        return None
+    databases = _DATABASES if any(map(glob.may_extend, RESERVED)) else ()
 
     # The prefixes of the keys whose changes, and of those whose expiry, the pattern may select.
     changed = []
     expired = []
-    for database in _DATABASES:
+    for database in databases:
         prefix = database_prefix(database)
         if glob.matches(_EVENTS[database] + _SET) or glob.matches(_EVENTS[database] + _DEL):
             changed.append(prefix)

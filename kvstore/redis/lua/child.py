@@ -150,9 +150,11 @@ class Sandbox:
 
         if self._lookups:
             lookup = self._lookups.get(words[1]) if count == 3 else None
-            if lookup is not None and lookup[0] == words[0]:
-                return self._to_lua(lookup[1].get(words[2], lookup[2]))
-            for word in words:
+            if lookup is not None:
+                command, replies, default = lookup
+                if command == words[0]:
+                    return self._to_lua(replies.get(words[2], default))
+            for word in words:  # the command may change these keys
                 self._lookups.pop(word, None)
 
         if not line:
@@ -199,7 +201,9 @@ class Sandbox:
             ((name, body),) = reply.items()
             if name == "map":
                 body = table({self._to_lua(key): self._to_lua(value) for key, value in body})
-            return table({name.encode(): table(dict.fromkeys(body, True)) if name == "set" else body})
+            elif name == "set":
+                body = table(dict.fromkeys(body, True))
+            return table({name.encode(): body})
         if reply is None:
             return False if self._protocol == 2 else None
         return float(reply) if kind is int else reply

@@ -96,7 +96,8 @@ class Interpreter:
         """An Error if `script` is not valid Lua. Raises QueueTimeout, ScriptAborted."""
 
         async def result(process: Process) -> Reply:
-            return _from_lua((await _receive(process))[2])
+            _, _, body = await _receive(process)
+            return _from_lua(body)
 
         return await self._exchange([script, None, ()], result, deadline)
 
@@ -195,7 +196,8 @@ class _Run:
             if kind == child.RETURN:
                 return await _convert(_from_lua, body)
             if kind == child.CALL:
-                _send(process, await self._answer(*msgspec.convert(body, _Call, builtin_types=(bytes,))))
+                protocol, words = msgspec.convert(body, _Call, builtin_types=(bytes,))
+                _send(process, await self._answer(protocol, words))
             else:
                 await asyncio.sleep(0)  # the next message may be buffered already
 

@@ -148,7 +148,9 @@ def _shifting(shift: Callable[[int, int], int]) -> Callable[..., int]:
 
 def _to_hex(value: Any = None, digits: Any = 8) -> bytes:
     count = _signed(_unsigned(digits))
-    return ((b"%08X" if count < 0 else b"%08x") % _unsigned(value))[8 - min(abs(count), 8) :]
+    template = b"%08X" if count < 0 else b"%08x"  # a negative count asks for upper case
+    all_digits = template % _unsigned(value)
+    return all_digits[8 - min(abs(count), 8) :]
 
 
 BIT: Final[dict[str, Callable[..., Any]]] = {
@@ -191,6 +193,11 @@ def _fields(layout: Any) -> Iterator[tuple[str, int, Any, int]]:
             raise ValueError(f"invalid format option '{option}'")
 
 
+def _padding(offset: int, alignment: int) -> int:
+    """The bytes to skip at `offset` before an aligned field: 3 at offset 5 for an alignment of 4."""
+    return -offset & (alignment - 1)
+
+
 def _float_format(option: str, order: str) -> str:
     return ("<" if order == "little" else ">") + option
 
@@ -199,7 +206,7 @@ def _pack(layout: Any, *values: Any) -> bytes:
     packed = bytearray()
     remaining_values = iter(values)
     for option, size, order, alignment in _fields(layout):
-        packed += bytes(-len(packed) & alignment - 1)
+        packed += bytes(_padding(len(packed), alignment))
         value = None if option == "x" else next(remaining_values, None)
         if option in "cs":
             text = _text(value)
@@ -222,7 +229,7 @@ def _unpack(layout: Any, data: Any, start: Any = 1) -> tuple[Any, ...]:
 
     values: list[Any] = []
     for option, declared_size, order, alignment in _fields(layout):
-        position += -position & alignment - 1
+        position += _padding(position, alignment)
         size = declared_size
         if option == "s":
             size = packed.find(b"\0", position) - position
@@ -251,7 +258,7 @@ def _size(layout: Any) -> int:
     for option, size, _, alignment in _fields(layout):
         if option in "cs" and not size:
             raise ValueError("options 'c0' - 's' have undefined sizes")
-        total += (-total & alignment - 1) + size
+        total += _padding(total, alignment) + size
     return total
 
 

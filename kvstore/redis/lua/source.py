@@ -8,7 +8,8 @@ Line numbers never change.
 """
 
 import re
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 _TOKEN: Final = re.compile(
     rb"""(?P<comment>--(?:\[(=*)\[.*?\]\2\]|[^\n]*))
@@ -23,44 +24,85 @@ _BEFORE_EXPRESSION: Final = frozenset(
 )
 
 
+class _Call(NamedTuple):
+    """A call of the form `library.function(...)`, by the indices of its tokens."""
+
+    library: int
+    function: int
+    opening: int
+    closing: int
+    is_statement: bool
+
+
 def _is_string(token: bytes) -> bool:
     return token[:1] in (b'"', b"'") or (token[:1] == b"[" and len(token) > 1)
 
 
 def prepared(text: bytes) -> bytes:
-    """`text`, which must be valid Lua, with the calls that need no reply marked, and without tail calls of libraries,
-    which would lose the line number of an error.
+    """`text`, which must be valid Lua, with two kinds of calls rewritten:
+
+    redis.call("set", k, v)         redis.__send(LINE,"set", k, v)    it needs no reply
+    return redis.call("get", k)     return (redis.call("get", k))     a tail call would lose the line of an error
     """
-    found = [match for match in _TOKEN.finditer(text) if match["comment"] is None]
-    tokens = [*(match[0] for match in found), *[b""] * 5]  # the padding also serves as index -1
-    may_send = not any(
-        token in _OPAQUE and tokens[at - 1] != b"." and (token != b"redis" or tokens[at + 1] != b".")
-        for at, token in enumerate(tokens)
-    )
-    edits: list[tuple[int, int, bytes]] = []
-    opened: list[int] = []
-    line, counted_to = 1, 0
-    for at, token in enumerate(tokens):
+    matches = [match for match in _TOKEN.finditer(text) if match["comment"] is None]
+    tokens = [match[0] for match in matches] + [b""]  # the padding also serves as index -1
+    may_send = not _is_opaque(tokens)
+
+    replacements: dict[int, bytes] = {}  # by the index of the token
+    line = 1
+    counted_to = 0
+    for call in sorted(_calls(tokens)):
+        library = tokens[call.library]
+        function = tokens[call.function]
+        has_arguments = call.closing > call.opening + 1
+        if may_send and call.is_statement and (library, function) == (b"redis", b"call") and has_arguments:
+            position = matches[call.opening].start()
+            line += text.count(b"\n", counted_to, position)
+            counted_to = position
+            replacements[call.function] = b"__send"
+            replacements[call.opening] = b"(%d," % line
+        elif tokens[call.library - 1] == b"return" and library in (b"redis", b"cjson") and function in _ONE_RESULT:
+            replacements[call.library] = b"(" + library
+            replacements[call.closing] = b"))"
+    return _replace_tokens(text, matches, replacements)
+
+
+def _is_opaque(tokens: list[bytes]) -> bool:
+    """Whether the script may catch an error or replace `redis`. Fields, such as `redis.pcall`, do not count."""
+    for index, token in enumerate(tokens):
+        if token in _OPAQUE:
+            is_field = tokens[index - 1] == b"."
+            selects_from_redis = token == b"redis" and tokens[index + 1] == b"."
+            if not is_field and not selects_from_redis:
+                return True
+    return False
+
+
+def _calls(tokens: list[bytes]) -> Iterator[_Call]:
+    open_brackets: list[int] = []
+    for index, token in enumerate(tokens):
         if token in (b"(", b"{"):
-            opened.append(at)
-        elif token in (b")", b"}"):
-            left = opened.pop()
-            first, after = left - 3, tokens[at + 1]
-            if token == b"}" or first < 0 or tokens[first + 1] != b".":
+            open_brackets.append(index)
+        elif token == b"}":
+            open_brackets.pop()
+        elif token == b")":
+            opening = open_brackets.pop()
+            library = opening - 3
+            if library < 0 or tokens[library + 1] != b".":
                 continue
-            before = tokens[first - 1]
-            in_table = before == b";" and opened and tokens[opened[-1]] == b"{"
-            is_statement = not (before in _BEFORE_EXPRESSION or in_table or _continues(after))
-            if may_send and is_statement and tokens[first:left] == [b"redis", b".", b"call"] and at > left + 1:
-                position = found[left].start()
-                line += text.count(b"\n", counted_to, position) - text.count(b"\n", position, counted_to)
-                counted_to = position
-                edits += [(*found[left - 1].span(), b"__send"), (*found[left].span(), b"(%d," % line)]
-            elif before == b"return" and tokens[first] in (b"redis", b"cjson") and tokens[first + 2] in _ONE_RESULT:
-                edits += [(found[first].start(), found[first].start(), b"("), (*found[at].span(), b"))")]
+
+            before = tokens[library - 1]
+            # A semicolon separates statements, but also the fields of a table.
+            is_table_field = before == b";" and open_brackets and tokens[open_brackets[-1]] == b"{"
+            is_expression = before in _BEFORE_EXPRESSION or is_table_field or _continues(tokens[index + 1])
+            yield _Call(library, opening - 1, opening, index, is_statement=not is_expression)
+
+
+def _replace_tokens(text: bytes, matches: list[re.Match[bytes]], replacements: dict[int, bytes]) -> bytes:
     parts: list[bytes] = []
     position = 0
-    for start, end, replacement in sorted(edits):
+    for index, replacement in sorted(replacements.items()):
+        start, end = matches[index].span()
         parts += (text[position:start], replacement)
         position = end
     return b"".join([*parts, text[position:]])

@@ -154,7 +154,8 @@ class LargeReply:
                 raise above_budget()
 
             slices.spend(0, size)
-            self._append(encode(part, protocol)[len(header(type(part), len(part), protocol)) :])
+            own_header = header(type(part), len(part), protocol)  # that of the whole reply stands for it
+            self._append(encode(part, protocol)[len(own_header) :])
 
     def _append(self, data: bytes) -> None:
         self._account.touch()

@@ -91,6 +91,7 @@ class Requests:
         """The commands that `data` completes. Must not be called again after a ProtocolError."""
         if self._exact.idle and len(data) <= _SHORT_BYTES_MAX and (single := _parse_short_command(data)) is not None:
             return [single]
+
         if self._exact.idle and data[0] == _STAR and data.endswith(b"\r\n") and not _may_be_huge_array(data):
             reader = self._reader
             try:
@@ -100,7 +101,7 @@ class Requests:
                 while (command := reader.gets()) is not False:
                     parsed.append(command)
                 if parsed and parsed.pop() == _MARK and all(map(_is_command, parsed)):
-                    return parsed if all(parsed) else [each for each in parsed if each]
+                    return parsed if all(parsed) else [words for words in parsed if words]  # `*0` is no command
             except (hiredis.HiredisError, TypeError, ValueError):
                 pass  # the exact reader reports what is wrong
             self._reader = hiredis.Reader()
