@@ -407,9 +407,11 @@ def _new_id(result: OpResult, too_low: str = _ID_LOW) -> Reply:
 
 
 def _xadd_needs(arguments: Sequence[bytes]) -> str:
-    """Trimming deletes events."""
-    option = arguments[3] if upper(arguments[2]) == "NOMKSTREAM" else arguments[2]
-    return "write delete" if upper(option) in ("MAXLEN", "MINID") else "write"
+    """Trimming deletes events. The options may come in any order, and LIMIT is valid only with a trim."""
+    for option in map(upper, arguments[2:]):
+        if option != "NOMKSTREAM":
+            return "write delete" if option in ("MAXLEN", "MINID", "LIMIT") else "write"
+    return "write"
 
 
 def _xtrim(arguments: list[bytes]) -> ChangeStream:

@@ -379,3 +379,17 @@ async def test_each_command_of_a_pipeline_is_authorized(node: AuthRedisFixture, 
 
 def test_command_that_names_no_permission_is_refused_to_everyone():
     assert need_of(BY_NAME[b"GET"]._replace(needs=""), [b"GET", b"k"]) is permissions.never
+
+
+@pytest.mark.parametrize("options", ["MAXLEN 0", "LIMIT 9 MAXLEN ~ 0", "NOMKSTREAM NOMKSTREAM MINID 2"])
+async def test_xadd_that_trims_needs_delete_in_any_order_of_options(node: AuthRedisFixture, options: str) -> None:
+    root = await node.connect("root")
+    writer = await node.connect("r-write")
+    assert await writer.call("XADD", "a/events", "1-1", "f", "v") == "1-1"
+
+    await writer.call("MULTI")
+    reply = await writer.call("XADD", "a/events", *options.split(), "*", "f", "v")
+    await writer.call("EXEC")
+
+    assert await root.call("XRANGE", "a/events", "-", "+") == [["1-1", ["f", "v"]]]
+    assert reply.startswith("NOPERM")
