@@ -152,18 +152,22 @@ class ServerConfig:
     def advertised(self, protocol: str, bound_port: int = 0) -> Address:
         """Where other machines reach one of `listeners`. `bound_port` is the actual port, if the setting has port 0.
 
-        Hosts stay names: certificates are for names, and addresses change. The result is a wildcard address only if no
-        setting says better.
+        Host names are not resolved: certificates are for names, and addresses change. The result is a wildcard address
+        only if no setting names a host.
         """
         listen = self.listeners[protocol]
         port = bound_port or listen.port
         if (explicit := self._advertise_settings()[protocol]) is not None:
             return Address(explicit.host, explicit.port or port)
 
+        # The host of `advertise` also serves the listeners that can be reached wherever the HTTP API can.
         if self.advertise is not None and (listen.is_wildcard or listen.host == self.listen.host):
             return Address(self.advertise.host, port)
+
+        # In a cluster, a listener on all interfaces can be reached at the host that the other nodes use.
         peer = self.advertise_peer or self.listen_peer
-        if listen.is_wildcard and not peer.is_wildcard and (self.peers or self.join or self.advertise_peer):
+        is_clustered = self.peers or self.join or self.advertise_peer
+        if listen.is_wildcard and not peer.is_wildcard and is_clustered:
             return Address(peer.host, port)
         return Address(listen.host, port)
 
@@ -215,7 +219,8 @@ class ServerConfig:
         if not self.auth_required and (self.root_password_file or self.initial_users):
             setting = "root_password_file" if self.root_password_file else "initial_users"
             raise ConfigError(f"{setting}: has no effect without auth_required")
-        if self.auth_required and not self.root_password_file and (not self.tls or self.tls_client_auth == "none"):
+        accepts_certificates = self.tls and self.tls_client_auth != "none"
+        if self.auth_required and not self.root_password_file and not accepts_certificates:
             raise ConfigError(
                 "auth_required: root could not log in; give root_password_file, or use client certificates"
             )
@@ -251,7 +256,7 @@ class ServerConfig:
                 raise ConfigError(f"{setting}: {listener} is the peer address of {owners[str(listener)]}")
             if listener in taken:
                 raise ConfigError(f"{setting}: {listener} is the address of {taken[listener]}")
-            if listener.port:
+            if listener.port:  # port 0 becomes a different port for each listener
                 taken[listener] = "the HTTP API" if setting == "listen" else setting
 
 
@@ -352,8 +357,9 @@ def read_file(path: str) -> dict[str, Any]:
 
 
 def read_tables(path: str) -> dict[str, Any]:
-    """A TOML file with settings: [serve] of a node, [client] of commands, each a table if it is there. Raises
-    ConfigError, also for a misspelled table name, whose settings would be ignored silently.
+    """Read a TOML file with the optional tables [serve], for a node, and [client], for commands.
+
+    Raises ConfigError, also for a misspelled table name, whose settings would be ignored silently.
     """
     try:
         document = tomllib.loads(read_text(os.path.expanduser(path)))

@@ -90,7 +90,7 @@ def _bytes(name: str, default: int, low: int, help: str) -> Setting:
     return _setting(name, "SIZE", default, whole("bytes", low, limits.LOG_BYTES_MAX), help, unit="bytes")
 
 
-# As kvstore.telemetry.audit has them; a test holds both together.
+# Copies of those in kvstore.telemetry.audit; a test checks that they are equal.
 AUDIT_KINDS: Final = ("read", "write", "delete", "watch", "lease", "admin", "auth", "refused")
 AUDIT_DEFAULT: Final = ("write", "delete", "lease", "admin", "auth", "refused")
 _LEVELS = ("debug", "info", "warning", "error")

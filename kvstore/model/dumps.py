@@ -121,7 +121,10 @@ class StreamBounds(NamedTuple):
 
 def database_of(key: bytes) -> int:
     """The number of the Redis database that holds `key`."""
-    return _DATABASE_BY_PREFIX.get(key[: key.find(b":") + 1], 0) if key.startswith(b"__db") else 0
+    if not key.startswith(b"__db"):
+        return 0
+    name, colon, _ = key.partition(b":")
+    return _DATABASE_BY_PREFIX.get(name + colon, 0)
 
 
 def element_bytes(element: Any) -> int:
@@ -138,7 +141,8 @@ def split(whole: KeyPart) -> Iterator[KeyPart]:
     part_number = whole.part
     for position, element in enumerate(whole.elements):
         size = element_bytes(element)
-        if position > start and (size > bytes_left or position - start == limits.DUMP_ELEMENTS_MAX):
+        is_part_full = size > bytes_left or position - start == limits.DUMP_ELEMENTS_MAX
+        if is_part_full and position > start:  # a part has at least one element
             yield whole._replace(elements=whole.elements[start:position], part=part_number, more=True)
             start = position
             bytes_left = limits.DUMP_BYTES_MAX

@@ -102,7 +102,8 @@ _SETTING_NAMES: Final = frozenset({*ALL_SETTING_BOUNDS, FEATURE_LEVEL, RESTORED_
 
 def _is_known_setting(op: commands.SetSetting) -> bool:
     """Whether this build can apply the setting. It cannot apply a feature level above its own."""
-    if op.value < (0 if op.name in DATABASE_SETTINGS else 1):
+    lowest_value = 0 if op.name in DATABASE_SETTINGS else 1
+    if op.value < lowest_value:
         return False
     return op.value <= features.LEVEL if op.name == FEATURE_LEVEL else op.name in _SETTING_NAMES
 
@@ -549,6 +550,7 @@ def check_command(command: Command) -> None:
     the level too far, and UnknownCommand for anything else that this build cannot apply.
     """
     kind, ops, stamp, origin, clock, hints = command
+    # Only an entry of hints has an origin, and only an entry of operations has operations or a clock reading.
     if (kind, origin is None) not in _VALID_ENTRY_SHAPES or (kind != KIND_OPS and (ops or clock is not None)):
         raise UnknownCommand(f"kind {kind!r} with origin {origin!r} and clock {clock!r} is not known to this build")
     if not (0 <= stamp.ms <= INT64_MAX and 0 <= stamp.counter <= INT64_MAX and 0 <= stamp.sequence <= INT64_MAX):
@@ -562,7 +564,7 @@ def check_command(command: Command) -> None:
     ):
         raise UnknownCommand(f"malformed origin {origin!r}")
 
-    for op in filterfalse(is_well_formed, ops):
+    for op in filterfalse(is_well_formed, ops):  # raises at the first malformed one
         # An unknown operation anywhere in the entry takes precedence: it must stop the node.
         for other_op in ops:
             _check_known(commands.plain(other_op))

@@ -500,7 +500,7 @@ def feature_level(action: Action) -> int:
 
 # -- the codec
 
-# The types of a holder's field `action`.
+# The types of a holder's field `action`. The decoder leaves it as `Raw`, which the second pass replaces at once.
 if TYPE_CHECKING:
     HeldChange = Change
     HeldRequest = Request

@@ -252,7 +252,8 @@ def _check_comparison(comparison: Comparison, value_bytes_max: int) -> None:
     elif target == TARGET_EXISTS:
         fits = operand in (0, 1) and relation in (EQUAL, NOT_EQUAL)
     else:
-        fits = (TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE) and 0 <= operand < 1 << 63
+        is_numeric_target = TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE
+        fits = is_numeric_target and 0 <= operand < 1 << 63
 
     if not (fits and 0 < len(comparison.key) <= KEY_BYTES_MAX and EQUAL <= relation <= GREATER):
         raise BadTransaction("a comparison is malformed")

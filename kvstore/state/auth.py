@@ -90,9 +90,11 @@ class Auth:
         self.enabled = False
         self.revision = 0
         self.users: dict[str, User] = {}
-        self.roles: dict[str, dict[KeyRange, int]] = {}
+        self.roles: dict[str, dict[KeyRange, int]] = {}  # for each role, the bit mask of its verbs on each range
         self.keys: list[tuple[int, bytes]] = []
         """(number, secret), the newest last."""
+
+        # Caches, which every change clears.
         self._digest: int | None = 0
         self._memory_bytes: int | None = 0
         self._rights: dict[str, Rights] = {}
@@ -129,7 +131,8 @@ class Auth:
         rights = self._rights.get(user)
         if rights is None:
             permissions = (permission for role in account.roles for permission in self.permissions(role))
-            rights = self._rights[user] = Rights(permissions)
+            rights = Rights(permissions)
+            self._rights[user] = rights
         return rights
 
     def permissions(self, role: str) -> list[Permission]:
@@ -142,7 +145,7 @@ class Auth:
         rows = sorted(self.roles.get(role, {}).items(), key=by_range)
         return [(verbs, start, end) for (start, end), verbs in rows]
 
-    # -- applied
+    # -- changes. `apply` raises the revision afterwards, so `self.revision + 1` is the revision of the change.
 
     def apply(self, action: actions.Action, settings: Mapping[str, int]) -> OpResult:
         """Apply a change of users, roles or signing keys.
@@ -220,7 +223,7 @@ class Auth:
         return True
 
     def _delete_user(self, user: str) -> bool:
-        self._user(user)
+        self._user(user)  # raises if there is none
         self._check_not_root(user, "be deleted")
         del self.users[user]
         shrink(self.users)
@@ -245,7 +248,7 @@ class Auth:
 
     def _grant_role_to_user(self, settings: Mapping[str, int], user: str, role: str) -> bool:
         account = self._user(user)
-        self._role(role)
+        self._role(role)  # raises if there is none
         if role in account.roles:
             return False
         _check_count_limit(settings, "auth_user_roles_max", len(account.roles), "roles of one user")
@@ -267,7 +270,7 @@ class Auth:
         return True
 
     def _delete_role(self, role: str) -> bool:
-        self._role(role)
+        self._role(role)  # raises if there is none
         del self.roles[role]
         shrink(self.roles)
         for user, account in self.users.items():
@@ -283,7 +286,7 @@ class Auth:
         if not granted:
             _check_count_limit(settings, "auth_role_ranges_max", len(ranges), "ranges of one role")
         ranges[start, end] = granted | verbs
-        return granted | verbs != granted
+        return ranges[start, end] != granted
 
     def _revoke_permission(self, role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
         ranges = self._role(role)

@@ -240,7 +240,7 @@ def write_file_atomically(disk: Disk, directory: str, name: str, pieces: Iterabl
     disk.sync_dir(directory)
 
 
-# A thread for the disk, so that requests are served while it works.
+# -- a thread for the disk, so that requests are served while it works
 
 _WorkDoneCallback = Callable[[OSError | None], None]
 
@@ -264,10 +264,10 @@ class DiskThread:
         self._running_since_s: float | None = None
         self._latest: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS_MAX)  # start and end of each sync
 
-        self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
         self._busy = threading.Lock()  # held while work is in progress
-        self._failed: OSError | None = None
-        self._done: _WorkDoneCallback | None = None
+        self._failed: OSError | None = None  # what the latest job has raised
+        self._done: _WorkDoneCallback | None = None  # the callback of the latest job, until it is called
         self._number = 0  # of the latest job
         self._awaited = False  # the loop is blocked on `_busy`, and needs no wake-up
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)

@@ -118,7 +118,7 @@ def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
 
     fixed = _HEADER.pack(FORMAT_VERSION, 0, key_id)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed)
-    checksummed = _CRC.pack(_HEADER_BYTES) + fixed + wrapped
+    checksummed = struct.pack("<I", _HEADER_BYTES) + fixed + wrapped
     try:
         file.pwrite(MAGIC + _CRC.pack(_crc32c(checksummed)) + checksummed, 0)
     except OSError:
@@ -247,7 +247,7 @@ class _EncryptingWriter:
         self._size = 0
         self._chunk_count = 0
         self._failed: OSError | None = None
-        self._ended = False
+        self._ended = False  # whether the last chunk is written
 
     def size(self) -> int:
         return self._size

@@ -50,7 +50,7 @@ from kvstore.storage.segments import (
 )
 from kvstore.util.tuples import new_tuple
 
-_NOT_AN_ENTRY: Final = 0
+_NOT_AN_ENTRY: Final = 0  # below every log index, so `drop_entries_from` keeps such records
 
 
 def _read_only_property(name: str) -> Any:
@@ -186,6 +186,7 @@ class Journal:
         self._failed: str | None = None
         self._executor: DiskExecutor | None = None  # set during a background sync
 
+        # The segments, and the open file of the newest one.
         self._segments = recovered.segments
         self._current = recovered.segments[-1]  # that of `_file`; it joins `_segments` once it is durable
         self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
@@ -198,6 +199,7 @@ class Journal:
         # Whether the last group has records, so that `_write_durability_mark` has something to do.
         self._unmarked = recovered.end > recovered.last_group + form.GROUP_RECORD_BYTES
 
+        # The Raft state in memory, which may be ahead of the disk (`_durable`).
         self.log = recovered.log
         self.entries = recovered.log.tail
         self.bytes_since = recovered.log.bytes_since
@@ -206,7 +208,7 @@ class Journal:
         self._commit_index = state.commit_index
         self._configuration = state.configuration
 
-        # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
+        # Entries that have left the log. Freeing 10^5 of them takes 20 ms, so it is done a slice at a time.
         self._dropped: list[LogEntry] = []
 
         # Small segments set aside a smaller part of the reserve.
@@ -218,8 +220,9 @@ class Journal:
             + (ENCRYPTION_OVERHEAD_BYTES if files.vault.has_keys else 0)
         )
 
-        self._drop_below = 0  # segments with a lower number are not needed any more
+        self._drop_below = 0  # segments with a lower number are to be removed; 0 if there are none
         self._compacted = False  # whether `compact` has run since the journal was opened
+
         self._group = WriteBatch()
         self._durable_index = 0
         self._written_index = 0  # like `_durable_index`, but including the group of a running sync
@@ -511,7 +514,8 @@ class Journal:
             last_dropped_index = successor.before_index
             if last_dropped_index > covered:
                 break
-            if self.bytes_since(last_dropped_index) - self.bytes_since(index) < keep_bytes:
+            covered_bytes_left = self.bytes_since(last_dropped_index) - self.bytes_since(index)
+            if covered_bytes_left < keep_bytes:
                 break
             self._drop_below = successor.sequence
 
@@ -541,6 +545,7 @@ class Journal:
         may_lend = RESERVE_FILE in self._files.preallocated and bool(self._segments[:-2])
         if may_lend:
             self.make_room_for_snapshot(size)
+        # If the reserve is still there, `make_room_for_snapshot` has freed nothing.
         if not may_lend or RESERVE_FILE in self._files.preallocated:
             raise StorageFull("there is no room for a snapshot")
 
@@ -634,7 +639,7 @@ class Journal:
         commit = form.commit_record(self._commit_index) if self._commit_index > self.durable_commit else b""
         data = group.encode(head, commit, self._current.cipher, self._entropy)
 
-        if new_segment:  # a file that a crash may leave as the spare must hold no records
+        if new_segment:  # written after the rename, because a file that is not a segment yet must hold no records
             steps.append(partial(self._file.pwrite, data, self._offset))
         else:
             try:

@@ -185,7 +185,7 @@ class SegmentFiles:
         if self._disk.exists(unfinished := self._path_of(_NEXT_FILE)):
             self._disk.remove(unfinished)
 
-        has_room = self._disk.free_bytes(self._directory) >= 2 * self.segment_bytes
+        has_room = self._disk.free_bytes(self._directory) >= 2 * self.segment_bytes  # for both files
         for name in (RESERVE_FILE, SPARE_FILE):
             path = self._path_of(name)
             # A reserve without checksums is better than none, and btrfs may not return its space in time for a new one.
@@ -196,6 +196,7 @@ class SegmentFiles:
                 if has_room:
                     file.truncate(0)
                 else:
+                    # As many bytes as `_read_live_headers` reads for a header.
                     file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
                 self.preallocated[name] = file
 
@@ -221,7 +222,8 @@ class SegmentFiles:
 
     def warn_of_missing_checksums(self, current: Segment) -> None:
         """Log a warning if new records may still go into a file that `lacks_checksums`."""
-        if paths := [path for path in (current.path, self._path_of(RESERVE_FILE)) if self.lacks_checksums(path)]:
+        candidates = (current.path, self._path_of(RESERVE_FILE))
+        if paths := [path for path in candidates if self.lacks_checksums(path)]:
             logger.warning(
                 "journal_without_checksums",
                 paths=paths,
@@ -351,7 +353,8 @@ class SegmentFiles:
     def close(self) -> None:
         """Close the spare and reserve files. They stay on disk for the next start."""
         while self.preallocated:
-            self.preallocated.popitem()[1].close()
+            _, file = self.preallocated.popitem()
+            file.close()
 
     def _path_of(self, name: str) -> str:
         return os.path.join(self._directory, name)
@@ -496,7 +499,8 @@ def recover(
 
         file, data, start = _open_and_read(disk, path)
         log.begin_segment(path, cipher, start, header.base_index)
-        if position + 1 < len(headers):
+        has_successor = position + 1 < len(headers)
+        if has_successor:
             file.close()
             end = headers[position + 1].previous_end
             _replay_closed_segment(data, end, state, path, cipher)

@@ -113,7 +113,8 @@ def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[by
 
     Raises CorruptData and WrongKey.
     """
-    return _read_frames_and_close(open_decrypted(disk, path, vault)[0], path)
+    file, _ = open_decrypted(disk, path, vault)
+    return _read_frames_and_close(file, path)
 
 
 class SnapshotStore:
@@ -123,11 +124,13 @@ class SnapshotStore:
         self._vault = vault
         self._disk = disk
         self._directory = directory
+
         self._lock = threading.Lock()
-        self._opened = False
+        self._opened = False  # whether the directory has been read; methods call `latest` first to ensure that
         self._latest: SnapshotInfo | None = None
-        self._damaged: SnapshotInfo | None = None
+        self._damaged: SnapshotInfo | None = None  # the last one found damaged; it counts only while it is `_latest`
         self._temporary_keys: dict[str, int] = {}  # the encryption key of each unfinished file, by path
+
         self.request_verification: Callable[[], object] = lambda: None
         """Called on the event loop when the newest snapshot may be damaged. It should lead to `find_new_damage`."""
         self.checked_frames_total = 0
@@ -183,7 +186,8 @@ class SnapshotStore:
         with self._lock:
             if self._latest is None or self.is_damaged:
                 return None
-            return self._latest, open_decrypted(self._disk, self._latest.path, self._vault)[0]
+            file, _ = open_decrypted(self._disk, self._latest.path, self._vault)
+            return self._latest, file
 
     def open_latest_raw(self) -> tuple[SnapshotInfo, File] | None:
         """Like `open_latest`, but the file and its size are as stored, without decryption."""
@@ -217,7 +221,8 @@ class SnapshotStore:
     def writer(self, index: int, term: int, configuration: Configuration) -> "SnapshotWriter":
         """Begin a snapshot of this node's own state. Raises StorageFull."""
         file, path, key_id = self._create_temporary(index, term, "own")
-        return SnapshotWriter(self, self._disk, file, path, SnapshotInfo(index, term, 0, "", configuration, key_id))
+        info = SnapshotInfo(index, term, size=0, path="", configuration=configuration, key_id=key_id)
+        return SnapshotWriter(self, self._disk, file, path, info)
 
     def incoming(self, index: int, term: int, size: int) -> "IncomingSnapshot":
         """Begin to receive a snapshot of `size` bytes. Raises StorageFull if there is no room for all of it."""
@@ -406,7 +411,8 @@ class SnapshotWriter(_TemporarySnapshot):
 
         configuration = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(configuration)
-        checksummed = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + configuration
+        fixed = _HEADER.pack(FORMAT_VERSION, 0, 0, index, term)  # no flags, and no key id
+        checksummed = struct.pack("<I", length) + fixed + configuration
         try:
             self._write(MAGIC + _CRC.pack(_crc32c(checksummed)) + checksummed)
         except (OSError, StorageFull):
@@ -477,7 +483,7 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._index = index
         self._term = term
         self._size = size
-        self._verified: SnapshotInfo | None = None
+        self._verified: SnapshotInfo | None = None  # set once `frames` has been read to its end
 
     @property
     def offset(self) -> int:

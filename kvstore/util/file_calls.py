@@ -31,7 +31,7 @@ def sync(fd: int) -> None:
 
 def sync_data(fd: int) -> None:
     """Like `sync`, but the file's times may be left out."""
-    # Not `hasattr`: for a name that a module lacks, it builds an exception.
+    # `fcntl.__dict__` is faster than `hasattr`, which builds an exception for a name that a module lacks.
     if hasattr(os, "fdatasync") and "F_FULLFSYNC" not in fcntl.__dict__:
         os.fdatasync(fd)
     else:

@@ -52,8 +52,9 @@ RecordPacker = Callable[[bytes, bytes, int, int, int, int], tuple[PackedRecord, 
 
 PACKED_VALUE_BYTES_MAX: Final = 4_096
 
-# Both layouts begin with layout, node and clock. A record that was put once continues with hash, mod_revision, value;
-# any other with sequence, hash, create_revision, mod_revision, version, lease, value.
+# The layouts, with the size of each field in bytes. The value follows this head.
+#   compact: layout 1 | node 2 | clock 8 | hash 8 | mod_revision 8
+#   full:    layout 1 | node 2 | clock 8 | sequence 8 | hash 8 | create_revision, mod_revision, version, lease 8 each
 _COMPACT_LAYOUT: Final = 0
 _FULL_LAYOUT: Final = 1
 _pack_compact = Struct("<BHQ").pack
@@ -69,7 +70,7 @@ _COMPACT_HEAD_BYTES: Final = 27
 _FULL_HEAD_BYTES: Final = 59
 _HEAD_BYTES_BY_LAYOUT: Final = (_COMPACT_HEAD_BYTES, _FULL_HEAD_BYTES)
 
-# The positions of these numbers in the hashed bytes.
+# Positions in the result of `pack_record_fields`, from which the layouts copy these numbers.
 _MOD_REVISION_SLICE: Final = slice(13, 21)
 _METADATA_SLICE: Final = slice(5, None)
 
@@ -131,6 +132,7 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
 
         if len(value) > value_bytes_max:
             return (value, create_revision, mod_revision, version, lease, stamp, record_hash), record_hash
+        # The compact layout has no room for a version, a sequence, a lease or a second revision.
         if version == 1 and compact_head and not lease and create_revision == mod_revision:
             return compact_head + digest + numbers[_MOD_REVISION_SLICE] + value, record_hash
         return full_head + digest + numbers[_METADATA_SLICE] + value, record_hash
@@ -238,10 +240,8 @@ def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> 
 def node_names(records: Iterable[PackedRecord]) -> list[tuple[int, str]]:
     """(number, name) of the nodes in the stamps of `records`. Another process needs them for `with_local_nodes`."""
     encoded = {record[_NODE_SLICE] for record in records if type(record) is bytes}
-    return [
-        (number, _NODE_NAMES[number])
-        for number in sorted(int.from_bytes(raw_number, "little") for raw_number in encoded)
-    ]
+    numbers = sorted(int.from_bytes(raw_number, "little") for raw_number in encoded)
+    return [(number, _NODE_NAMES[number]) for number in numbers]
 
 
 def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int, str]]) -> Sequence[PackedRecord]:
@@ -269,15 +269,8 @@ def _with_node(record: bytes, node: str) -> PackedRecord:
 
     # All node numbers are in use, so the record has to become a tuple.
     value, create, mod, version, lease, stamp = record_of(record)
-    return (
-        value,
-        create,
-        mod,
-        version,
-        lease,
-        (stamp.ms, stamp.counter, node, stamp.sequence),
-        metadata(record)[METADATA_HASH],
-    )
+    raw_stamp = (stamp.ms, stamp.counter, node, stamp.sequence)
+    return value, create, mod, version, lease, raw_stamp, metadata(record)[METADATA_HASH]
 
 
 class Totals(NamedTuple):

@@ -51,7 +51,7 @@ _STREAM_LEASE_ROW: Final = 4
 class Handout(NamedTuple):
     """Popped elements that are kept until the client is known to have received them.
 
-    `elements` has the format of `Collection.flat`.
+    `left` is 1 if they were popped from the left end. `elements` has the format of `Collection.flat`.
     """
 
     name: bytes
@@ -95,7 +95,7 @@ class Collections:
         self._stream_leases: dict[bytes, int] = {}
         self._handouts_of: dict[bytes, dict[int, None]] = {}  # name -> the leases of its hand-outs
 
-        self.handouts: dict[int, Handout] = {}
+        self.handouts: dict[int, Handout] = {}  # by lease
         self.handed_out = self._handouts_of.keys()
         """The names that have hand-outs."""
         self.handout_bytes = [0] * REDIS_DATABASES
@@ -105,8 +105,8 @@ class Collections:
         self.names = self._table.keys
         self.count = self._table.count
 
-        self.version = 0
-        self.floor = 0
+        self.version = 0  # counts all changes (C2)
+        self.floor = 0  # the version of the last name that was dropped from `_deleted`
         self.digest = 0
         self.bytes = 0
         self.filled: dict[bytes, None] = {}
@@ -160,6 +160,7 @@ class Collections:
         self._register_and_update_totals(name, collection)
 
     def _register_and_update_totals(self, name: bytes, collection: Collection) -> None:
+        """Add `collection` to the table if it is new, and replace its share of the totals by its present one."""
         if self.get(name) is None:
             collection.generation = self._generation
             collection.counted_digest = 0
@@ -265,6 +266,7 @@ class Collections:
             self._add_to_totals(name, _digest(name, lease))
 
     def _set_lease(self, name: bytes, old: int, new: int) -> None:
+        """Make `name` expire with the lease `new` instead of `old`, which ends. Either may be 0 for none."""
         if old:
             del self._expiring[old]
             shrink(self._expiring)
@@ -364,6 +366,7 @@ def _snapshot_rows(
     stream_leases: dict[bytes, int],
 ) -> Iterator[tuple[Any, ...]]:
     while not iteration.done:
+        # Each collection counts as one byte, so that only the number of names limits a chunk.
         for name, collection in iteration.chunk(
             _SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1
         ):

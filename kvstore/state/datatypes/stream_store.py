@@ -98,12 +98,13 @@ class Streams:
     def __init__(self, databases: DatabaseSizes) -> None:
         self._databases = databases
         self._streams: SortedDict[bytes, Stream] = SortedDict()
-        self._age_bounded: set[bytes] = set()
-        self._digest = 0
-        self._digests: dict[bytes, int] = {}
-        self._changed: set[bytes] = set()
+        self._age_bounded: set[bytes] = set()  # the streams that have an age limit
         self.bytes = 0
         self.appended: set[bytes] = set()
+
+        self._digest = 0  # the sum of `_digests`
+        self._digests: dict[bytes, int] = {}
+        self._changed: set[bytes] = set()  # the streams whose entry in `_digests` is missing or outdated
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -345,7 +346,8 @@ class Streams:
         return stream
 
     def _create(self, name: bytes) -> Stream:
-        stream = self._streams[name] = Stream(name)
+        stream = Stream(name)
+        self._streams[name] = stream
         self._add_overhead(name, STREAM_BYTES + len(name))
         self._changed.add(name)
         return stream
@@ -563,6 +565,7 @@ class _Loader:
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
+        # The stream and the group that the next rows belong to; placeholders until the first ones are read.
         self._name = b""
         self._stream = Stream(b"")
         self._group = Group(b"", b"", FIRST_ID, 0)
@@ -710,6 +713,7 @@ def _consume_new(context: StreamContext, stream: Stream, group: Group, request: 
     events = list(stream.packed_events(start, count, request.bytes_max)) if start is not None else []
 
     for event, _, _ in events:
+        # Counting on is exact only if no deleted event can have been skipped.
         if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
         else:
@@ -814,7 +818,7 @@ class _Delivery:
             self.add_id(event, times)
             return True
 
-        ((_, revision, packed),) = self._stream.packed_events(event, 1, 0)
+        _, revision, packed = next(self._stream.packed_events(event, limit=1, bytes_max=0))
         self._room -= len(packed)
         if self._room < 0 and self.events:
             return False

@@ -95,10 +95,10 @@ class Group:
     def __init__(self, stream: bytes, name: bytes, last_id: EventId, read: int, missed: int = 0) -> None:
         self.last_id = last_id
         self.read = read
-        self.missed = missed
+        self.missed = missed  # how many events were removed before it had acknowledged them
         self.consumers: dict[bytes, Consumer] = {}
         self.pending: SortedDict[EventId, PendingEntry] = SortedDict()
-        self.digest = 0
+        self.digest = 0  # the sum of the hashes of `pending`
         self.memory_bytes = GROUP_BYTES + len(name)
         self.counted_bytes = 0
         self._hashes = seeded_hasher(b"pending", stream, name)
@@ -116,7 +116,8 @@ class Group:
         """The consumer `name`, created if it is new, and marked as seen at `now_ms`."""
         consumer = self.consumers.get(name)
         if consumer is None:
-            consumer = self.consumers[name] = Consumer(name, now_ms)
+            consumer = Consumer(name, now_ms)
+            self.consumers[name] = consumer
             self.memory_bytes += CONSUMER_BYTES + len(name)
         consumer.seen_ms = now_ms
         return consumer
@@ -173,7 +174,10 @@ class Group:
     @property
     def lowest_needed_id(self) -> EventId | None:
         """A lower bound on the ids that the group has yet to acknowledge; None if there can be no such id."""
-        return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
+        if not self.pending:
+            return id_after(self.last_id)
+        oldest_pending: EventId = next(iter(self.pending))
+        return oldest_pending
 
     def _hash(self, event: EventId, pending: PendingEntry) -> int:
         consumer, ms, times = pending
@@ -204,7 +208,7 @@ class Stream:
 
     def __init__(self, name: bytes) -> None:
         self._events: list[bytes] = []
-        self._first = 0
+        self._first = 0  # the position of the oldest event; the slots before it are those of dropped events
         self._hashes = seeded_hasher(b"event", name)
         self.last_id: EventId = FIRST_ID
         self.deleted_id: EventId = FIRST_ID
@@ -371,10 +375,11 @@ class Stream:
 
         lowest_needed_id = self._lowest_needed_id()
         dropped = 0
-        for record in map(self._events.__getitem__, range(self._first, len(self._events))):
+        for position in range(self._first, len(self._events)):
+            record = self._events[position]
             if dropped >= excess_events and excess_bytes <= 0:
                 break
-            if record >= lowest_needed_id:
+            if record >= lowest_needed_id:  # a record begins with its id
                 return None
             dropped += 1
             excess_bytes -= len(record) - _HEAD_BYTES + EVENT_BYTES

@@ -151,7 +151,7 @@ def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: in
 def _classify(contents: Contents, cache: Cache, name: bytes, *, is_use: bool) -> None:
     """File the key `name` in `cache` as spared or evictable, or remove it if the key is gone."""
     exists = contents.has(name)
-    if exists != (name in cache):
+    if exists != (name in cache):  # the key enters or leaves the index
         growth = 1 if exists else -1
         contents.databases.add_index_bytes(database_of(name), growth * INDEX_BYTES, is_upgrading=cache.is_upgrading)
 
@@ -184,7 +184,8 @@ def _is_spared(contents: Contents, cache: Cache, name: bytes) -> bool:
     # A string and a stream can share a name. They are evicted together, so each needs a time to live.
     if record is not None and not lease and contents.deadlines.strings.get(name) is None:
         return True
-    if (record is None or contents.streams.get(name) is not None) and contents.deadlines.others.get(name) is None:
+    has_non_string = record is None or contents.streams.get(name) is not None
+    if has_non_string and contents.deadlines.others.get(name) is None:
         return True
     return pins.may_be_lock(contents, name) and _is_small(contents, name)
 
@@ -208,10 +209,10 @@ def _is_small(contents: Contents, name: bytes) -> bool:
 
 def _size(contents: Contents, name: bytes) -> int:
     """The share of `name` in the size of its database."""
-    deadline_count = (contents.deadlines.strings.get(name) is not None) + (
-        contents.deadlines.others.get(name) is not None
-    )
-    size = INDEX_BYTES + DEADLINE_BYTES * deadline_count
+    size = INDEX_BYTES
+    for deadlines in (contents.deadlines.strings, contents.deadlines.others):
+        if deadlines.get(name) is not None:
+            size += DEADLINE_BYTES
     if (record := contents.records.get(name)) is not None:
         size += stored_bytes(name, record) + value_stamps.size_bytes(contents, name)
     other = contents.collections.get(name) or contents.streams.get(name)
@@ -247,7 +248,8 @@ def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[byte
         if position == len(cache.evictable) and excess < size < bytes_max:
             return  # the most recently used key stays (EV3)
         if cache.scan_from is not None and cache.evictable.get(name) and excess < bytes_max:
-            return  # the scan may find older keys, and is awaited up to twice the bound
+            # This key has a known use, and the scan may find older ones. Wait for it, up to twice the bound.
+            return
         yield name
         excess -= size
         if excess < 0:
@@ -255,7 +257,7 @@ def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[byte
 
 
 def _evict_keys(contents: Contents, cache: Cache, names: list[bytes], stamp: RawStamp) -> None:
-    keys = []
+    keys = []  # (name, whether it is a string)
     for name in names:
         if cache.scan_from is not None and _is_spared(contents, cache, name):  # the scan has not reached it yet
             _classify(contents, cache, name, is_use=False)

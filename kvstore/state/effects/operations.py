@@ -102,7 +102,7 @@ def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, ter
         token = op.token
         if type(op) is Put and (op.condition is None or op.condition == ANY_TYPE):  # noqa: SIM102
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
-            if token is None or type(token) is tuple:
+            if token is None or type(token) is tuple:  # a tuple names a write in a session
                 pack = pack or record_packer(stamp)
                 results.append(_put_unconditional(contents, entry, pack, op.key, op.value, op.condition, token))
                 continue
@@ -229,6 +229,7 @@ def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.Put
         if lease not in contents.leases:
             return OpResult(LEASE_NOT_FOUND, 0, 0)
         attached = contents.leases.count(lease)
+        # A full lease still accepts a key that is attached to it already.
         if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[METADATA_LEASE] != lease):
             return OpResult(TOO_LARGE, 0, attached)
 
@@ -483,7 +484,8 @@ def apply_hints(
         return [duplicate_count] * len(hints)  # the batch is refused with this result
     results = [_DUPLICATE] * min(duplicate_count, len(hints))
 
-    # Not counted from the entry's own stamp: batch after batch would push log time ahead of every clock.
+    # The highest (milliseconds, counter) that a hint may have (SM8). The drift is not counted from the entry's own
+    # stamp: batch after batch would push log time ahead of every clock.
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
     node = origin.node
     now_ms = entry_stamp[STAMP_MS]
@@ -508,7 +510,7 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
         digest = hint_digest(hint)
         stored = contents.idempotency_keys.look_up_result(idempotency_key, digest, contents.settings, bounded=False)
         if stored is not None:
-            if stored.status != IDEMPOTENCY_CONFLICT:
+            if stored.status != IDEMPOTENCY_CONFLICT:  # a retry of the same write, which may backdate it (SM16)
                 hint_order.apply_copy(contents, hint, idempotency_key, stamp)
             return stored
 

@@ -87,7 +87,7 @@ def _non_string_kind(contents: Contents, name: bytes) -> int | None:
 def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
     """Apply OP_ATOMIC_BATCH: all steps in order if every guard holds, otherwise none."""
     if not all(holds(contents, guard) for guard in guards):
-        return OpResult(APPLIED, contents.revision, 0)
+        return OpResult(APPLIED, contents.revision, 0)  # 0: a guard has failed (AB1)
     if _exceeds_budget(contents, to_apply):
         return OpResult(TOO_LARGE, 0, len(to_apply))
     refusal = _capacity_refusal(contents, stamp[STAMP_MS], to_apply)
@@ -116,7 +116,7 @@ def estimate_work(estimator: Estimator, step: Step) -> int:
 def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
     """Whether the steps are too much work for one atomic batch (AB6)."""
     if len(to_apply) < 2:
-        return False
+        return False  # the most expensive step is never counted
 
     budget = work.Budget()
     estimator = Estimator(contents)
@@ -224,12 +224,13 @@ class _BatchExecutor:
     """
 
     def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
-        self._guarded = guarded
+        self._guarded = guarded  # the names that the batch has guards for
         self._contents = contents
         self._collections = contents.collections
         self._deadlines = contents.deadlines
         self._stamp = stamp
-        self._strings: dict[bytes, _PendingString | None] = {}
+
+        self._strings: dict[bytes, _PendingString | None] = {}  # the changes for `write_strings`; None deletes
         self._overwritten: set[bytes] = set()  # the strings whose value a step has set, changed or deleted
         self._result_bytes_left = RESULTS_BYTES_MAX
         self.possible_locks: set[bytes] = set()
@@ -276,7 +277,7 @@ class _BatchExecutor:
             return  # the batch has created it too
         if key in self._overwritten or not self._has_feature(VALUE_STAMPS):
             changes.write_tombstone(self._contents, revision, key, old, self._stamp)
-        else:  # the source of a rename
+        else:  # the source of a rename: its tombstone keeps the stamp of its value (SM7 of `machine`)
             changes.expire(self._contents, revision, key, self._stamp)
 
     def _string(self, name: bytes) -> _PendingString | None:
@@ -429,7 +430,7 @@ class _BatchExecutor:
             pinned = is_pinned(self._deadlines.others.get(name))
             deadline = self._deadlines.after(ttl_ms, name, pinned=pinned)
             self._collections.expire(self._contents.interned(name), deadline=deadline)
-        else:
+        else:  # below feature level 8, a time to live is a lease
             self._collections.expire(name, self._contents.leases.grant(ttl_ms))
 
     def rename(self, step: steps.Rename) -> int:
@@ -442,6 +443,7 @@ class _BatchExecutor:
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
 
+        # RENAMENX can take a lock, and a possible lock stays one under its new name.
         if step.only_if_absent or source in self.possible_locks or pins.awaits_deadline(self._contents, source):
             self.possible_locks.add(target)
         string = self._string(source)
@@ -455,9 +457,8 @@ class _BatchExecutor:
 
     def _rename_non_string(self, source: bytes, target: bytes, kind: int) -> None:
         collections = self._collections
-        delete_non_string(
-            self._contents, target, self._stamp[STAMP_MS]
-        )  # a stream may have shared its name with a string
+        # The caller has removed only the string, if a string and a stream shared the name `target`.
+        delete_non_string(self._contents, target, self._stamp[STAMP_MS])
         self._leave_deadline_to_handouts(source)
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
 
@@ -639,7 +640,7 @@ class _BatchExecutor:
 
     def hash_set(self, step: steps.HashSet) -> int:
         if step.only_new and self._kind(step.name) is None:
-            self.possible_locks.add(step.name)
+            self.possible_locks.add(step.name)  # HSETNX on an absent key can take a lock
         fields = zip(step.elements[::2], step.elements[1::2], strict=True)
         return self._put_fields(step.name, Hash, dict(fields), only_new=step.only_new)
 
@@ -668,7 +669,7 @@ class _BatchExecutor:
         (name,) = step.names
         target = self._get_or_create(name, SortedSet)
         if step.flags & steps.ONLY_NEW and not len(target):
-            self.possible_locks.add(name)
+            self.possible_locks.add(name)  # ZADD NX on an absent key can take a lock
 
         planned: dict[bytes, float] = {}
         added = 0

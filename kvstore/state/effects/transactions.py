@@ -71,7 +71,8 @@ class _Plan:
         self._bytes_left = read_bytes_max
         self._read_bytes_max = read_bytes_max
         self._changes_left = contents.settings[CHANGES_MAX]
-        self._attached: dict[int, int] = {}
+        self._attached: dict[int, int] = {}  # for each lease, its number of keys including the planned puts
+
         self.puts: dict[bytes, Put] = {}
         self.deletes: set[bytes] = set()
         self.delete_targets: list[Target] = []  # as requested, whether or not they hold keys
@@ -107,13 +108,13 @@ class _Plan:
                 self._count_changes(records.count(step.start, step.end))
                 return self._delete(list(records.keys(step.start, step.end)), counted=True)
             case Get():
-                return self._read(records.get(step.key), 0)
+                return self._read(records.get(step.key), key_bytes=0)
             case Range():
                 return self._range(step.start, step.end, step.limit, bool(step.reverse))
             case ChangeStream():
                 self._check_type(step.stream)
                 self.streams.append((step.stream, step.action))
-                return None
+                return None  # a placeholder, which `_fill_in_results` replaces
             case Nested():
                 return self.choose(step)
         assert_never(step)
@@ -225,6 +226,7 @@ def transact(
 
     stream_context = contents.stream_context(stamp[STAMP_MS])
     results = [contents.streams.change(stream_context, *step) for step in plan.streams]
+    # The id of each new event, and the number of events of each acknowledgement.
     stream_results = iter([result.detail or result.amount for result in results])
 
     succeeded, _ = chosen

@@ -162,7 +162,8 @@ class Estimator:
         count = abs(step.count) or target.length
         element = step.element
         if count > _UNCOUNTED_MATCHES_MAX and not target.renamed:
-            count = min(count, target.stored.elements.count(element)) if isinstance(target.stored, List) else 0
+            matches = target.stored.elements.count(element) if isinstance(target.stored, List) else 0
+            count = min(count, matches)
             return 2 * target.search(element) + target.remove(count)
         return target.search(element) + target.remove(count)
 
@@ -224,12 +225,13 @@ class Estimator:
             collection = self._contents.collections.get(name)
             same_kind = collection if collection is not None and collection.kind == kind else None
             stored = self._contents.streams.get(name) if kind == EVENTS else same_kind
-            bounds = self._sizes[kind, name] = _SizeBounds(kind, stored)
+            bounds = _SizeBounds(kind, stored)
+            self._sizes[kind, name] = bounds
             bounds.add(self._added.pop((kind, name), 0))
         return bounds
 
     def _write(self, kind: int, name: bytes, count: int) -> int:
-        """The work does not depend on the collection's size, so its bounds are left to a step that needs them."""
+        """The work of writing `count` elements. It needs no `_SizeBounds`, so these are built only for a later step."""
         key = kind, name
         if key in self._sizes:
             self._sizes[key].add(count)
@@ -306,6 +308,9 @@ def _consume_work(target: _SizeBounds, request: actions.Request) -> int:
     return examined * VISIT_COST + min(request.count, target.length) * _SORTED_CHANGE_COST
 
 
+# -- numbers of changes. Each step counts as at least 1, even if it changes nothing.
+
+
 def named_elements(_: Contents, step: steps.Push | steps.HashSet | steps.SetAdd | steps.Score | steps.Remove) -> int:
     """The changes of a step that lists its elements."""
     return len(step.elements) or 1
@@ -317,7 +322,9 @@ def rehashed(contents: Contents, step: steps.Expire | steps.Rename) -> int:
     record = contents.records.get(name)
     if record is not None:
         return 1 + value_bytes(record) // _HASHED_BYTES_PER_CHANGE
-    return 1 + (len(contents.streams.get(name) or ()) if type(step) is steps.Rename else 0)
+    if type(step) is steps.Rename:
+        return 1 + len(contents.streams.get(name) or ())
+    return 1
 
 
 def delivered_events(contents: Contents, request: steps.Consume | commands.Consume) -> int:

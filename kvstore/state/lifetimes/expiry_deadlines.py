@@ -108,15 +108,15 @@ class Deadlines:
     )
 
     def __init__(self) -> None:
-        self.running = False
+        self.running = False  # whether any entry has carried a reading (D1)
         self.clock_ms = 0
         self.clock_term = 0
-        self.resumed_term = 0
+        self.resumed_term = 0  # the term of the last leader that resumed the clock (D4)
         self.first_lease = 0
         self._offset_ms = 0  # log time minus the clock, at the last reading
         self._subtract_downtime_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
-        self._ended: dict[int, _EndedEpoch] = {}
+        self._ended: dict[int, _EndedEpoch] = {}  # by epoch
 
         self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
         self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
@@ -148,6 +148,7 @@ class Deadlines:
     @property
     def digest(self) -> int:
         """A hash of all deadlines; equal on replicas with equal deadlines."""
+        # Weighted by `epoch + 1`, so that the downtime of epoch 0 counts too.
         credit = sum((epoch + 1) * ended.downtime_ms for epoch, ended in self._ended.items()) if self._ended else 0
         return self.strings.digest + self.others.digest + self.emptied.digest + self.leases.digest + credit
 
@@ -170,6 +171,7 @@ class Deadlines:
     def _end_epoch(self) -> None:
         """Begin a new epoch after a downtime (D4), and forget the epochs that have no deadlines left."""
         indexes = (self.strings, self.others, self.emptied, self.leases)
+        # A group is a stored deadline without its milliseconds, so its lowest bits are the epoch.
         in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _DEADLINE_END, _MS_BITS)}
         if len(in_use) > _EPOCH_MAX:
             return  # no number is free for a new epoch
@@ -257,7 +259,7 @@ class Deadlines:
 
     def find_earliest(self) -> int:
         """Recompute and return `earliest_ms`, the earliest deadline of any key; NEVER if no key has a deadline."""
-        self.earliest_ms = next(self.ascending(), (NEVER,))[0]
+        self.earliest_ms = next((due_ms for due_ms, _, _ in self.ascending()), NEVER)
         return self.earliest_ms
 
     # -- snapshots

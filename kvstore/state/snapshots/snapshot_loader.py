@@ -240,7 +240,7 @@ class SnapshotLoader:
         contents.leases.next_id = header["leases_next"]
         contents.history.compacted = header["compaction_revision"]
 
-        version, floor = header.get("collections", (0, 0))[:2]
+        version, floor, *_ = header.get("collections", (0, 0))
         _check(type(version) is type(floor) is int and 0 <= floor <= version, "collections")
         contents.collections.version = version
         contents.collections.floor = floor
@@ -280,7 +280,8 @@ class SnapshotLoader:
             self._add_records_of_one_database(keys, records)
         else:
             for _, entries in groupby(zip(keys, records, strict=True), lambda entry: database_of(entry[0])):
-                self._add_records_of_one_database(*zip(*entries, strict=True))
+                database_keys, database_records = zip(*entries, strict=True)
+                self._add_records_of_one_database(database_keys, database_records)
 
     def _are_next_keys(self, keys: Sequence[bytes]) -> bool:
         """Whether `keys` rise strictly, and follow the last key of the previous frame."""
@@ -473,7 +474,7 @@ class SnapshotLoader:
 
     def _keep_keys(self, keys: Sequence[bytes]) -> None:
         """Remember the key objects for the deadlines that follow, if there are many of those."""
-        deadline_count = self.header.get("deadlines", (0,))[-1]
+        *_, deadline_count = self.header.get("deadlines", (0,))
         if deadline_count > self.header["records"] * _MANY_DEADLINES_SHARE:
             self._keys.update(zip(keys, keys, strict=True))
 

@@ -258,9 +258,10 @@ class _StreamSummary(Streams):
         """The loader calls this after each event."""
         super()._add_bytes(name, size)
         self._event_count += 1
-        del self._streams[name]._events[:-1]
+        del self._streams[name]._events[:-1]  # the next event must have a higher id than the newest
 
     def _on_group_changed(self, name: bytes, group: Group) -> None:
+        """The loader calls this after each row of a group. A pending event is in the digest by now, and is dropped."""
         super()._on_group_changed(name, group)
         if group.pending:
             _, (consumer, _, _) = group.pending.popitem()
