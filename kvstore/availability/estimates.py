@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 def documented_percentile(sample: Sequence[float] | NDArray[np.float64], q: float) -> float:
     """The element at index round(q/100 (N-1)) of the sorted sample, half away from zero; unit as in the sample.
 
-    The rank is exact in the decimal q: in doubles 29/100 * 50 is 14.499999999999998, and the half is lost. It differs
-    from the nearest rank by one element at most.
+    The index is computed with fractions: in doubles, 29/100 * 50 is 14.499999999999998, which would be rounded down.
+    The result differs from the nearest rank by one element at most.
     """
     return _ranked(sample, q, lambda share, count: math.floor(share * (count - 1) + Fraction(1, 2)))
 
@@ -128,15 +128,15 @@ def _lower(successes: int, trials: int, tail: float) -> float:
 
 
 def _tail(k: int, n: int, p: float, q: float) -> float:
-    """P(X >= k) for X binomial with n trials of chance p = 1 - q: the terms from k on, if they shrink, or 1 - the rest.
+    """P(X >= k) for X binomial with n trials of chance p = 1 - q.
 
-    Logarithms for the first term only, because n is large here; each other one follows from the one before.
+    The first term is computed with logarithms, because n is large here. Each further term follows from the one before.
     """
     if k <= 0 or p == 1:
         return 1.0
     if p == 0:
         return 0.0
-    if k < n * p:
+    if k < n * p:  # the terms from k on would grow at first, so sum the other tail
         return 1 - _tail(n - k + 1, n, q, p)
 
     log_choices = math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)

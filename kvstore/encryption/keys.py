@@ -119,9 +119,11 @@ def _read_file(path: str) -> bytes:
 def _forbidden_mode_bits(owner: int, group: int) -> int:
     """The permission bits that a key file must not have.
 
-    A file owned by root may be group-readable, because Kubernetes mounts Secrets that way.
+    A file owned by root may be group-readable, because Kubernetes mounts Secrets that way. The exception is a file of
+    root's own group in a process that runs as root.
     """
-    return 0o037 if owner == 0 and (os.geteuid() != 0 or group != 0) else 0o077
+    may_be_group_readable = owner == 0 and (os.geteuid() != 0 or group != 0)
+    return 0o037 if may_be_group_readable else 0o077
 
 
 def _run_command(command: str) -> bytes:

@@ -18,7 +18,7 @@ From feature level 9 on, parts of `write` and `watch` can be granted alone, as *
     subscribe  of `watch`: receive them
     consume    of `watch`: receive a key's changes and, with `read`, a stream's events through a consumer group
 
-What only `watch` itself allows, with `read`, is to remove and reset consumer groups, and to create a stream for one.
+Removing or resetting a consumer group, and creating a stream for one, need `watch` itself, and `read`.
 
 The operations that change users and roles are in `kvstore.model.auth_actions`; their numbers are here.
 """
@@ -78,6 +78,7 @@ class Rights:
     def __init__(self, permissions: Iterable[Permission] = (), *, everything: bool = False) -> None:
         self.everything = everything
         granted = list(permissions)
+        # For each verb, the starts and ends of the ranges on which it, or the verb that includes it, is granted.
         self._spans = {verb: _merged_ranges(granted, verb | PART_OF.get(verb, 0)) for verb in VERBS.values()}
 
     def on_key(self, verb: int, key: bytes) -> bool:
@@ -142,6 +143,7 @@ def single_key_range(key: bytes) -> tuple[bytes, bytes | None]:
     return key, successor(key)
 
 
+# The numbers of the actions in the log.
 AUTH_ENABLE: Final = 0
 AUTH_DISABLE: Final = 1
 USER_ADD: Final = 2

@@ -14,7 +14,7 @@ Need = Callable[[Rights], None]
 """A permission check: raises Forbidden unless the given rights suffice."""
 
 _MESSAGE_KEY_BYTES_MAX: Final = 200
-# A refusal names the verb that most roles have for watches.
+# The verbs as refusals name them. `consume` is reported as `watch`, through which most roles have it.
 _REFUSED: Final = {**NAMES, CONSUME: NAMES[WATCH]}
 
 

@@ -218,14 +218,17 @@ class Change(NamedTuple):
 class MemberView(NamedTuple):
     """One member of the cluster, as the responding node sees it. Log indices that this node does not know are None.
 
-    `refusal` says why a handshake with the member was rejected. `priority` is the member's `leader_priority`, known
-    while it is connected. `catch_up` is set while the member lags far behind. It has `snapshot_bytes` (0 without a
-    snapshot), `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and
-    `snapshots_installed` (since the member was last up to date). `ready` is whether the member says that it can serve,
-    as at `/readyz`, and None if it did not answer or is older than 0.12. If it cannot, `not_ready` is the reason.
-    `feature_level_known` is the highest feature level that its version knows, and `feature_level_max` its hold, if it
-    has one; both are known while it is connected. `round_trip_ms` is measured from the responding node. `writable` is
-    false if its disk is full or does not respond, and None if that is unknown.
+    - `refusal`: why a handshake with the member was rejected.
+    - `catch_up`: set while it lags far behind. It has `snapshot_bytes` (0 without a snapshot),
+      `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and `snapshots_installed`
+      (since the member was last up to date).
+    - `priority`: its `leader_priority`, known while it is connected.
+    - `ready`: whether it says that it can serve, as at `/readyz`; None if it did not answer or is older than 0.12.
+      If it cannot, `not_ready` is the reason.
+    - `feature_level_known`: the highest feature level that its version knows. `feature_level_max` is its hold, if it
+      has one. Both are known while it is connected.
+    - `round_trip_ms`: measured from the responding node.
+    - `writable`: false if its disk is full or does not respond; None if that is unknown.
     """
 
     name: str

@@ -77,12 +77,12 @@ class PastOverrides(dict[bytes, Record | None]):
         self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[bytes]:
         """The keys that were in the range at the past revision, given the current `records`."""
+        # Only a key that was created since maps to None. The default stands for an unchanged key.
         still_present = records.keys_except(
             self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse
         )
-        return merge(
-            still_present, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse
-        )
+        removed = self.removed.irange(start, end, inclusive=(True, False), reverse=reverse)
+        return merge(still_present, removed, reverse=reverse)
 
 
 NO_OVERRIDES: Final[Overrides] = PastOverrides()
@@ -98,7 +98,7 @@ class PastRevisions:
 
     def __init__(self) -> None:
         self._overlays: OrderedDict[int, _Overlay] = OrderedDict()
-        self._preparing: tuple[int, _Overlay] | None = None
+        self._preparing: tuple[int, _Overlay] | None = None  # the unfinished overlay, with its revision
 
     def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
         """Process up to `limit` changes in preparation for `at(revision)`. Returns True once at most `limit` are left.
@@ -107,17 +107,18 @@ class PastRevisions:
         overlay instead.
         """
         overlay = self._overlays.get(revision)
-        if _is_nearly_complete(contents, revision if overlay is None else overlay.upto, limit):
+        upto = revision if overlay is None else overlay.upto
+        if _is_nearly_complete(contents, upto, limit):
             return True
 
         if self._preparing is None:
             self._preparing = revision, overlay or _Overlay(revision)
-        revision, overlay = self._preparing
+        preparing_revision, overlay = self._preparing
         if overlay.upto >= contents.history.compacted:
             overlay.extend(contents, limit)
         if _is_nearly_complete(contents, overlay.upto, limit):
             self._preparing = None
-            self._cache(revision, overlay)
+            self._cache(preparing_revision, overlay)
         return False
 
     def _cache(self, revision: int, overlay: "_Overlay") -> None:
@@ -157,7 +158,11 @@ class _Overlay:
         changes = contents.history.after(self.upto, limit)
         for _, key, after, before, _ in changes:
             self.overrides.note(key, before, after)
-        self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
+        if changes:
+            self.upto, *_ = changes[-1]
+        else:
+            self.upto = max(self.upto, contents.revision)
+
         if len(self.overrides) > PAST_KEYS_MAX:
             self.upto = _OVERLAY_TOO_LARGE
             self.overrides = PastOverrides()

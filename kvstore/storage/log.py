@@ -128,7 +128,7 @@ class Log(Sequence[LogEntry]):
         return self.bytes_since(self.tail[0].index)
 
     def _entry(self, index: int) -> LogEntry:
-        if index == self.first_index < self.tail[0].index:
+        if index == self.first_index and index < self.tail[0].index:
             return LogEntry(NOOP, index, self._evicted_term(index))  # its segment is gone; only its term is needed
         return self.read(index, 1)[0]
 
@@ -156,7 +156,9 @@ class Log(Sequence[LogEntry]):
         following = bisect_left(self._blocks, index, key=_get_base_index)
         block = self._blocks[following - 1]
         cached = self._cached_blocks
-        entries = cached.pop(block.base_index, None) or self._read_block(block, self._blocks[following].base_index)
+        entries = cached.pop(block.base_index, None)  # inserted again below, as the most recently used
+        if not entries:
+            entries = self._read_block(block, self._blocks[following].base_index)
         cached[block.base_index] = entries
         if len(cached) > LOG_CACHED_BLOCKS_MAX:
             del cached[next(iter(cached))]

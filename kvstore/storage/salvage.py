@@ -115,7 +115,8 @@ class _LogBuilder:
             uncommitted = [entry for entry in log.entries.values() if entry.index > log.commit_index]
             # An entry of the same term has the same leader, so it and all earlier ones are still in the log.
             if all(entry.term != last.term for entry in uncommitted):
-                log.doubtful |= {entry.index: log.entries.pop(entry.index) for entry in uncommitted}
+                for entry in uncommitted:
+                    log.doubtful[entry.index] = log.entries.pop(entry.index)
 
         log.last = last
         log.unreadable_tail_max = 0
@@ -124,7 +125,7 @@ class _LogBuilder:
 class _Segment(NamedTuple):
     path: str
     data: bytes
-    bad_blocks: list[int]
+    bad_blocks: list[int]  # the offsets of the blocks that could not be read
     header: form.SegmentHeader | None = None  # None if it is damaged
     cipher: Cipher | None = None
 
@@ -148,6 +149,7 @@ class _Segment(NamedTuple):
         is_one_record = record.end == end
         if is_one_record and (record.kind, end - start) == (form.KIND_GROUP, form.GROUP_RECORD_BYTES):
             return 0
+        # One encrypted record holds all changes of its group.
         if self.cipher is not None or record.kind == form.KIND_SEALED:
             return max(end - start - form.ENCRYPTION_OVERHEAD_BYTES, 0) // form.ENTRY_OVERHEAD_BYTES
         count = (end - start) // form.ENTRY_OVERHEAD_BYTES
@@ -228,6 +230,7 @@ def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> 
         if may_be_torn and form.find_proof_of_durability(data, position, salt) is None:
             return position  # the end, or a torn write that was never acknowledged
 
+        # The gap ends after this record, if its length is credible, or at the next group, whichever comes first.
         is_one_record = record.is_intact or form.record_at(data, record.end).is_intact
         possible_ends = (record.end if is_one_record else None, form.find_group(data, position, salt))
         end = min((offset for offset in possible_ends if offset is not None), default=None)

@@ -24,8 +24,8 @@ Evict = Callable[[Overloaded], object]
 """Frees what an account holds and ends its consumer. Called synchronously, possibly from the consumer's own charge."""
 
 _KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
-_FREED_SHARE: Final = 8
-_IDLE_SHARE: Final = 4
+_FREED_SHARE: Final = 8  # an eighth (B4)
+_IDLE_SHARE: Final = 4  # a quarter (B3)
 
 _log = structlog.get_logger("kvstore.memory")
 
@@ -57,7 +57,7 @@ class Account:
             return
 
         budget = self._budget
-        if size < 0 or not self.size:
+        if size < 0 or not self.size:  # the first charge of an empty account counts as progress too
             self.progress_at = budget.clock()
             budget.accounts[self] = None
 
@@ -131,6 +131,7 @@ class MemoryBudget:
 
     def can_spare(self, size: int) -> bool:
         """Like `admits`, for work that is optional: it evicts no account, and yields to consumers that are waiting."""
+        # `admits` moves that time forward only when it lacks room.
         was_short_recently = self.clock() < self._next_stall_check_at + limits.BUFFER_STALLED_S
         return not was_short_recently and self.used + size <= self.admitted_bytes_max
 

@@ -39,10 +39,10 @@ class FrozenIteration(Generic[V]):
     def __init__(self, keys: "SortedList[bytes]", values: Mapping[bytes, V], ended: Callable[[], None]) -> None:
         self._keys = keys
         self._values = values
-        self._ended = ended
+        self._ended: Callable[[], None] | None = ended  # None once the iteration is closed
         self._cursor = b""
-        self._saved: dict[bytes, V | _Absent] = {}
-        self._removed: SortedList[bytes] = SortedList()
+        self._saved: dict[bytes, V | _Absent] = {}  # the original values of the unvisited keys that have changed
+        self._removed: SortedList[bytes] = SortedList()  # those of them that were removed, so `_keys` may lack them
         self.done = False
 
     @property
@@ -59,7 +59,8 @@ class FrozenIteration(Generic[V]):
         """Save `key` and its value, which are about to be removed, if the iteration still needs them."""
         if key < self._cursor or key not in self._values:
             return
-        if self._saved.setdefault(key, self._values[key]) is _ABSENT:
+        original = self._saved.setdefault(key, self._values[key])
+        if original is _ABSENT:
             del self._saved[key]  # it was created after the iteration began
         elif key not in self._removed:
             self._removed.add(key)
@@ -87,15 +88,16 @@ class FrozenIteration(Generic[V]):
                 entries.append((key, value))
             visited_count += 1
 
+        # A list that has reached `count_max` may have been cut short.
         self.done = visited_count == len(candidates) and max(len(present), len(removed)) < count_max
         self._advance_past(candidates[:visited_count])
         return entries
 
     def close(self) -> None:
         """Release all saved values. Idempotent."""
-        if self._ended is not _no_op:
+        if self._ended is not None:
             ended = self._ended
-            self._ended = _no_op
+            self._ended = None
             self._saved.clear()
             self._removed.clear()
             ended()
@@ -105,12 +107,9 @@ class FrozenIteration(Generic[V]):
             self._cursor = successor(keys[-1])
         if self._saved:
             for key in keys:
-                if self._saved.pop(key, _ABSENT) is not _ABSENT:
+                original = self._saved.pop(key, _ABSENT)
+                if original is not _ABSENT:
                     self._removed.discard(key)
-
-
-def _no_op() -> None:
-    pass
 
 
 class Keyspace(Generic[V]):
@@ -199,7 +198,7 @@ class Keyspace(Generic[V]):
     ) -> Iterator[bytes]:
         """Like `keys`, but skips the keys in `excluded`, which must all exist.
 
-        Long runs of them are skipped by bisection.
+        `is_excluded` is a faster test for the same keys. Long runs of them are skipped by bisection.
         """
         keys = self._keys
         step = -1 if reverse else 1
@@ -232,7 +231,8 @@ class Keyspace(Generic[V]):
 
 def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) -> int:
     """The number of `keys` from `start` up to `end` (exclusive; None: no upper bound). Logarithmic."""
-    return max(0, (len(keys) if end is None else keys.bisect_left(end)) - keys.bisect_left(start))
+    high = len(keys) if end is None else keys.bisect_left(end)
+    return max(0, high - keys.bisect_left(start))
 
 
 def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList[bytes]") -> int:

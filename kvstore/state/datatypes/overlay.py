@@ -120,11 +120,13 @@ class _DequeOverlay:
         return len(self._left) + len(self._window) + len(self._right)
 
     def _grow_left(self, length: int) -> None:
+        """Move elements from the window into `_left`, until that has `length` of them or the window is empty."""
         if (count := min(length - len(self._left), len(self._window))) > 0:
             self._left.extend(islice(self._forward, count))
             self._window = self._window[count:]
 
     def _grow_right(self, length: int) -> None:
+        """Like `_grow_left`, for `_right`."""
         if (count := min(length - len(self._right), len(self._window))) > 0:
             self._right.extendleft(islice(self._backward, count))
             self._window = self._window[:-count]
@@ -207,7 +209,8 @@ class _SortedListOverlay:
             self._added.remove(entry)
         else:
             self._removed.add(entry)
-        return entry[1]
+        _, member = entry
+        return member
 
     def bisect_left(self, entry: ScoredMember) -> int:
         return self._base.bisect_left(entry) - self._removed.bisect_left(entry) + self._added.bisect_left(entry)
@@ -228,7 +231,8 @@ class _SortedListOverlay:
 
         first = None if position < 0 else base[position]
         entries = merge(filterfalse(self._removed.__contains__, base.irange(first)), self._added.irange(first))
-        return islice(entries, rank if first is None else rank - self.bisect_left(first), None)
+        first_rank = 0 if first is None else self.bisect_left(first)
+        return islice(entries, rank - first_rank, None)
 
     def __iter__(self) -> Iterator[ScoredMember]:
         return self._iterate_from(0)
@@ -241,7 +245,7 @@ class _SortedListOverlay:
 
     def __delitem__(self, ranks: slice) -> None:
         chosen = range(len(self))[ranks]
-        if 2 * len(chosen) > len(self):
+        if 2 * len(chosen) > len(self):  # copying what remains is cheaper than recording each removal
             remaining = self[: chosen.start] + self[chosen.stop :]
             self._base = SortedList(remaining)
             self._removed = SortedList()

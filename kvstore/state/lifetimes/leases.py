@@ -38,8 +38,8 @@ class Leases:
         self._deadlines = deadlines
         self._ttls: dict[int, int] = {}
         self._keys: dict[int, set[bytes]] = {}
-        self._own: set[int] = set()
-        self._owners: dict[int, str] = {}
+        self._own: set[int] = set()  # the leases that end with their last key (L4)
+        self._owners: dict[int, str] = {}  # the users to whom leases were granted (L6)
         self.next_id = 1
         self.size_bytes = 0
 
@@ -55,7 +55,7 @@ class Leases:
 
     def granted_since(self, first: int) -> list[int]:
         """The leases whose id is at least `first`, ascending. Ids are not consecutive: a restore skips many."""
-        newest_first = takewhile(first.__le__, reversed(self._ttls))
+        newest_first = takewhile(first.__le__, reversed(self._ttls))  # `first <= lease`, without a Python call
         return list(newest_first)[::-1]
 
     def ttl_ms(self, lease: int) -> int | None:

@@ -44,10 +44,10 @@ class History:
     def __init__(self) -> None:
         self._changes: list[RawChange] = []
         self._sizes = array("I")  # in bytes, of each change
-        self._first = 0
+        self._first = 0  # the position of the oldest change that is not compacted
         self._bytes = 0
         self.compacted = 0
-        self.revision_before_entry = 0
+        self.revision_before_entry = 0  # the store's revision when the machine began to apply its latest entry
         self.set_aside: list[RawChange] = []
         """The compacted changes of the last entry (H5). They are no part of the replicated state."""
 

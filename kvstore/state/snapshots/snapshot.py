@@ -88,7 +88,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
         yield from _record_frames(records, _stored_records if has_stored_records else record_rows)
         records.close()
         yield from _tombstone_frames(tombstones)
-        # A session can hold a thousand answers.
+        # Fewer rows per frame, because the row of one session can hold a thousand answers.
         yield from _row_frames(Frame.SESSIONS, sessions, rows_max=max(SNAPSHOT_FRAME_RECORDS // 10, 1))
         yield from _row_frames(Frame.IDEMPOTENCY_KEYS, idempotency_keys)
         yield from _row_frames(Frame.ORIGINS, origins.rows())

@@ -96,7 +96,7 @@ def page(
         room_bytes -= len(info.key)
         part, count, size = _read_part(copy, Cursor(position), room_elements, room_bytes)
         if parts and (part.more or size > room_bytes or room_elements <= 0):
-            return parts, Cursor(position)
+            return parts, Cursor(position)  # the key does not fit, so it begins the next page
 
         # The key is too large even for a page of its own.
         if part.more:
@@ -129,7 +129,7 @@ def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[Ke
     if part.more:
         return [part], cursor._replace(part=cursor.part + 1, offset=cursor.offset + count)
     name, table = cursor.position
-    return [part], Cursor(Position(name, table + 1))
+    return [part], Cursor(Position(name, table + 1))  # the next table may have a key of the same name
 
 
 def _read_part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
