@@ -273,12 +273,14 @@ class Batches:
 
     async def send(self, ops: Sequence[BatchOp], timeout_s: float) -> list[BatchResult]:
         """The result of each of `ops`, in their order."""
+        # An invalid operation has its result at once. The others hold None until their responses arrive.
         results: list[Any] = [refusal_of(op) for op in ops]
         by_kind: dict[Kind, list[int]] = {}
         for position, op in enumerate(ops):
             if results[position] is None:
                 by_kind.setdefault(kind_of(op, sessions=self._sessions), []).append(position)
 
+        # Each part becomes one request: a kind, and the positions of its operations.
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
             responses = await _gather(
@@ -296,6 +298,7 @@ class Batches:
         await self._failover.run(_BatchCall(kind), items, timeout_s)
 
         if not kind.write:
+            # A value that did not fit into the response is read alone (rule 4).
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
                     item.result = await self._alone(item.op, deadline - self._pacing.now())
@@ -307,7 +310,7 @@ class AutoBatcher:
 
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
-        self._waiting: dict[float, _Calls] = {}
+        self._waiting: dict[float, _Calls] = {}  # the calls of this iteration, by their timeout
         self._tasks = Tasks("client batches")
 
     async def call(self, op: BatchOp, timeout_s: float) -> Any:

@@ -193,7 +193,7 @@ class EventCalls(Calls):
             last = await self.events(stream, limit=1, reverse=True, timeout_s=timeout_s)
             after = last[0].id if last else "0"
 
-        while polls is self._polls:
+        while polls is self._polls:  # until the client is closed
             poll = polls.start(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s), awaited=True)
             try:
                 await asyncio.wait([poll])
@@ -230,7 +230,8 @@ class EventCalls(Calls):
         if start != "$" and after is not None:
             raise InvalidArgument("give either 'start' or 'after'")
 
-        body = json.dumps({"group": _text("group", group), "after": _position(after) if start == "$" else "0"}).encode()
+        position = _position(after) if start == "$" else "0"
+        body = json.dumps({"group": _text("group", group), "after": position}).encode()
         request = Request("POST", _path(stream, "/groups"), "", JSON_BODY, body, write=True)
         try:
             with naming_stream(stream, group):
@@ -297,7 +298,8 @@ class EventCalls(Calls):
             return DeliveryRequest("POST", path, "", JSON_BODY, body, write=True, waits_s=wait_s)
 
         with naming_stream(stream, group):
-            if options["ids"]:  # it never waits, and a late copy would undo an acknowledgement
+            if options["ids"]:
+                # A claim never waits. It is sent as a named write, because a late copy would undo an acknowledgement.
                 claim = Request("POST", path, "", JSON_BODY, json.dumps(options).encode(), write=True)
                 return _events((await self._administer(claim, timeout_s)).body, read=False)
             return _events(await self._poll(request, wait_s, timeout_s), read=False)

@@ -58,7 +58,7 @@ class KeepAliveBatch:
     """The keepalives that become due within CLIENT_KEEPALIVE_GATHER_S, as one request."""
 
     def __init__(self, client: _Leases) -> None:
-        self.open = True
+        self.open = True  # whether more leases may join
         self._ids: list[int] = []
         self._timeout_s = math.inf
         self._callers = 0
@@ -130,12 +130,13 @@ class AsyncLease:
         self._pacing = pacing
         self._group = group or LeaseGroup()
 
+        # The state of the current or the last lease; `begin` starts it anew.
         self._id = 0
         self._expires_at = math.inf
         self._lost = asyncio.Event()
         self._reason = ""  # why it was lost
         self._revoked = False  # a keepalive has found it gone
-        self._revoked_by_client = False
+        self._revoked_by_client = False  # with the client's `revoke`, rather than by `end` (rule 4)
         self._keeping: asyncio.Task[None] | None = None  # keeps it alive, between `begin` and `end`
         self._has_key: Callable[[float], Awaitable[bool]] | None = None  # set by a lock; takes a timeout (rule 5)
         self._pid = os.getpid()
@@ -199,7 +200,7 @@ class AsyncLease:
     ) -> None:
         await self.end()
         if error is None and self.lost:
-            self.check()
+            self.check()  # raises LeaseLost
 
     async def begin(self) -> None:
         """Requests the lease and starts to keep it alive."""
@@ -222,7 +223,7 @@ class AsyncLease:
             self._abandon()
 
     async def _grant(self, closings: int) -> tuple[int, float]:
-        """The id of a new lease, and when it expires (rule 2). `closings`: of the client so far (rule 6)."""
+        """The id of a new lease, and when it expires (rule 2). `closings`: `LeaseGroup.closings` before the grant."""
         started = self._pacing.now()
         lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
         granted_at = self._pacing.now()
@@ -232,7 +233,9 @@ class AsyncLease:
         # Nothing relies on the lease yet, so it can still be renewed.
         third_s = self.ttl_seconds / 3
         timeout_s = min(third_s, started + self._timeout_s - granted_at)
-        if expires_at - granted_at < third_s and timeout_s > 0 and self._group.closings == closings:
+        expires_soon = expires_at - granted_at < third_s
+        client_was_closed = self._group.closings != closings
+        if expires_soon and timeout_s > 0 and not client_was_closed:
             with suppress(KvError, LocalError):
                 if lease_id not in (await self._client.keep_alive([lease_id], timeout_s=timeout_s)).gone:
                     expires_at = granted_at + self.ttl_seconds
@@ -253,6 +256,7 @@ class AsyncLease:
         if keeping is None or self._inherited:
             return
 
+        # Settle now whether it was lost: after its end, a lease does not expire any more.
         if self.lost:
             self._lose(self._expired())
         self._expires_at = math.inf
@@ -262,7 +266,9 @@ class AsyncLease:
     async def _revoke(
         self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool, has_key: bool
     ) -> None:
+        """The part of `_end` that goes on if its caller is cancelled. `keeping`: the cancelled task of keepalives."""
         was_lost = self.lost
+        # For a lock, even a revocation by its own client is a loss, which the request below finds (rule 4).
         is_revoked = self._revoked or (self._revoked_by_client and not has_key)
         await asyncio.wait([keeping])
         if is_revoked:

@@ -217,7 +217,7 @@ class AsyncLock:
 
         await self._release(strict=error is None)
         if error is None and lease.lost:
-            lease.check()
+            lease.check()  # raises LeaseLost
 
     async def acquire(self, wait_s: Duration | None = None) -> bool:
         """Waits for the lock for `wait_s`, by default as long as the lock was created with; 0 takes it only if it is
@@ -250,21 +250,22 @@ class AsyncLock:
             self._local.release()
 
     async def _acquire(self, wait_s: float | None) -> None:
+        """Waits for the other users of this object (rule 6), and then for the other contenders in the cluster."""
         until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         self._client._reopen_if_forked()
-        local = self._client._contenders
+        own_contenders = self._client._contenders
 
         try:
             async with asyncio.timeout_at(until):
                 await self._local.acquire()
             try:
-                await self._contend(local, until)
+                await self._contend(own_contenders, until)
                 self._held = True
             finally:
                 if not self._held:
                     self._local.release()
         except TimeoutError:
-            local.check_open()
+            own_contenders.check_open()
             raise await self._timeout_error() from None
 
     async def _check_not_done(self, key: bytes) -> None:
@@ -282,17 +283,17 @@ class AsyncLock:
         if not result.succeeded:
             raise LeaseLost(f"the lock '{printable(self.name)}' was lost, so this run was not recorded as done")
 
-    async def _contend(self, local: LocalContenders, until: float | None) -> None:
+    async def _contend(self, own_contenders: LocalContenders, until: float | None) -> None:
         """Returns once it is the first in the queue. After any failure it leaves the queue."""
-        local.check_open()
+        own_contenders.check_open()
         self.key = b""
         self.token = 0
         lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
         self._lease = lease
-        local.leases[lease] = None
+        own_contenders.leases[lease] = None  # an ordered set; closing the client ends these leases (rule 8)
 
         try:
-            self.token = await _unless_stopped(self._queue_up(local, lease, until), local, lease)
+            self.token = await _unless_stopped(self._queue_up(own_contenders, lease, until), own_contenders, lease)
             lease._has_key = functools.partial(_has_key, self._client, self.key, self.token)
         except LeaseNotFound:  # this process, or its network, stalled for longer than the lease lives
             await lease.end()
@@ -303,21 +304,22 @@ class AsyncLock:
             await lease.end()
             raise
         finally:
-            del local.leases[lease]
+            del own_contenders.leases[lease]
 
-    async def _queue_up(self, local: LocalContenders, lease: AsyncLease, until: float | None) -> int:
+    async def _queue_up(self, own_contenders: LocalContenders, lease: AsyncLease, until: float | None) -> int:
         """Joins the queue, and waits for its turn. Returns the fencing token."""
+        # The key counts as waiting from before its put until its turn, which is beyond the end of `joining`.
         with ExitStack() as waiting:
-            async with local.joining(until):
+            async with own_contenders.joining(until):
                 await lease.begin()
                 self.key = contender_key(self.name, lease.id)
-                waiting.enter_context(local.waiting(self.key))
+                waiting.enter_context(own_contenders.waiting(self.key))
                 put = await self._client.put(
                     self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
                 )
                 place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
                 await place.locate()
-            await place.wait_until_first(local, until)
+            await place.wait_until_first(own_contenders, until)
 
         if self._done_key is not None:
             await self._check_not_done(self._done_key)
@@ -333,10 +335,10 @@ class AsyncLock:
         return error
 
 
-async def _unless_stopped(work: Coroutine[Any, Any, T], local: LocalContenders, lease: AsyncLease) -> T:
+async def _unless_stopped(work: Coroutine[Any, Any, T], own_contenders: LocalContenders, lease: AsyncLease) -> T:
     """The result of `work`. Raises LeaseLost as soon as `lease` is lost, and ConnectionLost if the client is closed."""
-    task = local.tasks.start(work, awaited=True)
-    lost = local.tasks.start(lease.wait_lost())
+    task = own_contenders.tasks.start(work, awaited=True)
+    lost = own_contenders.tasks.start(lease.wait_lost())
     try:
         await asyncio.wait((task, lost), return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -344,9 +346,9 @@ async def _unless_stopped(work: Coroutine[Any, Any, T], local: LocalContenders, 
         lost.cancel()
         await asyncio.gather(task, lost, return_exceptions=True)
 
-    local.check_open()
+    own_contenders.check_open()
     if task.cancelled():
-        lease.check()
+        lease.check()  # raises LeaseLost
     return task.result()
 
 
@@ -448,11 +450,11 @@ class AsyncElection:
         """The current leader, and then each change of the leader or its value, until the client is closed."""
         reported: list[Leader | None] = []  # the last report, if any; None is a report too
         self._client._reopen_if_forked()
-        local = self._client._contenders
+        own_contenders = self._client._contenders
 
         while True:
             revision, queue = await contenders(self._client, self._lock.name, self._timeout_s)
-            if local.closed:
+            if own_contenders.closed:
                 return
 
             candidates = dict(queue)

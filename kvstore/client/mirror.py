@@ -115,19 +115,21 @@ class AsyncMirror(MirrorMapping[V]):
     ) -> None:
         self.revision = 0
         self.unreadable: set[str] = set()
-        # None before the start, and in a forked child until it is started again.
-        self._entries: dict[str, V] | None = None
         self._client = client
         self._prefix = prefix
         self._decode = decode
-        self._callbacks: list[Callable[[set[str]], object]] = []
-        self._inherited: dict[str, V] = {}  # in a forked child, the parent's entries until the first read
         self._level = level
-        self._read_at = -math.inf
-        self._provisional = False  # rule 5
+        self._callbacks: list[Callable[[set[str]], object]] = []
+
+        # None before the start, and in a forked child until it is started again.
+        self._entries: dict[str, V] | None = None
+        self._inherited: dict[str, V] = {}  # in a forked child, the parent's entries until the first read
+        self._read_at = -math.inf  # when the last read of the whole prefix at level quorum began
+        self._provisional = False  # whether the entries were read at level one (rule 5)
         self._reset()
 
     def _reset(self) -> None:
+        """Creates the state that belongs to one process; a forked child needs its own."""
         self._pid = os.getpid()
         self._watch: AsyncWatch | None = None
         self._follower: asyncio.Task[None] | None = None
@@ -188,30 +190,36 @@ class AsyncMirror(MirrorMapping[V]):
             return
 
         self._client._reopen_if_forked()
-        mirrors = self._client._mirrors
-        await (self._load_from_any_node() if self._level == "one" else self._load())
-        if mirrors is self._client._mirrors:  # otherwise the client was closed during the read
-            self._start()
+        open_mirrors = self._client._mirrors  # closing the client replaces this dict
+        if self._level == "one":
+            await self._load_from_any_node()
+        else:
+            await self._load()
+
+        client_was_closed = open_mirrors is not self._client._mirrors
+        if not client_was_closed:
+            self._start_following()
 
     async def _load_from_any_node(self) -> None:
+        """Tries level quorum briefly, and then settles for the data of one node (rule 5)."""
         try:
             await self._load(limits.READ_ATTEMPT_S_MAX)
         except (Unavailable, DeadlineExceeded, CannotConnect):
             await self._load(level="one")
 
-    async def _resume(self) -> None:
+    async def _resume_after_fork(self) -> None:
         """Starts again in a forked child. Without a node it goes on with the parent's entries until one responds."""
         try:
             await self.begin()
         except (KvError, LocalError):
             self._entries = self._inherited
-            self._start()
+            self._start_following()
 
     def _resume_callbacks(self) -> None:
         """In a forked child, resumes in the background if it has callbacks: such a mirror may never be read."""
         if self._callbacks and self._follower is not None and self._pid != os.getpid():
             self._notice_fork()
-            self._tasks.start(self._resume())
+            self._tasks.start(self._resume_after_fork())
 
     async def close(self) -> None:
         """Stops following; the contents stay readable. Closing the client does this, too."""
@@ -223,7 +231,7 @@ class AsyncMirror(MirrorMapping[V]):
             follower.cancel()
             await asyncio.gather(follower, return_exceptions=True)
 
-    def _start(self) -> None:
+    def _start_following(self) -> None:
         if self._follower is None:
             self._follower = self._tasks.start(self._follow())
             self._client._mirrors[id(self)] = self
@@ -234,6 +242,7 @@ class AsyncMirror(MirrorMapping[V]):
         """
         if self._pid != os.getpid():
             if self._follower is not None:
+                # Keeps the parent's watch from being finalized here, which could take its connection from the parent.
                 INHERITED.append(vars(self).copy())
                 self._inherited = self._entries or self._inherited
                 self._entries = None
@@ -242,33 +251,37 @@ class AsyncMirror(MirrorMapping[V]):
     async def _load(self, timeout_s: Duration | None = None, level: LevelName = "quorum") -> None:
         """Reads the whole prefix."""
         async with self._loading:
-            old_revision = self.revision
+            revision_before = self.revision
             started = self._client._pacing.now()
             records: list[tuple[bytes, Record]] = []
-            revision = 0
+            read_revision = 0
             async for page in self._client.pages(prefix=self._prefix, level=level, timeout_s=timeout_s):
-                revision = page.revision
+                read_revision = page.revision
                 records += page.records
 
             self._provisional = level == "one"
             self._read_at = -math.inf if self._provisional else started
-            if old_revision <= revision < self.revision:
-                return  # the watch was faster
-            if revision < old_revision and self._watch is not None:
-                self._watch.close()  # the store was restored from a backup: the watch waits for the wrong revision
+
+            # The watch goes on during the read, and may have advanced `self.revision` beyond what was read.
+            store_was_restored = read_revision < revision_before
+            if not store_was_restored and read_revision < self.revision:
+                return
+            if store_was_restored and self._watch is not None:
+                self._watch.close()  # it waits for a revision of the old store
 
             self.unreadable = set()
             decoded = ((self._name(key), self._decoded(key, record)) for key, record in records)
             entries = {name: value for name, value in decoded if value is not _ABSENT}
             old_entries = self._inherited if self._entries is None else self._entries
             self._entries = entries
-            self.revision = revision
+            self.revision = read_revision
             self._inherited = {}
 
             names = {*old_entries, *entries}
             self._notify({name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)})
 
     async def _follow(self) -> None:
+        """Applies changes until it is cancelled. Whenever the watch ends, it reads the prefix and starts another."""
         if self._provisional:
             await self._reload()
         while True:
@@ -293,6 +306,7 @@ class AsyncMirror(MirrorMapping[V]):
                 await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
 
     async def _apply_changes(self, watch: AsyncWatch) -> None:
+        """Collects the changes of each revision, and applies them together unless a read has included them."""
         changes: dict[bytes, Record | None] = {}
         async for event in watch:
             changes[event.key] = event.record
@@ -321,6 +335,7 @@ class AsyncMirror(MirrorMapping[V]):
         return key[len(self._prefix) :].decode(errors="backslashreplace")
 
     def _decoded(self, key: bytes, record: Record) -> V:
+        """The value for the mapping, or _ABSENT if the record is left out."""
         try:
             return _ABSENT if self._ignores(key, record) else self._decode(key, record)
         except Exception as error:
@@ -329,7 +344,7 @@ class AsyncMirror(MirrorMapping[V]):
             return _ABSENT  # type: ignore[no-any-return]
 
     def _ignores(self, key: bytes, record: Record) -> bool:
-        """Whether a record is left out without counting as unreadable."""
+        """For subclasses: whether a record is left out without counting as unreadable."""
         return False
 
     def _warn(self, message: str) -> None:

@@ -50,7 +50,8 @@ class Watch(Wrapper[AsyncWatch]):
 
     def __init__(self, runner: LoopThread, watch: AsyncWatch) -> None:
         super().__init__(runner, watch)
-        self._loop_may_read = False  # stays true after an interrupted call, which the loop cancels later
+        self._loop_may_read = False
+        """Whether the loop may be taking an event. It stays true after an interrupted call, which ends only later."""
 
     @property
     def revision(self) -> int | None:
@@ -103,9 +104,9 @@ class Mirror(MirrorMapping[V]):
         client._runner().run(mirror.begin())
 
     def _current(self) -> dict[str, V]:
-        """The entries. In a forked child, this first restarts the mirror."""
+        """The entries. In a forked child, this first restarts the mirror; other methods call it just for that."""
         if self._wrapped._entries is None or self._wrapped._pid != os.getpid():
-            self._client._runner().run(self._wrapped._resume())
+            self._client._runner().run(self._wrapped._resume_after_fork())
         return self._wrapped._current()
 
     def __repr__(self) -> str:
@@ -179,8 +180,8 @@ class _CallbackThread:
     def _reset(self) -> None:
         self._pid = os.getpid()
         self._lock = threading.Lock()  # only for the loop and this thread (rule 6 of runner.py)
-        self._names: set[str] = set()
-        self._flushes: list[Latch] = []
+        self._names: set[str] = set()  # that have changed since the callbacks last began
+        self._flushes: list[Latch] = []  # set once the callbacks for those names have run
         self._thread: threading.Thread | None = None
 
     def submit(self, names: set[str]) -> None:
@@ -261,7 +262,7 @@ class _LeaseLike(Wrapper[L_co]):
         except (RuntimeError, ConnectionLost):
             if not self._thread.closed:
                 raise
-            return True
+            return True  # closing a client loses its leases
 
     def check(self) -> None:
         """Raises LeaseLost unless it is held."""
@@ -298,7 +299,7 @@ class _LeaseLike(Wrapper[L_co]):
         if not self._thread.closed:
             self._thread.run(self._wrapped.__aexit__(kind, error, trace), cleanup=True)
         elif error is None and self._wrapped.lost:
-            self._wrapped.check()
+            self._wrapped.check()  # raises LeaseLost
 
 
 class Lease(_LeaseLike[AsyncLease]):
@@ -460,7 +461,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         """The thread of this process: a forked child starts its own."""
         thread = self._thread
         if thread.forked and not thread.closed:
-            INHERITED.append(thread)
+            INHERITED.append(thread)  # so that the parent's loop is not finalized here
             thread = thread.successor()
             # In the loop, where neither another caller nor a signal handler can interrupt it.
             thread.call(self._reopen)
@@ -468,7 +469,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         return thread
 
     def _reopen(self) -> None:
-        mirrors = list(self._wrapped._mirrors.values())
+        mirrors = list(self._wrapped._mirrors.values())  # reopening forgets them
         self._wrapped._reopen_if_forked()
         for mirror in mirrors:
             mirror._resume_callbacks()

@@ -158,13 +158,13 @@ class AsyncWatch:
 
         self._partial: list[WatchEvent] = []  # of a revision whose last change has not arrived (rule 2)
         self._partial_bytes = 0
-        self._ready: deque[WatchEvent] = deque()
-        self._confirmed = 0  # the node has sent every change up to this revision
+        self._ready: deque[WatchEvent] = deque()  # of whole revisions, not delivered yet
+        self._confirmed = 0  # the node has sent every change up to this revision; 0 once `revision` includes that
 
         self._connection = _Connection()
-        self._endpoint = ""  # of the last connection
+        self._endpoint = ""  # of the last connection; empty before the first
         self._cluster_began: str | None = None  # identifies the cluster (rule 7)
-        self._empty_connections = 0
+        self._empty_connections = 0  # how many connections have been dropped since the last event
         self._closed = False
         self._received_at: float | None = None
         weakref.finalize(self, self._connection.close).atexit = False  # atexit handlers may still read it
@@ -239,7 +239,7 @@ class AsyncWatch:
 
     def _on_event(self, event: Event) -> None:
         if self._connection.stream is None:
-            return
+            return  # the connection was closed after this chunk had been read
 
         document = _document(event)
         self._empty_connections = 0
@@ -256,6 +256,7 @@ class AsyncWatch:
             raise Compacted.at(int(document["revision"]), f"the history begins at revision {document['revision']}")
         elif event.name in ("lagged", "closed"):
             if event.name == "closed":
+                # The event names the first revision that was not sent.
                 self._confirmed = int(document.get("revision", 1)) - 1
             self._drop()
 
@@ -269,13 +270,16 @@ class AsyncWatch:
         self._partial_bytes += _CHANGE_OVERHEAD_BYTES + len(change.key) + len(change.value or b"")
         if self._partial_bytes > limits.CLIENT_WATCH_BYTES_MAX:
             raise foreign("a revision with more changes than one can have", read=True)
-        if event.id is not None:
+        if event.id is not None:  # the last change of its revision (rule 2)
             self._ready.extend(self._partial)
             self._partial = []
             self._partial_bytes = 0
 
     def _buffered_revision(self) -> int:
-        return self._ready[-1].revision if self._ready else self.revision or 0
+        """The last revision that has arrived in full, whether or not it has been delivered."""
+        if self._ready:
+            return self._ready[-1].revision
+        return self.revision or 0
 
     def _disconnect(self) -> None:
         self._connection.close()
@@ -292,8 +296,9 @@ class AsyncWatch:
         """Connects, with retries (rule 4). Connections that closed before their first event count as failures, too."""
         resuming = bool(self._endpoint)
         call = StreamCall(self._connect_once, persistent=resuming, earlier_failures=self._empty_connections)
+        timeout_s = self._reconnect_timeout_s if resuming else self._timeout_s
         try:
-            await self._failover.call(call, self._reconnect_timeout_s if resuming else self._timeout_s)
+            await self._failover.call(call, timeout_s)
         except (KvError, LocalError):
             if not self._closed:
                 raise
@@ -309,7 +314,8 @@ class AsyncWatch:
         if self._endpoint == attempt.endpoint:
             request = request._replace(fresh=True)  # a node that cannot serve would accept it, and end it again
 
-        timeout_s = self._timeout_s if self._endpoint else attempt.remaining_s
+        resuming = bool(self._endpoint)  # then the attempt may have no deadline
+        timeout_s = self._timeout_s if resuming else attempt.remaining_s
         begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
         if len(self._failover.endpoints) == 1:
             begin_s = min(timeout_s, 2 * begin_s)  # half of it may be spent on finding a node that responds
@@ -327,6 +333,7 @@ class AsyncWatch:
         self._endpoint = attempt.endpoint
 
     def _check(self, stream: Stream) -> None:
+        """Raises unless `stream` is a watch of the same cluster (rule 7). The first one may also set `revision`."""
         if "event-stream" not in stream.headers.get("Content-Type", ""):
             raise foreign("not a watch", read=True)
 
@@ -372,8 +379,9 @@ def _document(event: Event) -> dict[str, Any]:
 
 def _parse_change(name: str, document: dict[str, Any]) -> WatchEvent:
     try:
-        previous_json = document.get("previous")
-        previous = None if previous_json is None else record_from_json(previous_json)[1]
+        previous = None
+        if (previous_json := document.get("previous")) is not None:
+            _, previous = record_from_json(previous_json)
         if name == "delete":
             return WatchEvent("delete", bytes_field(document, "key"), int(document["mod_revision"]), None, previous)
         key, record = record_from_json(document)

@@ -44,7 +44,7 @@ class Latch:
 
     def __init__(self) -> None:
         self.is_set = False
-        self._unset = threading.Lock()
+        self._unset = threading.Lock()  # locked until `set`; waiting means acquiring it
         self._unset.acquire()
 
     def set(self) -> None:
@@ -53,7 +53,7 @@ class Latch:
         self._unset.release()
 
     def wait(self, timeout_s: float = -1) -> bool:
-        """Returns whether it was set in time."""
+        """Returns whether it was set in time. With -1 it waits for ever."""
         return self._unset.acquire(True, timeout_s)
 
 
@@ -121,8 +121,8 @@ class LoopThread:
         self._binding = LoopBinding(loop)
 
         self._tasks = Tasks("blocking client", loop)
-        self._open: set[_Job[Any]] = set()
-        self._successors: dict[int, LoopThread] = {}  # by process id
+        self._open: set[_Job[Any]] = set()  # the jobs that callers are waiting for
+        self._successors: dict[int, LoopThread] = {}  # by the process id of a forked child
         self._first_close = threading.Lock()  # taken once, and never waited for
         self._closed = False
 
@@ -198,14 +198,15 @@ class LoopThread:
         """
         while True:
             try:
-                item = self.run(_next(items))
+                boxed = self.run(_next(items))
             except (RuntimeError, ConnectionLost):
                 if endless and self._closed:
                     return
                 raise
-            if item is None:
+            if boxed is None:
                 return
-            yield item[0]
+            (item,) = boxed
+            yield item
 
     def iterate_pages(self, pages: AsyncIterator[Sequence[T]], *, endless: bool) -> Iterator[T]:
         """Like `iterate`, for the items of `pages`."""
@@ -240,7 +241,8 @@ def _ignore_frozen_time(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _serve(loop: asyncio.AbstractEventLoop, green: bool) -> None:
-    with greenlets.private_asyncio_state() if green else nullcontext():
+    asyncio_state = greenlets.private_asyncio_state() if green else nullcontext()
+    with asyncio_state:
         try:
             loop.run_forever()
         finally:

@@ -65,7 +65,8 @@ def done_key(name: bytes, label: bytes) -> bytes:
 
 def belongs_to_lock(key: bytes, record: Record) -> bool:
     """Whether `key` has the form of a contender's key or of a `done_key`. etcd's clients do not pad the lease id."""
-    return _DONE in key or key.rpartition(b"/")[2].lstrip(b"0") == b"%x" % record.lease
+    _, _, last_segment = key.rpartition(b"/")
+    return _DONE in key or last_segment.lstrip(b"0") == b"%x" % record.lease
 
 
 async def contenders(client: Reader, name: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, Record]]]:
@@ -162,7 +163,10 @@ class Place:
                 async with asyncio.timeout_at(until):
                     # Behind a waiting task of the same client no watch, and so no connection, is needed.
                     end_of_wait = local.end_of_wait(key)
-                    await (self._deletion(key, revision) if end_of_wait is None else end_of_wait.wait())
+                    if end_of_wait is None:
+                        await self._deletion(key, revision)
+                    else:
+                        await end_of_wait.wait()
             await self._read(None)
 
     async def _deletion(self, key: bytes, after: int) -> None:
@@ -187,7 +191,8 @@ class Place:
                 revision=revision,
                 timeout_s=self._timeout_s,
             )
-            if end == self._end and page.records:
+            is_first_page = end == self._end
+            if is_first_page and page.records:
                 highest_key, _ = page.records[0]
                 self._end = highest_key + b"\0"  # later reads skip whatever arrives above it
 

@@ -25,16 +25,18 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class Contact:
-    """When an endpoint last sent anything, and how long its last response took (at first: connecting to it)."""
+    """What the connections to one endpoint know about it together. The rules named here are those of pool.py."""
 
     def __init__(self) -> None:
-        self.received_at = float("-inf")
-        self.response_s = 0.0
-        self.last_stream: Connection | None = None  # the one that was closed last
-        self.probing = False
-        self.searches: list[Connection] = []  # whose probes look for another node
+        self.received_at = float("-inf")  # when it last sent anything
+        self.response_s = 0.0  # how long its last response took; at first, how long connecting took
+        self.last_stream: Connection | None = None  # the stream that was closed last
+        self.probing = False  # whether a probe is checking if its node is frozen (rule 6)
+
+        # The search for another node behind it (rule 10).
+        self.searches: list[Connection] = []  # the connections whose probes are unanswered, oldest first
         self.searched_at = -math.inf
-        self.nodes: set[str] = set()  # that recent searches have found behind it; "" stands for a silent one
+        self.nodes: set[str] = set()  # the nodes that recent searches have found; "" stands for a silent one
 
     @property
     def patience_s(self) -> float:
@@ -81,11 +83,14 @@ class Connection(asyncio.Protocol):
         self.loop = loop
         self.endpoint = endpoint
         self.context = context
+
+        # What the dialer and the pool record about it.
         self.contact = Contact()
-        self.address = ""  # the one of its host's addresses that accepted it
-        self.has_expired_address = False  # when it was dialed
-        self.began_ms = 0  # of the cluster at the other end, once that has been checked
+        self.address = ""  # the address, among those of its host name, that accepted it
+        self.has_expired_address = False  # whether that address had expired by then (resolver.py)
+        self.began_ms = 0  # when the cluster at the other end began (lineage.py); 0 until that has been checked
         self.idle_since = -math.inf
+
         self._authority = authority
         self._buffer = buffer
         self._transport: asyncio.Transport | None = None
@@ -104,17 +109,17 @@ class Connection(asyncio.Protocol):
         self._size = 0  # of `_parts`, in bytes
         self._whole = True  # False for a stream
         self._head_received = False
-        self._done = True
+        self._done = True  # whether it is complete, so that no more input is expected
         self._keep_alive = True
 
         # The wait for it.
         self._waiter: asyncio.Future[None] | None = None
-        self._ends = 0.0
-        self._idle_s = 0.0
+        self._ends = 0.0  # its deadline, in loop time
+        self._idle_s = 0.0  # the longest silence that it allows
         self.silent_since = 0.0
         self._check_at = math.inf  # when a timeout, a probe or a copy may be due
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf
+        self._timer_at = math.inf  # before `_check_at` if the timer was set for an earlier request
 
     @property
     def reusable(self) -> bool:
@@ -239,14 +244,17 @@ class Connection(asyncio.Protocol):
             self._waiter = None
 
     def _schedule_check(self, now: float) -> None:
+        """Sets the timer for whichever is due first: the deadline, the idle timeout, a copy or a probe."""
         check_at = self.silent_since + self._idle_s
         probe_at = math.inf if self._on_silence is None else now + self.contact.patience_s
-        if self.hedge is not None and now < (overdue_at := self.silent_since + self.hedge.delay_s):
-            check_at = overdue_at
-            if not self.movable:
-                probe_at = math.inf  # nothing is due before then, and thousands of long polls may be waiting
-        elif self.hedge is not None and not self.hedge.may_copy():
-            check_at = now + limits.CLIENT_PROBE_S_MIN  # the budget may allow a copy long before the next probe
+        if self.hedge is not None:
+            overdue_at = self.silent_since + self.hedge.delay_s
+            if now < overdue_at:
+                check_at = overdue_at
+                if not self.movable:
+                    probe_at = math.inf  # nothing is due before then, and thousands of long polls may be waiting
+            elif not self.hedge.may_copy():
+                check_at = now + limits.CLIENT_PROBE_S_MIN  # the budget may allow a copy long before the next probe
         self._check_at = min(self._ends, check_at, probe_at)
 
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
@@ -404,6 +412,7 @@ def _head(request: Request, authority: str) -> bytes:
         lines.append("Content-Length: 0")
 
     text = "\r\n".join(lines) + "\r\n\r\n"
-    if text.count("\r") != len(lines) + 1 or text.count("\n") != len(lines) + 1 or "\0" in text:
+    line_ends = len(lines) + 1  # with that of the empty line at the end
+    if text.count("\r") != line_ends or text.count("\n") != line_ends or "\0" in text:
         raise NotSent("a header holds a line end")
     return text.encode("utf-8", "surrogateescape")

@@ -96,6 +96,7 @@ class HttpTransport:
         self._buffer = memoryview(bytearray(_READ_BYTES))
         self._open: dict[Connection, None] = {}  # ordered, so that simulations are repeatable
         self._probes = Tasks("client probes")
+        # Both are set at the first use, by `_bind`.
         self._binding: LoopBinding | None = None
         self._finalizer: weakref.finalize[Any, HttpTransport] | None = None
 
@@ -110,7 +111,7 @@ class HttpTransport:
         if request.waits_s or request.is_copy:  # overdue requests may hold all slots of their own kind
             slots = self._free_streams
         if request.fresh and (idle := self._idle.get(endpoint)):
-            self.leave_node(idle[-1])
+            self.leave_node(idle[-1])  # that connection brought the last response, from a node that cannot serve
 
         if slots.locked():
             await _acquire(slots, total_s)
@@ -169,6 +170,7 @@ class HttpTransport:
         if not loop_is_gone:
             self._binding.check()
 
+        # Reset everything before the first await: a closed pool can be used again.
         self._finalizer.detach()
         self._binding = None
         connections = self._open
@@ -217,7 +219,7 @@ class HttpTransport:
             if connection.loop.time() - received_at >= limits.CLIENT_PROBE_S_MIN:
                 return True
             if request.avoid and node_name(connection.headers) in ("", *request.avoid):
-                return True
+                return True  # its node is unknown (""), or one to avoid
         return connection.began_ms < self._last_restore.ms
 
     async def _check_before_use(
@@ -261,6 +263,7 @@ class HttpTransport:
                 self._check_not_avoided(connection, request)
                 responded = True
             except NotSent as error:
+                # A silent node leaves hope for another behind the endpoint. Any other failure ends the attempt.
                 if not isinstance(error.__cause__, TimedOut):
                     raise
             if not connection.reusable:
@@ -380,7 +383,7 @@ class HttpTransport:
             if connection.node and (connection.reusable or connection.hedge is not None):
                 nodes.add(connection.node)
         if len(nodes) == 1:
-            return False  # a new connection has not shown its node yet, which may be this only one
+            return False  # only one node is known, so the overdue requests are probably at that one
 
         # A request and its copies share one hedge.
         by_request: defaultdict[Hedge, list[Connection]] = defaultdict(list)
@@ -470,6 +473,7 @@ class HttpTransport:
 
         queue = self._dial_queues[endpoint]
         lasting = stream or request.waits_s > 0
+        # The queue hands over a connection that another caller has released, or None for a turn to dial.
         while (connection := await queue.wait(deadline, self._release, lasting=lasting)) is not None:
             if connection.reusable:
                 return connection
@@ -481,7 +485,8 @@ class HttpTransport:
             return await self._dial(endpoint, within_s)
         except NotSent as error:
             # A dial that was cut short by its caller's deadline says nothing about the endpoint.
-            if within_s >= limits.CONNECT_S_MAX or not isinstance(error.__cause__, TimeoutError):
+            was_cut_short = within_s < limits.CONNECT_S_MAX and isinstance(error.__cause__, TimeoutError)
+            if not was_cut_short:
                 queue.fail_all(str(error))
             raise
         finally:

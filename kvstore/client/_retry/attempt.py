@@ -29,6 +29,7 @@ _TIMEOUT_S_MIN: Final = 0.001
 _NODE_TIMEOUT_SHARE: Final = 0.9
 # The client cannot see when an upload ends, because kernels and proxies buffer it. It assumes at least this rate.
 _UPLOAD_BYTES_PER_S_MIN: Final = 32 << 10
+_DOUBLINGS_MAX: Final = 10
 
 
 class Credentials(Protocol):
@@ -82,7 +83,7 @@ class Attempt:
         self._rounds = rounds
         self._endpoints = endpoints
         self._budget = budget
-        self._can_move = len(endpoints) > 1
+        self._can_move = len(endpoints) > 1  # whether a retry or a copy can go to another endpoint
 
     @property
     def remaining_s(self) -> float:
@@ -96,6 +97,7 @@ class Attempt:
             request = request.with_headers(_with_token(request.headers, token))
 
         hedge = self._hedge(request)
+        # Once copies have been sent, the result of the original competes with theirs, even if it is a failure.
         try:
             try:
                 reply = await self._exchange(request, hedge)
@@ -123,6 +125,7 @@ class Attempt:
         return best
 
     def _hedge(self, request: Request) -> HedgedRequest | None:
+        """What sends copies of `request` when it is overdue; None if it gets none."""
         if self._budget is None or request.waits_s or (request.write and not request.repeatable):
             return None
         if isinstance(request, DeliveryRequest):
@@ -145,6 +148,7 @@ class Attempt:
         if not self._can_move:
             return self._exchange_copy(request, hedge)
 
+        # The first copy goes to the endpoint after this one, the second to the next, and so on in a circle.
         rounds, offset = divmod(hedge.copies + 1, len(endpoints))
         endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
         retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
@@ -174,6 +178,7 @@ class Attempt:
             # It is never retried, so it must not go to a frozen node (rule 3).
             probe_s = self._probe_s() if self._can_move else 0.0
         elif request.waits_s:
+            # A long poll. Silence is normal during it, so the node is probed beforehand.
             probe_s = self._probe_s()
             # A node that freezes during the wait is noticed only after it. The next one needs some time, too.
             response_s = min(response_s / 2, self._limit_s(request))
@@ -182,12 +187,14 @@ class Attempt:
             else:
                 hedge = LongPollHedge(request.waits_s + response_s)
         elif self._can_move:
+            # A read or a named write, which can be repeated at the next endpoint (rule 2).
             movable = self._rounds == 0
             response_s = min(response_s, self._limit_s(request))
             # A hedged request gets all the time, because the budget may allow neither a copy nor a retry.
             node_s = response_s if hedge is None else total_s
         elif isinstance(request, DeliveryRequest):
-            probe_s = self._probe_s()  # it gets no copy that could leave a frozen node
+            # A consumer's request at the only endpoint. It gets no copies, so it must not go to a frozen node.
+            probe_s = self._probe_s()
             # A node that cannot catch up passes the probe. It is left only if the next one would have as much time.
             if total_s >= 2 * self._limit_s(request):
                 hedge = LongPollHedge(self._limit_s(request))
@@ -235,17 +242,19 @@ class Attempt:
                 body += part
         finally:
             stream.close()
-        error = _problem(Reply(max(stream.status, 400), stream.headers, body), read=not request.write)
+        error_status = max(stream.status, 400)  # an unexpected success or redirect is an error, too
+        error = _problem(Reply(error_status, stream.headers, body), read=not request.write)
         raise self._rejection(request, error, token)
 
     def _limit_s(self, request: Request) -> float:
+        """How long a silent node may hold up `request` in this round."""
         return self._doubled(limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX)
 
     def _probe_s(self) -> float:
         return self._doubled(2 * limits.CLIENT_PROBE_S_MIN)
 
     def _doubled(self, first_round_s: float) -> float:
-        return first_round_s * 2.0 ** min(self._rounds, 10)
+        return first_round_s * 2.0 ** min(self._rounds, _DOUBLINGS_MAX)
 
     def _rejection(self, request: Request, error: KvError, token: str | None) -> KvError | TokenRejected:
         """What to raise for `error`: TokenRejected if a new login may help, and otherwise the error itself."""

@@ -47,9 +47,9 @@ class Members:
     def __init__(self, endpoints: tuple[str, ...]) -> None:
         self.endpoints = endpoints
         self.cluster_id: str | None = None
-        self.replacements: dict[str, str] = {}
-        self._behind: dict[str, _Member] = {}  # by given endpoint
-        self._current: set[_Member] = set()
+        self.replacements: dict[str, str] = {}  # the address that is used instead of a given endpoint
+        self._behind: dict[str, _Member] = {}  # the member behind each given endpoint
+        self._current: set[_Member] = set()  # the members in the latest list
         self._addresses: dict[_Member, str] = {}  # of the current voters
 
     @property
@@ -71,11 +71,8 @@ class Members:
     def observe(self, views: dict[str, ClusterView]) -> None:
         """Takes the views of the endpoints and candidates that have responded."""
         endpoint_views = [view for endpoint, view in views.items() if endpoint in self.endpoints]
-        if (
-            endpoint_views
-            and not self.replacements
-            and all(view.cluster_id != self.cluster_id for view in endpoint_views)
-        ):
+        all_of_other_cluster = all(view.cluster_id != self.cluster_id for view in endpoint_views)
+        if endpoint_views and all_of_other_cluster and not self.replacements:
             # The first view, or a new cluster at the given addresses.
             self.cluster_id = endpoint_views[0].cluster_id
             self._behind = {}
@@ -87,7 +84,7 @@ class Members:
             if endpoint in self.endpoints and (member := _responder(view)) is not None:
                 self._behind[endpoint] = member
 
-        # A removed member is not notified: its list is out of date, and it has no leader.
+        # A removed member is not notified: its list is out of date, and it has no leader. At first any list will do.
         up_to_date = [endpoint for endpoint, view in own_views.items() if view.leader is not None or not self._current]
         if up_to_date:
             source = max(up_to_date, key=lambda endpoint: own_views[endpoint].commit_index)
@@ -99,6 +96,7 @@ class Members:
         `views`: those of the same round, which prove the member at an address.
         """
         verified = self._verified_addresses(views)
+        # An endpoint that has no replacement yet maps to itself here.
         replacements = {endpoint: self.replacements.get(endpoint, endpoint) for endpoint in self.removed}
         for endpoint, address in replacements.items():
             usable = [candidate for candidate in verified if _scheme(candidate) == _scheme(endpoint)]
@@ -157,7 +155,8 @@ def _address(member: MemberView, source: str) -> str | None:
     """The endpoint of `member` for a client that reaches the cluster at `source`, if rule 3 allows one."""
     try:
         url = urlsplit(str(member.http))
-        host, port = url.hostname, url.port
+        host = url.hostname
+        port = url.port
         if host in _WILDCARDS:
             host = urlsplit(f"//{member.peer}").hostname
     except ValueError:
@@ -187,8 +186,9 @@ class DiscoveringTransport:
         self._now = now
         self._transport = transport
         self._members = members
-        self._failing: set[str] = set()
-        self._waited = False  # since the last success
+
+        self._failing: set[str] = set()  # the given endpoints whose last attempt has failed
+        self._waited = False  # whether an attempt has waited for a refresh since the last success
         self._interval_s = limits.DISCOVERY_S_MIN
         self._refreshed_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
@@ -224,6 +224,7 @@ class DiscoveringTransport:
             self._timer = None
         refreshes = self._refreshes
         self._refreshes = Tasks("client discovery")
+        # Tasks of another loop, such as a closed one, cannot be awaited here.
         if all(task.get_loop() is asyncio.get_running_loop() for task in refreshes):
             await refreshes.stop()
         await self._transport.close()
@@ -237,9 +238,10 @@ class DiscoveringTransport:
         views = await self._views([*working, *(endpoint for endpoint in members.endpoints if endpoint in doubtful)])
 
         members.observe(views)
-        if members.removed or self._all_failing or all(view.leader is None for view in views.values()):
+        has_no_leader = all(view.leader is None for view in views.values())
+        if members.removed or self._all_failing or has_no_leader:
+            # Ask the other voters, in two rounds, because they may name further members.
             queried = set(members.endpoints)
-            # A candidate may name further members.
             for _ in range(2):
                 addresses = [address for address in members.candidates if address not in queried]
                 queried.update(addresses)
@@ -281,7 +283,10 @@ class DiscoveringTransport:
                 self._schedule()
 
     async def _on_failure(self, endpoint: str, ends: float) -> None:
-        """Refreshes early. Once in an outage the attempt waits for that, or its caller would give up just before."""
+        """Refreshes early. Once in an outage the attempt waits for that, or its caller would give up just before.
+
+        `ends`: the deadline of the attempt, in loop time; 0 if it is not to wait.
+        """
         if self._members.cluster_id is None:
             return
 
