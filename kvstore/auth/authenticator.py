@@ -95,6 +95,7 @@ class Caller(NamedTuple):
     sliding_token: TokenId | None = None
     """The token, if it expires only when unused. `expires_s` does not apply to it."""
     outlasts_rotations: bool = False
+    """Whether it stays valid when its signing key is rotated out; see `lasting`."""
 
     def lasting(self) -> "Caller":
         """This caller for an open stream, which counts as a use of a sliding token and outlasts rotations of the
@@ -159,6 +160,7 @@ class Authenticator:
 
         self.known: dict[str, Caller] = {}
         """The caller of each verified Authorization header. The token may have expired since."""
+        # Both are kept current by `_track_signing_keys`.
         self._key_numbers = {number for number, _ in store.auth.keys}
         self._oldest_unrevoked_key = 0
         store.on_auth_changed(self._on_auth_changed)
@@ -275,6 +277,7 @@ class Authenticator:
         """Returns `caller` if its credentials are still valid. That counts as a use of a sliding token."""
         auth = self.store.auth
         account = auth.users.get(caller.user)
+        # Credentials that rest on a password are valid only while that version of it is accepted.
         is_valid = account is not None and (
             caller.since in (None, account.since) or caller.since in self._valid_records(caller.user)
         )
@@ -355,7 +358,7 @@ class Authenticator:
         guess = self.passwords.fingerprint(repr((user, address, password)))
         await self._tries.acquire(user, address)
 
-        since = None
+        since = None  # the version of the password that matches; None while none does
         try:
             since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
             if since is None:
@@ -378,7 +381,8 @@ class Authenticator:
 
     async def catch_up(self) -> bool:
         """Wait briefly until this node has applied every acknowledged change, and return whether it has."""
-        if self.store.ready() is not None and self.store.may_be_outdated():
+        why_not_ready = self.store.ready()
+        if why_not_ready is not None and self.store.may_be_outdated():
             return False  # waiting would only keep the client from a better node
         try:
             await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
@@ -480,8 +484,9 @@ class Authenticator:
         while not self.store.auth.keys:
             auth_revision = self.store.auth.revision
             try:
-                op = commands.checked(commands.auth(KEY_ADD, signing_key(), 1), auth_revision)
+                alone = 1  # no other signing key is kept
+                op = commands.checked(commands.auth(KEY_ADD, signing_key(), alone), auth_revision)
                 new_revision = (await self.store.write(op, timeout_s=timeout_s)).result.revision
             except AuthChanged:
-                new_revision = auth_revision + 1
+                new_revision = auth_revision + 1  # another change came first, and may have added a key
             await self.store.wait_for_auth_revision(new_revision, timeout_s=timeout_s)

@@ -156,6 +156,7 @@ def identity(sources: Sequence[Source]) -> dict[str, Setting]:
     for source in sources:
         if "user" in source:
             user = source["user"]
+            # The sources that name this user, or no user at all.
             sources_of_user = [other for other in sources if other.get("user", user).text == user.text]
             return {"user": user, **_first(sources_of_user, "password_file", "password")}
         if token := _first([source], "token_file", "token"):

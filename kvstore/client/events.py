@@ -230,8 +230,9 @@ class EventCalls(Calls):
         if start != "$" and after is not None:
             raise InvalidArgument("give either 'start' or 'after'")
 
+        group_name = _text("group", group)
         position = _position(after) if start == "$" else "0"
-        body = json.dumps({"group": _text("group", group), "after": position}).encode()
+        body = json.dumps({"group": group_name, "after": position}).encode()
         request = Request("POST", _path(stream, "/groups"), "", JSON_BODY, body, write=True)
         try:
             with naming_stream(stream, group):

@@ -395,7 +395,11 @@ def parse_steps(document: Any) -> tuple[list[Comparison], list[Step], list[Step]
 
 def _comparison(item: dict[str, Any]) -> Comparison:
     target: Any = item.get("target", "mod_revision")
-    to: Any = bytes_field(item, "to") if target == "value" else item.get("to", target == "exists")
+    to: Any
+    if target == "value":
+        to = bytes_field(item, "to")
+    else:
+        to = item.get("to", target == "exists")  # by default True for `exists`, and otherwise False, which equals 0
     if not isinstance(to, (bytes, int)):
         raise ValueError(f"{target} is compared to a whole number")
     return Comparison(target, bytes_field(item, "key"), item.get("relation", "="), to)

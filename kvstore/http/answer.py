@@ -233,6 +233,7 @@ async def drained(request: "Request", transport: asyncio.Transport, account: Acc
     timer: asyncio.TimerHandle
 
     def check_progress(unsent_before: int) -> None:
+        """While the client keeps reading, its account does not count as stalled."""
         nonlocal timer
         unsent = transport.get_write_buffer_size()
         if unsent < unsent_before:
@@ -497,7 +498,7 @@ async def encode_elements(
     request is `repeatable`, as a GET is. If they are evicted, it raises Overloaded for a request that is `repeatable`
     or `read_only`, and otherwise an error with an unknown outcome.
     """
-    memory = min(2 * memory_of(items, size), budget.bytes_max // 2)
+    memory = min(2 * memory_of(items, size), budget.bytes_max // 2)  # twice: the items, and their encoding
     with budget.account("responses", lambda _error: None) as account:
         if repeatable and not account.admits(memory):
             raise NoRoom(memory)

@@ -332,7 +332,7 @@ async def get_snapshot(services: Services, request: Request, raw_key: str, query
         backup = await services.waiting.client(request, opening)
     except BackupPending as pending:
         return Answer(202, b"KV-Applied-Index: %d\r\n" % pending.index, b"", options.level.value)
-    if backup is None:  # a client that has disconnected gets no response
+    if backup is None:  # the server is stopping; or the client has disconnected, and never sees this error
         raise Unavailable("this node is stopping", read=True)
 
     headers = _HEADERS + b"KV-Applied-Index: %d\r\n" % backup.index

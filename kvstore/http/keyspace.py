@@ -224,6 +224,7 @@ async def post_restore(services: Services, request: Request, raw_key: str, query
     op = commands.atomic_batch((), all_steps, idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
 
+    # The results are one flat list, in the order of the steps.
     results = iter(steps.unpack_results(written.result.detail))
     errors = []
     for part_steps in steps_by_part:
@@ -373,6 +374,7 @@ def _prefix_body(prefix: bytes, count: int, size: int) -> PrefixUsageBody:
 
 
 async def _view(services: Services, read: queries.Query[T], items: int, level: Level, deadline: float) -> T:
+    """The result of `read`, once the event loop has time for so many `items` of work (`kvstore.util.slices`)."""
     await slices.take(items)
     return await services.store.view(read, level=level, timeout_s=_left_s(deadline))
 
@@ -398,8 +400,8 @@ def _range_of(params: Params) -> tuple[bytes, bytes | None]:
 def _encoded(cursor: Cursor | None) -> str | None:
     if cursor is None:
         return None
-    name, table = cursor.position
-    return base64.urlsafe_b64encode(_CURSOR.pack(table, *cursor[1:]) + name).rstrip(b"=").decode()
+    (name, table), *position_in_key = cursor
+    return base64.urlsafe_b64encode(_CURSOR.pack(table, *position_in_key) + name).rstrip(b"=").decode()
 
 
 def _cursor_of(params: Params, start: bytes, end: bytes | None) -> Cursor:

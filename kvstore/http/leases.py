@@ -234,7 +234,7 @@ async def keep_many_alive(services: Services, request: Request, raw_key: str, qu
     timeout_s = parse.timeout_option(query)
     if media_type(request) == NDJSON:
         headers = content_type(NDJSON) + NO_PROXY_BUFFERING + stamp_header(services)
-        stop = partial(services.waiting.lost, request.protocol)
+        stop = partial(services.waiting.lost, request.protocol)  # ends the wait for the next line
         guard = GuardedLines(services.gate, services.caller, permissions.lease, stop)
         return StreamAnswer(200, headers, _answers(services, request, timeout_s, guard), close=guard.close)
 
@@ -268,7 +268,7 @@ async def _answers(
             try:
                 guard.check()
                 line = await services.waiting.client(request, lines.next(account))
-                guard.check()
+                guard.check()  # the permission may have been lost during the wait
                 if line is None:
                     return
                 body = msgspec.json.decode(line, type=KeepAliveBody)

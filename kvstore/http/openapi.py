@@ -31,7 +31,7 @@ from kvstore.http.routes import ROUTES, Route, by_path
 from kvstore.http.schemas import for_generators, schemas_of
 from kvstore.http.watch import DeletedBody, PutBody
 
-# `/openapi.json`: the route table as an OpenAPI 3.1 document, from which tools generate clients, pages and tests.
+# -- `/openapi.json`: the route table as an OpenAPI 3.1 document, from which tools generate clients, pages and tests.
 #
 # Everything is derived: paths and methods from the table, the rest from the `Operation` above each handler.
 
@@ -318,7 +318,8 @@ def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: M
 
 def _answer_html(document: Mapping[str, Any], status: str, answer: Mapping[str, Any]) -> tuple[str, str, str]:
     if "$ref" in answer:
-        answer = document["components"]["responses"][answer["$ref"].rpartition("/")[2]]
+        _, _, name = answer["$ref"].rpartition("/")
+        answer = document["components"]["responses"][name]
     by_shape: dict[str, list[str]] = {}
     for media, body in _bodies(answer).items():
         by_shape.setdefault(_type(body["schema"]), []).append(_code(media))
@@ -450,7 +451,8 @@ def _body(shape: Shape) -> list[str]:
     """The members of a structured body; nothing for a raw value."""
     if isinstance(shape, dict):
         return []
-    return [f"body `{{{', '.join(field.encode_name for field in msgspec.structs.fields(shape))}}}`"]
+    members = ", ".join(field.encode_name for field in msgspec.structs.fields(shape))
+    return [f"body `{{{members}}}`"]
 
 
 def _escaped(text: str) -> str:

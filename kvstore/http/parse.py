@@ -269,7 +269,7 @@ SESSION: Final = re.compile(r"([1-9][0-9]{0,18})/([1-9][0-9]{0,18})/([1-9][0-9]{
 STAMP: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.([a-z0-9][a-z0-9_.-]*)?\.([0-9]{1,18})")
 NO_STAMPS: Final = "none"
 PENDING_STAMPS: Final = re.compile(rf"{NO_STAMPS}|{STAMP.pattern}(?:, ?{STAMP.pattern}){{0,{limits.MEMBERS_MAX - 1}}}")
-# Revision and number of keys of the range.
+# A cursor is one byte for the direction, then these (the revision, and the number of keys in the range), then a key.
 _CURSOR: Final = Struct(">QQ")
 _MEDIA_RANGE: Final = re.compile(r"\s*([^\s;/]+)/([^\s;/]+)\s*(?:;(.*))?")
 _QUALITY: Final = re.compile(r"\s*q\s*=\s*(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)\s*", re.IGNORECASE)
@@ -580,12 +580,17 @@ def matches_etag(conditions: Sequence[str], tag: str, *, strong: bool = False) -
     they are a list of entity tags.
     """
     text = ",".join(conditions).strip()
-    if text in ("", "*"):
-        return bool(text)
+    if not text:
+        return False
+    if text == "*":
+        return True
+
     tags = _ENTITY_TAGS.findall(text)
     if not tags or _ENTITY_TAGS.sub("", text).strip(", \t"):
         raise BadRequest('If-Match and If-None-Match take * or entity tags in double quotes, for example "42"')
-    return tag in (tags if strong else [listed_tag.removeprefix("W/") for listed_tag in tags])
+    if not strong:
+        tags = [listed_tag.removeprefix("W/") for listed_tag in tags]  # a weak tag matches, too
+    return tag in tags
 
 
 def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> IdempotencyToken | None:
@@ -655,12 +660,13 @@ def cursor_of(raw: bytes, *, reverse: bool) -> Cursor:
     try:
         packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
-        packed = b""
+        packed = b""  # refused below
 
+    direction = packed[:1]
     after = packed[1 + _CURSOR.size :]
-    if packed[:1] not in (b"<", b">") or not 0 < len(after) <= limits.KEY_BYTES_MAX:
+    if direction not in (b"<", b">") or not 0 < len(after) <= limits.KEY_BYTES_MAX:
         raise BadRequest("the cursor was not issued by this API")
-    if (packed[:1] == b"<") != reverse:
+    if (direction == b"<") != reverse:
         raise BadRequest("the cursor was issued for the opposite direction")
 
     revision, total = _CURSOR.unpack_from(packed, 1)
@@ -695,15 +701,17 @@ def preferred(accept: str, offers: tuple[str, ...]) -> str:
 
 
 def _media_range(text: str) -> tuple[str, str, float] | None:
+    """Type, subtype and quality of one part of an Accept header, such as `text/html;q=0.9`; None if it is malformed."""
     match = _MEDIA_RANGE.fullmatch(text)
     if match is None:
         return None
+    kind, subtype, parameters = match.groups("")
     quality = 1.0
-    for parameter in (match[3] or "").split(";"):
+    for parameter in parameters.split(";"):
         weight = _QUALITY.fullmatch(parameter)
         if weight is not None:
             quality = float(weight[1])
-    return match[1].lower(), match[2].lower(), quality
+    return kind.lower(), subtype.lower(), quality
 
 
 def timeout_s(params: Params) -> float:

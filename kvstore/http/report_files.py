@@ -59,7 +59,9 @@ class Reports:
 
     async def all(self) -> list[ReportBody]:
         """All reports, newest first. Raises Overloaded, RouteNotFound."""
-        return await self._in_thread(lambda: reports(self.directory)) if self.directory else []
+        if not self.directory:
+            return []
+        return await self._in_thread(lambda: reports(self.directory))
 
     async def file(self, path: str) -> bytes:
         """One file. Raises Overloaded, RouteNotFound."""
@@ -143,7 +145,8 @@ def _report(folder: int, path: str, page: str, kind: str, results: str) -> Repor
         summary = msgspec.json.decode(_read(folder, results, limits.UI_REPORT_RESULTS_BYTES_MAX), type=_Results)
 
     scenario = summary.scenario if isinstance(summary.scenario, str) else None
-    title = summary.title or scenario or summary.command or path.rstrip("/").rpartition("/")[2] or page
+    _, _, folder_name = path.rstrip("/").rpartition("/")
+    title = summary.title or scenario or summary.command or folder_name or page
     chars_max = limits.UI_REPORT_TEXT_CHARS_MAX
     return ReportBody(
         path.rstrip("/"), kind, page, summary.verdict[:chars_max] or None, title[:chars_max], time_ms, size

@@ -95,8 +95,8 @@ class LongWaits:
 
     def __init__(self) -> None:
         self._waits = Tasks("long waits")
-        self._tasks: dict[object, asyncio.Task[Any]] = {}
-        self._on_lost: dict[object, Callable[[], object]] = {}
+        self._tasks: dict[object, asyncio.Task[Any]] = {}  # by connection
+        self._on_lost: dict[object, Callable[[], object]] = {}  # by connection
         self._ending = False
 
     def on_lost(self, request: Request, callback: Callable[[], object]) -> None:
@@ -170,7 +170,7 @@ async def read_body(
     A declared length above the bound is refused at once, before anything is read or a 100 (Continue) is sent.
     """
     content = request.content
-    if content.is_eof():
+    if content.is_eof():  # all of it has arrived already
         body = content.read_nowait(-1)
         if len(body) > bytes_max:
             raise too_large(bytes_max)
@@ -185,7 +185,7 @@ async def read_body(
         transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     parts: list[bytes] = []
-    evictions: list[Overloaded] = []
+    evictions: list[Overloaded] = []  # gets an error if the memory budget drops this upload
     size = 0
     began = asyncio.get_running_loop().time()
     try:
@@ -290,7 +290,7 @@ def stamp_header(services: Services) -> bytes:
     return stamp_line(services.store.stamp())
 
 
-# Plain requests (`connection`), which have arrived in full.
+# -- plain requests: those that `kvstore.http.connection` has read itself, without aiohttp
 
 
 class _Content:
@@ -350,7 +350,7 @@ class _PlainRequestBase:
         """The body."""
         try:
             return self._content
-        except AttributeError:
+        except AttributeError:  # created at its first use
             self._content = _Content(self.body)  # type: ignore[misc]  # a slot of each class below
             return self._content
 

@@ -83,7 +83,7 @@ _STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded, includin
 _ID: Final = r"[0-9]{1,20}(-[0-9]{1,20})?"
 _AFTER: Final = Opaque(
     "after",
-    41,
+    41,  # characters: two numbers of 20 digits, and a dash
     "Events after this id, or after a time in milliseconds since 1970; with `reverse`, those before it.",
     _ID,
     "1795472243071-0",
@@ -335,7 +335,8 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
             raise BadRequest("an event's id must be above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
 
-    op = commands.stream(name, stream_actions.Add(event_id, packed, None, 0), idempotency_token=idempotency_token)
+    add = stream_actions.Add(event_id, packed, trim=None, must_exist=0)
+    op = commands.stream(name, add, idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s, level)
     return structured_answer(services, request, 201, AppendedBody(show_id(result.detail)))
 
@@ -353,12 +354,20 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
     timeout_s = parse.timeout_s(params)
 
     after = event_id_of(params["after"]) if "after" in params else None
-    start = FIRST_ID if after is None or reverse else id_after(after)
-    end = LAST_ID if after is None or not reverse else id_before(after)
+    # Both bounds are inclusive. One becomes None if no id lies beyond `after`.
+    start: EventId | None = FIRST_ID
+    end: EventId | None = LAST_ID
+    if after is not None:
+        if reverse:
+            end = id_before(after)
+        else:
+            start = id_after(after)
 
     def read(stream: Stream | None) -> tuple[list[bytes], EventId]:
-        if stream is None or start is None or end is None:
-            return [], FIRST_ID if stream is None else stream.last_id
+        if stream is None:
+            return [], FIRST_ID
+        if start is None or end is None:
+            return [], stream.last_id
         records = list(stream.records(start, end, limit, limits.RANGE_PAGE_BYTES_MAX, reverse=reverse))
         slices.spend(len(records))
         return records, stream.last_id
@@ -369,9 +378,9 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
     if not records and wait_ms and not reverse:
         arrival = services.store.wait_for_events({name: after or FIRST_ID}, level=level, timeout_s=wait_ms / 1_000)
         woken = await services.waiting.client(request, arrival)
-        records, last_id = await services.store.view(
-            page_query, level=Level.ONE if woken else level, timeout_s=timeout_s
-        )
+        if woken:
+            level = Level.ONE  # this node has applied the new event
+        records, last_id = await services.store.view(page_query, level=level, timeout_s=timeout_s)
 
     events = await slices.each(event_of, records, size=lambda record: _DECODING_COST * len(record))
     bodies = await encode_elements(
@@ -393,14 +402,13 @@ async def get_streams(services: Services, request: Request, raw_key: str, query:
     params = LIST.parse(query)
     timeout_s = parse.timeout_s(params)
     rows = await services.store.view(queries.streams(_PREFIX.of(params) or b""), timeout_s=timeout_s)
-    bodies = await encode_elements(
-        services.budget,
-        lambda row: ListedBody(_text(row[0]), *row[1:]),
-        rows,
-        structured_offer(request),
-        repeatable=True,
-    )
+    bodies = await encode_elements(services.budget, _listed_body, rows, structured_offer(request), repeatable=True)
     return structured_answer(services, request, 200, StreamsBody(bodies))
+
+
+def _listed_body(row: tuple[bytes, int, int]) -> ListedBody:
+    name, events, size = row
+    return ListedBody(_text(name), events, size)
 
 
 def _text(name: bytes) -> str:
@@ -505,11 +513,11 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
     idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
 
-    after = b"" if body.after is None else event_id_of(body.after)
+    after = b"" if body.after is None else event_id_of(body.after)  # b"" means the end of the stream
     await create_group(
         services.store,
         name,
-        stream_actions.CreateGroup(body.group.encode(), after, UNKNOWN, 1),
+        stream_actions.CreateGroup(body.group.encode(), after, read=UNKNOWN, create_stream=1),
         lambda action: _change(services, commands.stream(name, action, idempotency_token), timeout_s - took_s),
     )
     return structured_answer(services, request, 201, body)
@@ -586,12 +594,12 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     else:
         delivered = await _idle_or_next_events(services, request, name, body, timeout_s)
 
-    deliveries = delivered.times or (1,) * len(delivered.events)
+    deliveries = delivered.times or (1,) * len(delivered.events)  # `times` is empty if all are first deliveries
     pairs = zip(delivered.events, deliveries, strict=True)
     events = await encode_elements(
         services.budget,
         lambda pair: EventBody.of(*pair),
-        [(event, count) for event, count in pairs if isinstance(event, Event)],
+        [(event, count) for event, count in pairs if isinstance(event, Event)],  # a deleted event is only an id
         structured_offer(request),
         lambda pair: _event_bytes(pair[0]),
     )
@@ -605,7 +613,12 @@ async def _claim_by_ids(
     ids = tuple(await slices.each(event_id_of, body.ids))
     options = stream_actions.DEFAULT_CLAIM._replace(force=1)
     claim = stream_actions.Claim(
-        body.group.encode(), body.consumer.encode(), 0, ids, options, limits.EVENTS_BYTES_AT_ONCE_MAX
+        body.group.encode(),
+        body.consumer.encode(),
+        idle_ms=0,
+        ids=ids,
+        options=options,
+        bytes_max=limits.EVENTS_BYTES_AT_ONCE_MAX,
     )
     op = commands.with_token(commands.consume(name, claim), await supported_token_of(services, request, timeout_s))
     return unpack_delivered((await _change(services, op, timeout_s)).detail)

@@ -354,7 +354,7 @@ def _comparison(body: CompareBody) -> Comparison:
     elif body.target == "exists":
         if to is not UNSET and not isinstance(to, bool):
             raise BadRequest("exists must be compared to true or false")
-        to = int(to is UNSET or to)
+        to = 1 if to is UNSET else int(to)
     elif not isinstance(to, int) or isinstance(to, bool):
         raise BadRequest(f"{body.target} must be compared to a whole number")
     return Comparison(_TARGETS[body.target], key, _RELATIONS[body.relation], to)
@@ -369,7 +369,8 @@ def _step(body: _Step) -> Step:
         return txn_steps.Range(*body.span(), body.limit, int(body.reverse))
     if isinstance(body, AppendStep):
         packed = fields_of(body.fields, body.fields_base64)
-        return txn_steps.change_stream(body.stream.encode(), stream_actions.Add(b"", packed, None, 0))
+        add = stream_actions.Add(id=b"", event=packed, trim=None, must_exist=0)  # the stream chooses the id
+        return txn_steps.change_stream(body.stream.encode(), add)
     if isinstance(body, AcknowledgeStep):
         ids = tuple(map(event_id_of, body.ids))
         return txn_steps.change_stream(body.stream.encode(), stream_actions.Ack(body.group.encode(), ids))

@@ -75,7 +75,7 @@ class PutBody(RecordBody):
     previous: RecordBody | UnsetType | None = UNSET
 
 
-_EVENT: Final[Schema] = {  # one of the stream
+_EVENT: Final[Schema] = {  # the schema of one server-sent event
     "type": "object",
     "required": ["event", "data"],
     "properties": {
@@ -154,7 +154,7 @@ async def _events(
             if changes:
                 async for part in _encoded(changes, encode_event):
                     yield part
-            elif services.store.ready() is None:
+            elif services.store.ready() is None:  # the node is ready, so it can confirm that nothing has changed
                 # A watch may start at a revision that the store has not reached.
                 yield _control("progress", min(sent_revision, machine.revision), sent_revision)
     yield _ended(changes.why, changes.revision)

@@ -71,11 +71,11 @@ class Listener:
         """The socket's transport and `on_closed`, by the transport that `admit` gets."""
         self._sweep_timer: asyncio.TimerHandle | None = None
 
-        self._open: dict[asyncio.Transport, str] = {}
-        self._of_address: Counter[str] = Counter()
-        self._rejected: set[asyncio.Transport] = set()
+        self._open: dict[asyncio.Transport, str] = {}  # the admitted connections, with their clients' addresses
+        self._of_address: Counter[str] = Counter()  # connections by address, including those of workers
+        self._rejected: set[asyncio.Transport] = set()  # refused, and not closed yet
         self._none_open = asyncio.Event()
-        self._warn_from_s = float("-inf")
+        self._warn_from_s = float("-inf")  # refusals before this time are not logged
 
     @property
     def connections(self) -> int:
@@ -114,7 +114,10 @@ class Listener:
 
     async def _open_socket(self, listening: socket.socket | None) -> None:
         backlog = limits.REDIS_BACKLOG_CONNECTIONS if self._protocol == "redis" else limits.HTTP_BACKLOG_CONNECTIONS
-        sockets = await listen_at(*self._listen, backlog) if listening is None else [listening]
+        if listening is None:
+            sockets = await listen_at(*self._listen, backlog)
+        else:
+            sockets = [listening]
         self._address = sockets[0].getsockname()[:2]
         self._acceptors = [Acceptor(sock, self._on_accepted) for sock in sockets]
 
@@ -154,7 +157,8 @@ class Listener:
             return
 
         # With TLS, the protocol of the socket is the transport that `admit` gets.
-        self._adopted[transport if self._tls is None else protocol] = transport, on_closed
+        admitted_as = transport if self._tls is None else protocol
+        self._adopted[admitted_as] = transport, on_closed
         if self._sweep_timer is None:
             self._sweep_timer = loop.call_later(_SWEEP_S, self._sweep)
 

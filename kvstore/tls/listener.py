@@ -1,9 +1,11 @@
 """TLS handshakes: those that a listener accepts, and those that this process starts.
 
-While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
-because an honest handshake takes milliseconds. Each listener has a time for hellos in each turn of the event
-loop, so a probe waits neither behind large requests nor behind the clients of another port. A handshake that waits for
-its turn is not slow, so it neither counts nor is dropped meanwhile.
+While too many are in progress, the oldest is dropped: slow clients cannot lock others out, because an honest handshake
+takes milliseconds.
+
+Answering a client's hello is expensive, so each listener has its own budget of time for that in each turn of the event
+loop. A probe then waits neither behind large requests nor behind the clients of another port. A handshake that waits
+for its turn is not slow, so it neither counts nor is dropped meanwhile.
 """
 
 import asyncio

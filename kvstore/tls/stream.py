@@ -75,15 +75,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._plain_answer = plain_answer
 
         self._loop = asyncio.get_running_loop()
-        self._in = ssl.MemoryBIO()
-        self._out = ssl.MemoryBIO()
-        self._protocol: asyncio.Protocol | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._in = ssl.MemoryBIO()  # received, and not decrypted yet
+        self._out = ssl.MemoryBIO()  # encrypted, and not sent yet
+        self._protocol: asyncio.Protocol | None = None  # the one above; None during the handshake, and after the end
+        self._timer: asyncio.TimerHandle | None = None  # the deadline of the handshake, a refusal or the closing
 
         self._handshake_bytes = 0  # received before the handshake was done
-        self._has_sent = False
-        self._aborted = False  # or refused; further input is discarded
-        self._closing = False
+        self._has_sent = False  # whether this side has sent its hello, so that the expensive step is over
+        self._aborted = False  # aborted, refused or lost: further input is discarded
+        self._closing = False  # closed, aborted or lost: no more data passes to or from the protocol above
         self._reading_paused = False
         self._writing_paused = False
         self._eof_seen = False
@@ -134,7 +134,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._protocol is None or self._closing:
             return False
         self._end()
-        return not self._closing
+        return not self._closing  # True keeps the socket open for writing
 
     def pause_writing(self) -> None:
         self._writing_paused = True
@@ -263,11 +263,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
     def _discard_input(self) -> None:
         """After this side has closed, discard incoming data until the other side closes too."""
         try:
-            while self._in.pending or self._ssl.pending():
+            while True:
+                if not self._in.pending and not self._ssl.pending():
+                    return  # more may come
                 if not self._ssl.read(limits.TLS_RECORD_BYTES):
                     break  # the other side has closed
-            else:
-                return  # more may come
         except ssl.SSLWantReadError:
             return
         except ssl.SSLError:

@@ -94,13 +94,17 @@ class Session:
         return f"{self.number}/{sequence}/{self.floor}"
 
     def _wake_waiters(self) -> None:
-        while self._waiting and self._has_room(self._waiting[0][0]):
-            count, waiter = self._waiting.popleft()
+        while self._waiting:
+            count, waiter = self._waiting[0]
+            if not self._has_room(count):
+                break
+            self._waiting.popleft()
             if not waiter.done():
                 waiter.set_result(self._allocate(count))
 
     def _has_room(self, count: int) -> bool:
-        return self._next + count - 1 - self.floor < limits.CLIENT_SESSION_WRITES_MAX
+        last_sequence = self._next + count - 1
+        return last_sequence - self.floor < limits.CLIENT_SESSION_WRITES_MAX  # rule 4
 
     def _allocate(self, count: int) -> int:
         first = self._next

@@ -42,6 +42,12 @@ _OPENING: Final = f.settings(
 _FLUSH_BYTES: Final = 4 * f.FRAME_BYTES  # more output than this does not wait for the end of the turn
 _BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))  # the payload of a ping of gRPC for Go
 
+# Sizes in the payloads of frames (RFC 9113, section 6).
+_PRIORITY_BYTES: Final = 5
+_PING_BYTES: Final = 8
+_WORD_BYTES: Final = 4  # a window increment, or an error code
+_SETTING_BYTES: Final = 6
+
 
 class _PartialBlock(NamedTuple):
     """A header block that awaits CONTINUATION frames."""
@@ -85,6 +91,7 @@ class Connection(asyncio.Protocol):
         self.address = ""
         self.certificate: Mapping[str, Any] | None = None
 
+        # Flow control of the output.
         self.writable = True
         self.send_window = f.WINDOW_BYTES
         self.queue: dict[Stream, None] = {}
@@ -92,13 +99,14 @@ class Connection(asyncio.Protocol):
         self.running: set[Stream] = set()
         """Streams whose handlers are running, including those that the client has reset."""
 
+        # Signs of life, and stalls.
         self.received_at = loop.time()
         self.idle_since = self.received_at
         self.pinged_at: float | None = None
         """When an unanswered keepalive ping was sent."""
         self.held_since: float | None = None
         """Since when requests are held after a stall; None if they are not."""
-        self._stall_count = 0  # when the last hold began
+        self._stall_count = 0  # the number of stalls so far, as of the last hold
 
         self._serve = serve
         self._begin_whole = begin
@@ -115,7 +123,7 @@ class Connection(asyncio.Protocol):
         self._rest = b""  # input that is not parsed yet
         self._out: list[bytes] = []  # what goes to the socket together, at the end of this turn of the loop
         self._out_bytes = 0
-        self._receiving = False
+        self._receiving = False  # inside `data_received`, which flushes the output at its end
         self._block: _PartialBlock | None = None
         self._probed_at = float("-inf")  # when the last bandwidth probe was acknowledged, or will be
 
@@ -140,7 +148,8 @@ class Connection(asyncio.Protocol):
             stream.on_client_gone()
         self._answer_new()  # only releases the held requests, which are cancelled now
 
-        self.account.evict = None  # with `_lost`, it refers back to this connection
+        # Both callbacks refer back to this connection, and would keep it in memory.
+        self.account.evict = None
         lost = self._lost
         self._lost = lambda: None
         lost()
@@ -188,8 +197,10 @@ class Connection(asyncio.Protocol):
                 self.answered(stream)
             elif self.is_held(stream):
                 self._new.append(stream)
-            elif not (stream.ended and self._begin_whole(stream)):
-                self.answer_by_task(stream)
+            else:
+                has_begun = stream.ended and self._begin_whole(stream)  # without a task; see Begin
+                if not has_begun:
+                    self.answer_by_task(stream)
 
     def answer_by_task(self, stream: Stream) -> None:
         """Serves a request whose body has not been consumed."""
@@ -289,9 +300,9 @@ class Connection(asyncio.Protocol):
         if flags & (f.PADDED | f.PRIORITY_GIVEN):
             payload = _unpadded(payload, flags)
             if flags & f.PRIORITY_GIVEN:
-                if len(payload) < 5:
+                if len(payload) < _PRIORITY_BYTES:
                     raise ConnectionFault(f.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority")
-                payload = payload[5:]
+                payload = payload[_PRIORITY_BYTES:]
 
         if flags & f.END_HEADERS:
             self._on_header_block(stream_id, payload, ends=bool(flags & f.END_STREAM))
@@ -338,7 +349,7 @@ class Connection(asyncio.Protocol):
         self._new.append(stream)
 
     def _on_trailers(self, stream_id: int, block: bytes, *, ends: bool) -> None:
-        self._decoder.fields(block)
+        self._decoder.fields(block)  # trailers are ignored, but the decoder must see every block
         stream = self._streams.get(stream_id)
         if stream is None:
             self._rates.empty.count(self.received_at)
@@ -381,18 +392,22 @@ class Connection(asyncio.Protocol):
         stream = self._streams.get(stream_id)
         if stream is not None and not stream.ended:
             stream.received(payload, size, ends=ends)
-        elif (stream_id > self._last_stream_id and not self._draining) or not stream_id:
+        elif self._has_not_begun(stream_id) or not stream_id:
             raise ConnectionFault(f.PROTOCOL_ERROR, f"data of stream {stream_id}, which has not begun")
         elif stream is not None:
             self._rates.resets.count(self.received_at)
             stream.reset(f.STREAM_CLOSED)
             stream.on_client_gone()
 
+    def _has_not_begun(self, stream_id: int) -> bool:
+        """Whether the client has not opened this stream. After GOAWAY new streams are not recorded, so it may have."""
+        return stream_id > self._last_stream_id and not self._draining
+
     def _on_control_frame(self, kind: int, stream_id: int, flags: int, payload: bytes) -> None:
         if kind == f.WINDOW_UPDATE:
             self._on_window_update(stream_id, payload)
         elif kind == f.PING:
-            if stream_id or len(payload) != 8:
+            if stream_id or len(payload) != _PING_BYTES:
                 raise ConnectionFault(f.PROTOCOL_ERROR if stream_id else f.FRAME_SIZE_ERROR, "a ping is malformed")
             if not flags & f.ACK:
                 self._acknowledge_ping(payload)
@@ -410,7 +425,7 @@ class Connection(asyncio.Protocol):
         elif kind == f.GOAWAY and not stream_id:
             self.drain()
         else:  # priorities, and what others have added to the protocol
-            if kind == f.PRIORITY and (not stream_id or len(payload) != 5):
+            if kind == f.PRIORITY and (not stream_id or len(payload) != _PRIORITY_BYTES):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a priority is malformed")
             self._rates.empty.count(self.received_at)
 
@@ -427,7 +442,7 @@ class Connection(asyncio.Protocol):
         self.write(acknowledgment)
 
     def _on_window_update(self, stream_id: int, payload: bytes) -> None:
-        if len(payload) != 4:
+        if len(payload) != _WORD_BYTES:
             raise ConnectionFault(f.FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame is malformed")
 
         increment = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX
@@ -436,7 +451,7 @@ class Connection(asyncio.Protocol):
             if not increment or self.send_window > f.WINDOW_BYTES_MAX:
                 raise ConnectionFault(f.FLOW_CONTROL_ERROR, "no such window")
             self.next_turn()
-        elif stream_id > self._last_stream_id and not self._draining:
+        elif self._has_not_begun(stream_id):
             raise ConnectionFault(f.PROTOCOL_ERROR, f"a window update for stream {stream_id}, which has not begun")
         elif (stream := self._streams.get(stream_id)) is not None:
             stream.send_window += increment
@@ -446,7 +461,7 @@ class Connection(asyncio.Protocol):
             stream.wake_sender()
 
     def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
-        if not stream_id or len(payload) != 4 or (stream_id > self._last_stream_id and not self._draining):
+        if not stream_id or len(payload) != _WORD_BYTES or self._has_not_begun(stream_id):
             raise ConnectionFault(f.PROTOCOL_ERROR, "a reset is malformed, or of a stream that has not begun")
         self._rates.resets.count(self.received_at)
         stream = self._streams.get(stream_id)
@@ -454,7 +469,7 @@ class Connection(asyncio.Protocol):
             stream.on_client_gone()
 
     def _on_settings(self, stream_id: int, flags: int, payload: bytes) -> None:
-        if stream_id or len(payload) % 6 or (flags & f.ACK and payload):
+        if stream_id or len(payload) % _SETTING_BYTES or (flags & f.ACK and payload):
             raise ConnectionFault(f.FRAME_SIZE_ERROR if not stream_id else f.PROTOCOL_ERROR, "settings are malformed")
         self._rates.settings.count(self.received_at)
         if flags & f.ACK:
@@ -538,7 +553,7 @@ class Connection(asyncio.Protocol):
     def ping(self, now: float) -> None:
         """Sends a keepalive ping."""
         self.pinged_at = now
-        self.write(f.frame(f.PING, 0, 0, bytes(8)))
+        self.write(f.frame(f.PING, 0, 0, bytes(_PING_BYTES)))
 
     def drain(self) -> None:
         """Accept no new requests, and close after the last response."""
@@ -578,6 +593,7 @@ class Connection(asyncio.Protocol):
 
 
 def _unpadded(payload: bytes, flags: int) -> bytes:
+    """The payload without its padding, whose length is in the first byte."""
     if not flags & f.PADDED:
         return payload
     if not payload or payload[0] >= len(payload):

@@ -101,7 +101,7 @@ class HeaderDecoder:
         return headers, headers.pop(TIMEOUT, b"")
 
     def _keep(self, block: bytes | tuple[bytes, bytes], size: int, headers: Headers) -> None:
-        if not self._table.maxsize:  # else the block has begun a table, against our wish
+        if not self._table.maxsize:  # otherwise this block has opened a dynamic table, despite our setting
             self._cache.keep(block, size, headers)
 
     def fields(self, block: bytes) -> list[tuple[bytes, bytes]]:
@@ -142,9 +142,10 @@ def _request(fields: list[tuple[bytes, bytes]]) -> Headers:
 # How a block begins that changes the size of the table.
 _RESIZES: Final = frozenset(bytes((first,)) for first in range(0x20, 0x40))
 
-# The name as a literal, with and without Huffman coding. The byte before it selects the indexing mode.
+# The name `grpc-timeout` as a literal, with and without Huffman coding. The slice drops the byte before it, which
+# selects the indexing mode, and the empty value after it.
 _SPELLED: Final = tuple(Encoder().encode([(TIMEOUT, b"")], huffman=huffman)[1:-1] for huffman in (True, False))
-_NO_INDEX: Final = (0x00, 0x10, 0x40)
+_NO_INDEX: Final = (0x00, 0x10, 0x40)  # the values of that byte that announce a literal name
 
 
 def _split_at_timeout(block: bytes) -> tuple[bytes, bytes, bytes] | None:

@@ -137,6 +137,7 @@ class Stream:
         if self._held_bytes:
             self._release_memory(len(data))
 
+        # Once less than half of the window is left, counting what is buffered, it is filled up again.
         if not self.ended and self.receive_window + len(body) < WINDOW_BYTES // 2:
             self._grant(WINDOW_BYTES - len(body))
         return data
@@ -167,10 +168,12 @@ class Stream:
 
         output = header_frames(self.id, head, ends=ends_without_trailers and not size) if head else b""
         if size > FRAME_BYTES or size > self.send_window or (size and not connection.can_send(size)):
+            # The data does not fit into one frame, or flow control does not let it through now.
             connection.write(output)
             await self._send_slowly(data)
             output = frame(DATA, END_STREAM, self.id) if ends_without_trailers else b""
         elif size or (ends_without_trailers and not head):
+            # One frame. It is empty if nothing else could carry END_STREAM.
             self.send_window -= size
             connection.send_window -= size
             output += frame(DATA, END_STREAM if ends_without_trailers else 0, self.id, data)
@@ -204,6 +207,7 @@ class Stream:
         size = len(data)
         if not self.finished:
             if head and 0 < size <= FRAME_BYTES and size <= self.send_window and connection.can_send(size):
+                # The usual case: the data fits into one frame, and can be sent now.
                 connection.send_window -= size
                 connection.write(answer(self.id, head, data, trailers))
                 self._close()
@@ -285,7 +289,7 @@ class Stream:
         if self.receive_window < 0:
             raise ConnectionFault(FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
 
-        # A body in a single frame is taken in a moment, unless requests are held.
+        # The bytes are charged to the memory budget, unless they are a whole body that is about to be taken.
         if data and (not ends or self._body or self._connection.held_since is not None):
             self._held_bytes += len(data)
             self._connection.account.add(len(data))
