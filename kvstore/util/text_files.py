@@ -76,8 +76,8 @@ class Decoder:
 
     def __init__(self, *, keep_line_ends: bool = False) -> None:
         self._translate = not keep_line_ends
-        self._head = b""
-        self._decoder: io.IncrementalNewlineDecoder | None = None
+        self._head = b""  # the first bytes, collected until they reveal the encoding
+        self._decoder: io.IncrementalNewlineDecoder | None = None  # None until then
         self._lines = 1
         self.encoding = UTF_8
 

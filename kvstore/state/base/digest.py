@@ -39,9 +39,9 @@ TOMBSTONE_TAG: Final = 2
 _EMPTY_HASHER: Final = blake2b(digest_size=8)
 
 # Variable fields are length-prefixed, so that different entries never have the same bytes.
-_pack_stamp = Struct("<QQQI").pack
-pack_record_fields = Struct("<BIQQQQ").pack
-_pack_tombstone = Struct("<BIQ").pack
+_pack_stamp = Struct("<QQQI").pack  # ms, counter, sequence, length of the node's name
+pack_record_fields = Struct("<BIQQQQ").pack  # tag, length of the key, create_revision, mod_revision, version, lease
+_pack_tombstone = Struct("<BIQ").pack  # tag, length of the key, revision
 
 TombstoneHash = Callable[[bytes, int], int]
 

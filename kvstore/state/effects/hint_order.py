@@ -39,7 +39,7 @@ def stamp_after_copies(contents: Contents, key: bytes, copies: Iterable[tuple[Hi
     names = contents.idempotency_keys
     current = last_written(contents, key, contents.records.get(key))
 
-    tracked: dict[bytes, RawStamp] = {}
+    tracked: dict[bytes, RawStamp] = {}  # the stamp of the first copy, for each name that `hint_stamps` has
     for hint, stamp in copies:
         if hint.idempotency_key is None:
             continue
@@ -52,7 +52,7 @@ def stamp_after_copies(contents: Contents, key: bytes, copies: Iterable[tuple[Hi
         elif _is_last_write_and_hint(contents, key, result):
             return min(current, stamp)  # it was applied below feature level 13, so what it replaced is unknown
 
-    if not tracked or names.hint_stamps.highest(key, {}) != current:
+    if not tracked or names.hint_stamps.highest(key, copies={}) != current:
         return current  # the last write is not a named hint
     return names.hint_stamps.highest(key, tracked)
 
@@ -87,6 +87,7 @@ def _is_last_write_and_hint(contents: Contents, key: bytes, result: OpResult) ->
 
 
 def _backdate(contents: Contents, key: bytes, stamp: RawStamp) -> None:
+    """Lower the stamp of the last write of `key`: that of its value, or of its tombstone and delete mark."""
     record = contents.records.get(key)
     if record is not None:
         revision = _value_revision(contents, key, record)

@@ -56,7 +56,7 @@ class DeadlineIndex(Generic[N]):
             self._last.append((deadline, name))
         if (deadline, name) >= self._last[-1]:  # the usual case, and the only one while a snapshot is loaded
             chunk = len(self._chunks) - 1
-            position = len(self._chunks[-1][1])
+            position = len(self._chunks[-1][1])  # after the last of its names
             self._last[chunk] = (deadline, name)
         else:
             chunk, position = self._locate(name, deadline)
@@ -105,6 +105,7 @@ class DeadlineIndex(Generic[N]):
 
         The iterator is invalid after any change.
         """
+        # `(start,)` sorts before every entry with that deadline, whatever its name.
         for chunk in range(bisect_left(self._last, (start,)), len(self._chunks)):
             deadlines, names = self._chunks[chunk]
             for position in range(bisect_left(deadlines, start), len(names)):
@@ -115,7 +116,9 @@ class DeadlineIndex(Generic[N]):
     def sample(self, start: int, end: int, stride: int) -> Iterator[int]:
         """Every `stride`th of the deadlines in [start, end)."""
         skip = stride // 2
-        for deadlines, _ in self._chunks[bisect_left(self._last, (start,)) : bisect_left(self._last, (end,)) + 1]:
+        first_chunk = bisect_left(self._last, (start,))
+        last_chunk = bisect_left(self._last, (end,))
+        for deadlines, _ in self._chunks[first_chunk : last_chunk + 1]:
             first = bisect_left(deadlines, start) + skip
             stop = bisect_left(deadlines, end)
             yield from deadlines[first:stop:stride]

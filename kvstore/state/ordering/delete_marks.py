@@ -17,7 +17,7 @@ from kvstore.model.footprints import KeyRange
 from kvstore.state.base.digest import DIGEST_MASK, LOWEST_STAMP, RawStamp, hash_bytes
 from kvstore.state.base.range_map import RangeMap
 
-# Part of the format. Keys may take so much for each mark that `tombstones_max` allows, and at least this in all.
+# Part of the format. The marked keys may take 256 bytes for each mark that `tombstones_max` allows, or 32 MiB if more.
 _KEY_BYTES_PER_MARK: Final = 256
 _MARKED_KEYS_BYTES_MIN: Final = 32 << 20
 _RANGE_MARKS_MAX: Final = 1_000
@@ -35,7 +35,7 @@ class DeleteMarks:
     def __init__(self) -> None:
         self._keys: _Table[bytes] = _Table()
         self._ranges: _Table[KeyRange] = _Table()
-        self._newest_range: RangeMap[KeyRange] = RangeMap()  # of those that cover a key
+        self._newest_range: RangeMap[KeyRange] = RangeMap()  # for each key, the newest marked range that covers it
 
     def __len__(self) -> int:
         return len(self._keys.stamps) + len(self._ranges.stamps)

@@ -30,7 +30,7 @@ class HintStamps:
     __slots__ = ("_by_key", "_by_name", "_floors")
 
     def __init__(self) -> None:
-        self._by_name: dict[bytes, tuple[int, RawStamp]] = {}
+        self._by_name: dict[bytes, tuple[int, RawStamp]] = {}  # (hash of the key, stamp of the hint)
         self._by_key: dict[int, list[RawStamp] | SortedList[RawStamp]] = {}  # ascending
         self._floors: dict[int, RawStamp] = {}
 
