@@ -128,7 +128,8 @@ class InjectedFaults(NamedTuple):
 class History:
     """The operations of a run.
 
-    - `floor`: the highest revision that any client has observed.
+    - `floor`: the highest revision that any client has observed; `floor_all`: the highest acknowledged at level ALL.
+    - `astray`: the nodes that hold entries which the cluster has lost.
     - `receipts`: the final receipts of the writes at level ONE.
     - `cached_keys`: the keys that are also renewed and evicted, which the history does not record.
     """
@@ -207,7 +208,9 @@ class History:
 
     def observed_revision_at(self, at_s: float) -> int:
         """The highest revision that any client had observed at `at_s`."""
-        return self._floors[bisect_right(self._floors, (at_s, 1 << 62)) - 1][1]
+        rises_by_then = bisect_right(self._floors, (at_s, math.inf))
+        _, revision = self._floors[rises_by_then - 1]
+        return revision
 
     def record_read(
         self,

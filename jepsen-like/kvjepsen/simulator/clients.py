@@ -44,6 +44,7 @@ class _Session:
         self._sequence = 0
 
     def next(self) -> tuple[int, int, int]:
+        """The name of the next write: the session, the write's number, and the oldest number that may be retried."""
         self._sequence += 1
         return self._number, self._sequence, self._sequence
 
@@ -70,7 +71,7 @@ class Clients(SimWorkload):
         self._on_complete = on_complete
         self._on_write_at_all = on_write_at_all
         self.events = StreamWorkload(cluster, schedule.nodes)
-        self._known_revisions: dict[bytes, int] = {}
+        self._known_revisions: dict[bytes, int] = {}  # each key's last seen revision, for conditional writes
 
     async def run(self) -> None:
         """Run all clients' planned operations."""
@@ -91,15 +92,15 @@ class Clients(SimWorkload):
         for position, operation in enumerate(operations):
             # Idle time without a fault costs heartbeats, and tests nothing.
             is_calm = self._cluster.time.now > self._plan.calm_from_s and self._cluster.leader() is not None
-            await asyncio.sleep(operation.pause_s / 20 if is_calm else operation.pause_s)
+            pause_s = operation.pause_s / 20 if is_calm else operation.pause_s
+            await asyncio.sleep(pause_s)
 
+            value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
             if operation.kind in STREAM_OPERATIONS:
-                value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
                 self._on_complete(await self.events.operate(operation, value, b"%d" % number))
                 continue
             if session is None and number < self._plan.sessions:
                 session = await self._open_session(operation.node)
-            value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
             await self.operate(operation, value, session)
 
     async def _open_session(self, name: str) -> _Session | None:
@@ -122,7 +123,7 @@ class Clients(SimWorkload):
         # A write is named by an idempotency key (bytes), or by its number in a session (a tuple).
         if operation.kind in (PUT, DELETE):
             if operation.repeat_at is not None:
-                write_name = value[:16].rstrip(b"x")
+                write_name = value[:16].rstrip(b"x")  # the value's unique start, without its padding
             elif session is not None and operation.level != "one":
                 write_name = session.next()
 
@@ -149,7 +150,8 @@ class Clients(SimWorkload):
                 break
 
             may_be_applied = may_be_applied or outcome == "unknown"
-            if not isinstance(write_name, tuple) or outcome != "unknown":
+            is_in_session = isinstance(write_name, tuple)
+            if not is_in_session or outcome != "unknown":
                 break
             host = hosts[(hosts.index(host) + attempt + 1) % len(hosts)] if host in hosts else hosts[0]
         else:
@@ -309,5 +311,6 @@ class Clients(SimWorkload):
     async def read_final_values(self, name: str) -> None:
         """Read every written key at node `name`, so that the loss of its last write shows."""
         for key in sorted({write.key.decode() for write in self.history.all_writes()}):
-            while (await self.operate(Operation(0.0, GET, key, name, "quorum", None, 0, 5.0), b"")).outcome != "ok":
+            read = Operation(0.0, GET, key, name, "quorum", condition=None, size=0, timeout_s=5.0)
+            while (await self.operate(read, b"")).outcome != "ok":
                 await asyncio.sleep(0.05)

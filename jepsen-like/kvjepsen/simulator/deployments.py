@@ -158,7 +158,7 @@ class _Run:
         self._rng = random.Random(seed)
         self.hosts = DeployingHosts(NODES, directory, seed)
         self._ready_min = 0  # the instances of `shop` that invariant 1 requires now
-        self._counts_serving = True  # whether that minimum may rise again
+        self._minimum_may_rise = True
         self._steady_s = 0  # for how long all three have been serving
         self._removing: set[str] = set()
         self.counts = {"faults": 0, "deployments": 0, "removals": 0}
@@ -178,7 +178,7 @@ class _Run:
         for name in (SHOP, SINGLETON):
             self._restart_without_store(name)
 
-        releases = (self._deploy_random_release,) * 4
+        releases = (self._deploy_random_release,) * 4  # four times as likely as each other event
         events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove_service, self._break_host)
         ends_s = hosts.now_s + _FAULT_PHASE_S
         has_open_faults = True
@@ -243,9 +243,10 @@ class _Run:
         for kind, reason in _FAILURE_REASONS.items():
             if kind == "unsteady":  # it replaces good instances before it crashes
                 self._ready_min = 0
-                self._counts_serving = False
+                self._minimum_may_rise = False
             self._deploy(SHOP, kind)
-            if reason not in (reported := self._await_status(DeploymentStatus.FAILED, kind)):
+            reported = self._await_status(DeploymentStatus.FAILED, kind)
+            if reason not in reported:
                 raise Violation(f"a release that is {kind!r} failed for another reason: {reported}")
 
     def _await_status(self, status: DeploymentStatus, kind: str) -> str:
@@ -315,7 +316,10 @@ class _Run:
     def _has_complete_release(self) -> bool:
         """Whether the service `shop` currently exists, and one of its releases was deployed completely."""
         services = self._request(lambda deployments: deployments.services()) or {}
-        return SHOP in services and services[SHOP][1].good > 0
+        if SHOP not in services:
+            return False
+        _, state = services[SHOP]
+        return bool(state.good > 0)
 
     def _check_invariants(self) -> None:
         machines = self.hosts.machines
@@ -324,7 +328,8 @@ class _Run:
 
         # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
         staying = sum(machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
-        self._steady_s = self._steady_s + 1 if staying >= 3 and self._counts_serving else 0
+        self._steady_s = self._steady_s + 1 if staying >= 3 and self._minimum_may_rise else 0
+        # A fault or a removal has lowered the minimum. Restore it once the service has recovered.
         if (
             self._ready_min < 3
             and self._steady_s >= _READY_KNOWN_S
@@ -356,7 +361,7 @@ class _Run:
             if latest.release != service.release or not has_ended:
                 raise Violation(f"in the end release {service.release} of {name} is {latest.status}")
 
-            number, count = serving_target(service, state)
+            number, count = serving_target(service, state)  # the number is 0 if no release should run
             command = self._request(partial(_release_command, name, number)) if number else ""
             present = [(process.release, process.command) for process in running if process.service == name]
             if present != [(number, command)] * (count if number else 0):
@@ -478,7 +483,8 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
     """Runs the deployment scenario for one seed."""
-    with simulated_agents(seed) as directory, MUTANTS[mutant]() if mutant else ExitStack(), ExitStack() as stack:
+    mutate = MUTANTS[mutant] if mutant else ExitStack
+    with simulated_agents(seed) as directory, mutate(), ExitStack() as stack:
         run = _Run(seed, directory)
         attach_agents(stack, run.hosts)
         problem = None

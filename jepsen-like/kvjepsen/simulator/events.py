@@ -75,12 +75,12 @@ class StreamWorkload:
     def __init__(self, cluster: SimCluster, nodes: tuple[str, ...]) -> None:
         self._cluster = cluster
         self._nodes = nodes
-        self._floor: EventId = FIRST_ID
-        self._losses = 0
+        self._floor: EventId = FIRST_ID  # the highest id that any client has seen
+        self._losses = 0  # how often the log has lost entries; a call with a lower count began before the last loss
         self._appended: list[StreamCall] = []
-        self._reads: list[tuple[StreamCall, list[bytes]]] = []
-        self._first_deliveries: Counter[bytes] = Counter()
-        self._seen: set[bytes] = set()
+        self._reads: list[tuple[StreamCall, list[bytes]]] = []  # each with the values that it showed
+        self._first_deliveries: Counter[bytes] = Counter()  # how often each value was delivered as new
+        self._seen: set[bytes] = set()  # the values that any consumer has received
         self.acknowledged = 0
 
     def on_log_loss(self) -> None:
@@ -105,7 +105,9 @@ class StreamWorkload:
 
     async def _append(self, operation: Operation, call: StreamCall) -> None:
         op = stream(
-            STREAM, stream_actions.Add(b"", pack_fields([b"v", call.value]), None, 0), idempotency_token=call.value[:16]
+            STREAM,
+            stream_actions.Add(b"", pack_fields([b"v", call.value]), trim=None, must_exist=0),
+            idempotency_token=call.value[:16],
         )
         level = Level(operation.level)
 
@@ -190,7 +192,7 @@ class StreamWorkload:
             return "unknown", None
 
     async def _create_group(self, name: str) -> None:
-        op = stream(STREAM, stream_actions.CreateGroup(GROUP, FIRST_ID, -1, 1))
+        op = stream(STREAM, stream_actions.CreateGroup(GROUP, FIRST_ID, read=-1, create_stream=1))
         try:
             call = self._cluster.request(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=1.0))
             await asyncio.wait_for(call, 1.0 + _GRACE_S)
@@ -203,7 +205,7 @@ class StreamWorkload:
 
     @staticmethod
     def _values(events: Iterable[Event]) -> list[bytes]:
-        return [event.fields[1] for event in events]
+        return [event.fields[1] for event in events]  # the fields are the name "v" and its value
 
     # -- the end
 
@@ -217,7 +219,12 @@ class StreamWorkload:
             name = voters[turn % len(voters)]
             turn += 1
 
-            claim_pending = consume(STREAM, stream_actions.ClaimIdle(GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000))
+            claim_pending = consume(
+                STREAM,
+                stream_actions.ClaimIdle(
+                    GROUP, b"last", idle_ms=0, start=FIRST_ID, count=100, ids_only=0, bytes_max=100_000
+                ),
+            )
             outcome, result = await self._send(name, partial(_write_at_quorum, op=claim_pending), 5.0)
             remaining = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
 

@@ -217,7 +217,11 @@ class _Outage:
 
 @dataclass(slots=True)
 class _GroundTruth:
-    """The true instances and outages of a run, and the instances that each agent has listed."""
+    """The true instances and outages of a run.
+
+    By host, `reported` has the instances that its agent has listed, and `forgotten` those of them that it has dropped
+    after their deregistration.
+    """
 
     instances: dict[str, _Instance] = field(default_factory=dict)
     faults: dict[str, list[_Outage]] = field(default_factory=lambda: {host: [] for host in HOSTS})
@@ -467,7 +471,8 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 def simulate_services(seed: int, mutant: str | None = None) -> Result:
     """Runs the registry scenario for one seed."""
-    with simulation_directory(seed, agents) as directory, MUTANTS[mutant]() if mutant else ExitStack():
+    mutate = MUTANTS[mutant] if mutant else ExitStack
+    with simulation_directory(seed, agents) as directory, mutate():
         run = _Run(seed, directory)
         clock = lambda: EPOCH_MS + int(1000 * run._hosts.now_s)  # noqa: E731
         with mock.patch.object(agents, "wall_ms", clock), mock.patch.object(checks, "wall_ms", clock):

@@ -84,7 +84,9 @@ class Evidence:
     def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:
         """Whether `rival` may have been superseded before `write` reached the log. Both are writes at level ONE."""
         outcome = self.outcomes.get(rival)
-        return rival.outcome != "not_applied" if outcome is None else outcome.revision is None
+        if outcome is None:
+            return rival.outcome != "not_applied"
+        return outcome.revision is None
 
     def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
         """Whether, at `revision`, `write` may have counted with the stamp of a copy other than the acknowledged one."""
@@ -228,7 +230,8 @@ def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) 
 def _check_read_at_all(evidence: Evidence, read: RecordedOperation) -> None:
     """Rule 4."""
     for write, outcome in evidence.outcomes.items():
-        is_missed = outcome is not None and write.at_s < read.began_s and (outcome.revision or 0) > read.revision
+        was_earlier = write.at_s < read.began_s
+        is_missed = was_earlier and outcome is not None and (outcome.revision or 0) > read.revision
         if is_missed and not evidence.faults.excuse_loss(write):
             raise Violation(f"a read at level all without an earlier write at level one: {read} / {write}")
 
@@ -246,8 +249,9 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
     if outcome.revision is not None and outcome.revision <= read.revision:
         return  # the state that was read includes it
     if read.shown[key] is None and any(_may_hide(evidence, other, write, read) for other in local_writes):
-        return
+        return  # the read may have shown a pending delete
 
+    # Otherwise the read must have shown another write of the key, which the node took for the later one.
     window = key, outcome.node_revision, read.revision
     if evidence.writes_between(*window) or Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         if outcome.revision is None or outcome.by_copy:
@@ -270,9 +274,11 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
 def _may_hide(evidence: Evidence, delete: RecordedOperation, write: RecordedOperation, read: RecordedOperation) -> bool:
     """Whether `delete` is a delete that may be no older than `write`, and may have been pending during `read`."""
     outcome = evidence.outcomes.get(delete)
-    if delete.kind != "delete" or (outcome is not None and (outcome.revision or math.inf) <= read.revision):
+    is_applied = outcome is not None and (outcome.revision or math.inf) <= read.revision
+    if delete.kind != "delete" or is_applied:
         return False
-    return delete.began_s <= read.at_s and (delete.unanswered > 0 or write.began_s <= delete.last_attempt_ended_s)
+    may_be_later = delete.unanswered > 0 or write.began_s <= delete.last_attempt_ended_s
+    return delete.began_s <= read.at_s and may_be_later
 
 
 def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes, value: bytes) -> None:
@@ -284,7 +290,9 @@ def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes
     outcome = evidence.outcomes.get(write)
     if outcome is None or write.node != read.node:
         return
-    if write.at_s < read.all_began_s or (outcome.revision or math.inf) <= read.revision:
+    precedes_write_at_all = write.at_s < read.all_began_s
+    is_applied = (outcome.revision or math.inf) <= read.revision
+    if precedes_write_at_all or is_applied:
         raise Violation(f"a read showed a write as pending after its handoff: {read} / {write}")
 
     window = key, read.revision, outcome.decided_by

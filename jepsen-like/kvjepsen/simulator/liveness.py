@@ -129,7 +129,7 @@ class LivenessChecks(SimWorkload):
         read = self._cluster.tasks.start(self._read(name, seen))
         try:
             await asyncio.wait([read], timeout=_PROMPT_S)
-            if seen.current_at_s < sent_s:
+            if seen.current_at_s < sent_s:  # this read was not answered promptly
                 seen.prompt_since_s = time.now
             await self._check_readiness(name, seen)
             await read
@@ -137,7 +137,8 @@ class LivenessChecks(SimWorkload):
             read.cancel()
 
     async def _read(self, name: str, seen: _Observations) -> None:
-        read = await self._clients.operate(Operation(0.0, GET, "k0", name, "quorum", None, 0, ADMIT_S), b"")
+        get = Operation(0.0, GET, "k0", name, "quorum", condition=None, size=0, timeout_s=ADMIT_S)
+        read = await self._clients.operate(get, b"")
         if read.outcome == "ok":
             seen.current_at_s = max(seen.current_at_s, read.began_s)
 
@@ -160,8 +161,9 @@ class LivenessChecks(SimWorkload):
             if is_serving and not Excuse.OVERDUE_SYNC.covers(self._cluster.disk_hangs(name), name):
                 raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s: {reason}")
         elif seen.current_at_s < since_s:
-            unready_s, index = seen.unready
-            if not Excuse.BRIEFLY_FRESH.covers(unready_s >= since_s and self._applied_index(name) > index, name):
+            unready_s, unready_index = seen.unready
+            has_just_recovered = unready_s >= since_s and self._applied_index(name) > unready_index
+            if not Excuse.BRIEFLY_FRESH.covers(has_just_recovered, name):
                 raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
 
     def _may_be_blocked(self, name: str) -> bool:
@@ -193,7 +195,8 @@ class LivenessChecks(SimWorkload):
 
     def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
         problem = self._why_not_serving(nodes, SERVE_S)
-        if problem and not Excuse.SLOW_ELECTION.covers(not self._why_not_serving(nodes, self._serve_s), self):
+        serves_with_allowance = not self._why_not_serving(nodes, self._serve_s)  # for one slow election
+        if problem and not Excuse.SLOW_ELECTION.covers(serves_with_allowance, self):
             raise Violation(f"a healthy majority does not serve: {problem}")
 
     def _why_not_serving(self, nodes: dict[str, _Observations], limit_s: float) -> str | None:
@@ -205,7 +208,8 @@ class LivenessChecks(SimWorkload):
                 if now_s - since_s > limit_s:
                     stuck[name] = f"{name} has not acknowledged {kind} since {since_s:.3f} s"
 
-        if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
+        stuck_without_fault = stuck.keys() - self._faults.gray_nodes
+        if len(nodes) - len(stuck) < majority(len(nodes)) or stuck_without_fault:
             return "; ".join(stuck.values())
         return None
 
@@ -217,7 +221,7 @@ class LivenessChecks(SimWorkload):
                 await asyncio.sleep(_RETRY_S)
 
     async def _put(self, name: str) -> bool:
-        put = Operation(0.0, PUT, "k0", name, "quorum", None, 0, TIMEOUT_S)
+        put = Operation(0.0, PUT, "k0", name, "quorum", condition=None, size=0, timeout_s=TIMEOUT_S)
         return (await self._clients.operate(put, b"gray.%d." % next(self._values))).outcome == "ok"
 
 

@@ -40,8 +40,8 @@ _RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node f
 _CLOCK_SPREAD_MS: Final = 400  # simulated wall clocks differ by up to this without a fault
 _HARMLESS_TO_HANDOFF: Final = (*WRONG_CLOCKS, BulkWrites.name, Transfer.name)
 _REQUESTS_PER_KEY: Final = 6
-_PARTS: Final = 3
-_SHARE_OF_MARKERS: Final = 0.3
+_PARTS: Final = 3  # the keys that are written at ONE before a marker
+_SHARE_OF_MARKERS: Final = 0.3  # of all sequences; see `_check_order_across_keys`
 _WEIGHTS: Final = {
     ("write", "one"): 6,
     ("delete", "one"): 2,
@@ -97,7 +97,7 @@ class OrderClient(SimWorkload):
         self._name = "client-moving" if moving else "client-staying"  # below the range that other clients list
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
-        self._highest = ZERO_STAMP
+        self._highest = ZERO_STAMP  # of all responses so far
 
         self.sequences: dict[str, RequestSequence] = {}  # by key
         self.receipts: dict[int, str] = {}  # by the number of the write
@@ -138,6 +138,7 @@ class OrderClient(SimWorkload):
             self._report(findings[0].problem, sequence, write)
 
     def _report(self, problem: str, sequence: RequestSequence, write: Operation | None) -> None:
+        """Raise Violation, unless a missing tombstone may explain `problem`. Then the final log decides."""
         found_nothing = write is not None and write.error == ABSENT  # that leaves no mark at a low feature level
         if TOMBSTONES_MAX not in self._plan.knobs and not found_nothing:
             raise Violation(f"out of order: {problem}")
@@ -168,7 +169,8 @@ class OrderClient(SimWorkload):
         for write in operations:
             is_ordered = revisions.get(str(write.key), math.inf) <= revisions.get(marker, 0)
             if not is_ordered and not sequence.excuse_missing(write, operations[-1].i):
-                self._report(problem, sequence, None if write.key in revisions else write)
+                lost_write = None if write.key in revisions else write
+                self._report(problem, sequence, lost_write)
 
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> RequestSequence:
         """Send each (key, function, level), until one fails.
@@ -182,12 +184,12 @@ class OrderClient(SimWorkload):
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
 
-        for key, f, level in requests:
+        for key, function, level in requests:
             name = rng.choice(nodes) if self._moving else home
             number = next(self._numbers)
             began_s = cluster.time.now
-            value = {"write": number, "cas": [None, number]}.get(f)
-            op = Operation(number, None, self._name, f, key, value, node=name, level=level)
+            value = {"write": number, "cas": [None, number]}.get(function)
+            op = Operation(number, None, self._name, function, key, value, node=name, level=level)
 
             try:
                 request = cluster.request(name, partial(self._serve, op, list(pending.values())))
@@ -196,7 +198,7 @@ class OrderClient(SimWorkload):
                 sequence.failed = op
                 break
 
-            cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
+            cluster.note(f"{function} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
             self._highest = max(self._highest, stamp)
             if level != "one":
                 for write in sequence.writes_at_one:
@@ -294,7 +296,9 @@ class OrderClient(SimWorkload):
 
         terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
         leaders = set(map(self._cluster.invariants.leader_of, terms))
-        return bool(lost if holder in leaders else lost & {op.node, *leaders})
+        if holder in leaders:
+            return bool(lost)
+        return bool(lost & {op.node, *leaders})
 
     def _terms(self) -> list[int]:
         nodes = map(self._cluster.node, self._cluster.processes)

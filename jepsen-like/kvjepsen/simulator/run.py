@@ -240,9 +240,8 @@ class Run:
             workload.start()
         cluster.start_all()
 
-        cluster.run(
-            asyncio.gather(*(cluster.tasks.start(workload.run()) for workload in self.workloads)), timeout_s=600.0
-        )
+        running = [cluster.tasks.start(workload.run()) for workload in self.workloads]
+        cluster.run(asyncio.gather(*running), timeout_s=600.0)
         ends_s = [fault.until_s for fault in self.schedule.faults] + [fault.until_s for fault in self.schedule.aimed]
         last_end_s = max(ends_s, default=0.0)
         if last_end_s >= cluster.time.now:
@@ -356,7 +355,8 @@ class Run:
             self._wipe_diverged_members()
             leader = cluster.leader()
             node = cluster.node(leader) if leader else None
-            if not self.faults.shared.members.settle() or node is None:
+            is_settled = self.faults.shared.members.settle()
+            if not is_settled or node is None:
                 continue
             configuration = node.engine.configuration
             if len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
@@ -384,7 +384,7 @@ class Run:
                 self._end_early(f"{', '.join(sorted(cluster.wiped))} have diverged, and no quorum is left")
 
     def _has_diverged(self, name: str, node: SimNode) -> bool:
-        if (DIVERGENCE, name) in {alarm[:2] for alarm in node.alarms}:
+        if (DIVERGENCE, name) in {(alarm.code, alarm.node) for alarm in node.alarms}:
             return True
 
         # If even the first entry was lost, the others have founded the cluster again. They refuse this node's
@@ -393,7 +393,7 @@ class Run:
         if leader is None or name not in self.cluster.invariants.astray:
             return False
         foundings = {began_ms(member.machine.settings) for member in (node, leader)}
-        return len(foundings - {0}) == 2
+        return len(foundings - {0}) == 2  # both know when their cluster began, and they disagree
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
         """Whether every voter is running and knows a leader."""
@@ -408,7 +408,7 @@ class Run:
 
     async def _write_at_level_all(self, name: str, value_prefix: str, until_s: float) -> None:
         """Send writes at level ALL to the node `name`, until one is acknowledged."""
-        put = Operation(0.05, PUT, "k0", name, "all", None, 0, 2.0)
+        put = Operation(0.05, PUT, "k0", name, "all", condition=None, size=0, timeout_s=2.0)
         for attempt in count(1):
             await asyncio.sleep(put.pause_s)
             recorded = await self.clients.operate(put, f"{value_prefix}.{attempt}.".encode())
@@ -452,7 +452,8 @@ def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], No
     This disables logging in the process permanently.
     """
     silence_logs()
-    with {**MUTANTS, **TRIGGERS}[mutant]() if mutant else nullcontext():
+    mutation = {**MUTANTS, **TRIGGERS}[mutant]() if mutant else nullcontext()
+    with mutation:
         return Run(schedule, trace).execute()
 
 

@@ -159,7 +159,8 @@ class _Run:
         numbers = [first, *steps[self._steps_seen :]]
         self._steps_seen = len(steps)
         running = sum(not process.ending for _, process in self.hosts.processes())
-        if numbers != sorted({*numbers}, reverse=last < first) or numbers[-1] != last or running != last:
+        is_monotonic = numbers == sorted({*numbers}, reverse=last < first)
+        if not is_monotonic or numbers[-1] != last or running != last:
             raise Violation(f"{when} the number went {numbers} and {running} run, instead of from {first} to {last}")
 
     # -- trials
@@ -180,7 +181,8 @@ class _Run:
             self._failed = 0
             self._await_deployment(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
             self._run_seconds(10)
-            if self._failed > 20 + share * len(PROXIES) * REQUESTS_PER_S / 5 * 2:  # two seconds of its share
+            failures_per_s = share * len(PROXIES) * REQUESTS_PER_S / 5  # it fails every fifth request
+            if self._failed > 20 + 2 * failures_per_s:  # two seconds of them, and a margin
                 raise Violation(f"a faulty {strategy} release has failed {self._failed} requests")
 
         for _ in range(3):
@@ -196,7 +198,8 @@ class _Run:
         """
         good = self._rollout().good
         while not self._is_observed(number):
-            if self._run_seconds(1)[without]:
+            requests = self._run_seconds(1)
+            if requests[without]:
                 raise Violation(f"release {without} gets requests after it was superseded")
             if self._rollout().latest.status in deployments.DONE and self._rollout().latest.release == number:
                 raise Violation(f"release {number} was never watched")
@@ -205,10 +208,8 @@ class _Run:
         requests = self._run_seconds(_RELEASE_WATCH_S // 2)
         if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
-        if (
-            sum(process.release == good and not process.ending for _, process in self.hosts.processes())
-            != _REPLICA_COUNT
-        ):
+        remaining = sum(process.release == good and not process.ending for _, process in self.hosts.processes())
+        if remaining != _REPLICA_COUNT:
             raise Violation(f"release {good} is not whole while release {number} is watched")
 
     def _is_observed(self, number: int) -> bool:
@@ -254,7 +255,8 @@ class _Run:
         token = f"token {len(self._tokens)} of {name}"
         self._tokens.append(token)
         settings = {TOKEN_SETTING: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
-        return int(self._request(lambda client: Deployments(client).configure(name, settings))[1])
+        _, release = self._request(lambda client: Deployments(client).configure(name, settings))
+        return int(release)
 
     def _flush_firewall(self, host: str) -> None:
         self.hosts.tables.pop(host, None)
@@ -308,7 +310,8 @@ class _Run:
 
     def _rollout(self, name: str = SHOP) -> Rollout:
         rows: dict[str, tuple[Service, Rollout]] = self._request(lambda client: Deployments(client).services())
-        return rows[name][1]
+        _, state = rows[name]
+        return state
 
     def _deploy(self, spec: ServiceSpec, name: str = SHOP) -> int:
         self.counts["deployments"] += 1
@@ -487,7 +490,8 @@ MUTANTS: Final = {name: mutant for mutants in SCENARIO_MUTANTS for name, mutant 
 def simulate_traffic(seed: int, mutant: str | None = None) -> Result:
     """Runs the traffic scenario for one seed."""
     nodes = NODES if seed // 3 % 2 == 0 else NODES[:1]
-    with MUTANTS[mutant]() if mutant else ExitStack(), loaded_hosts(nodes, seed) as hosts:
+    mutation = MUTANTS[mutant]() if mutant else ExitStack()
+    with mutation, loaded_hosts(nodes, seed) as hosts:
         run = _Run(seed, hosts)
         problem = None
         quiet_s = 3600 if seed and seed % _QUIET_HOUR_EVERY == 0 else 120

@@ -41,7 +41,7 @@ _KEY: Final = b"secret"
 _TIMEOUT_S: Final = 3.0
 _FUTURE_REVISION: Final = 1 << 60
 
-_Change = tuple[int, bytes]
+_Change = tuple[int, bytes]  # a revision and a key
 
 
 def _kill(cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
@@ -105,7 +105,8 @@ class WorkersRun(Run):
             cluster.note(f"-- {fault.__name__.lstrip('_')} at the worker of {name}, for {duration_s:.3f} s")
             self.faults.total += 1
             self._faults_end_s = max(self._faults_end_s, cluster.time.now + duration_s)
-            cluster.loop.call_later(duration_s, fault(cluster, cluster.workers[name]))
+            heal = fault(cluster, cluster.workers[name])
+            cluster.loop.call_later(duration_s, heal)
 
     async def _converge(self) -> None:
         while (left_s := self._faults_end_s + _WORKER_RESTART_S - self.cluster.time.now) > 0:
@@ -118,7 +119,11 @@ class WorkersRun(Run):
         """Watches all keys, and resumes at the next node after each interruption."""
         while True:
             received: list[_Change] = []
-            start = self._watched[-1][0] + 1 if self._watched else self._first_revision()
+            if self._watched:
+                last_revision, _ = self._watched[-1]
+                start = last_revision + 1
+            else:
+                start = self._first_revision()
             name = self._rng.choice(sorted(self.cluster.processes) or self.schedule.nodes)
             with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
                 await asyncio.wait_for(self.cluster.request(name, partial(_collect_changes, start, received)), 1.0)
@@ -132,7 +137,8 @@ class WorkersRun(Run):
 
     async def _check_watch(self) -> None:
         machine = self._leader().machine
-        changes = [(change[0], change[1]) for change in machine.changes(machine.compacted, limits.REVISION_MAX)]
+        changes = [(revision, key) for revision, key, *_ in machine.changes(machine.compacted, limits.REVISION_MAX)]
+        # Wait for the watch to catch up, unless it is wrong already.
         while len(self._watched) < len(changes) and self._watched == changes[: len(self._watched)]:
             await asyncio.sleep(0.1)
 
@@ -227,7 +233,8 @@ def run_with_workers(
 ) -> Result:
     """Execute `schedule` with worker processes."""
     silence_logs()
-    with deferred_gc(), MUTANTS[mutant]() if mutant else nullcontext():
+    mutation = MUTANTS[mutant]() if mutant else nullcontext()
+    with deferred_gc(), mutation:
         run = WorkersRun(schedule, trace)
         result = run.execute()
     result.counts["worker_requests"] = run.cluster.worker_requests_total

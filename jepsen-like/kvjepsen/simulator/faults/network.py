@@ -141,6 +141,7 @@ class Ring(_PartitionOfAll):
         nodes = fault.nodes
         if len(nodes) <= 3:
             return _links_between(nodes[:1], nodes[1:2])
+        # Neighbours are one place apart, or are the first and the last node.
         places = product(range(len(nodes)), repeat=2)
         return [(nodes[one], nodes[other]) for one, other in places if 1 < abs(one - other) < len(nodes) - 1]
 

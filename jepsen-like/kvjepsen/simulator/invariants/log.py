@@ -86,7 +86,7 @@ class LogInvariants(Evidence):
         self._old_rule_changes: list[tuple[int, bytes]] = []  # revision and key of what counted as a write only then
         self._old_rules_until = 0  # the last revision below the level ONLY_WRITES_SUPERSEDE
         self._old_backdating_until = 0  # the last revision below the level REPLACED_WRITES_COUNT
-        self._ignored_deletes: set[bytes] = set()
+        self._ignored_deletes: set[bytes] = set()  # keys; see `has_ignored_delete`
 
     def check_responses(self, log: CommittedLog) -> None:
         """Replay `log`, and check what must hold even while writes are in flight."""
@@ -132,7 +132,8 @@ class LogInvariants(Evidence):
 
     def _record_writes(self, entry: AppliedEntry) -> None:
         for op, result in zip((*entry.command.ops, *entry.command.hints), entry.results, strict=True):
-            if result.status != APPLIED or not entry.revision_before < result.revision <= self.machine.revision:
+            has_new_revision = entry.revision_before < result.revision <= self.machine.revision
+            if result.status != APPLIED or not has_new_revision:
                 continue
             if isinstance(op, Put | PutTtl | HintedPut):
                 self._written.setdefault(result.revision, (op.key, op.value))
@@ -154,6 +155,7 @@ class LogInvariants(Evidence):
                 self._stamps[key].append(_StampedValue(revision, record.stamp))
 
             is_client_delete = self._written.get(revision) == (key, None)
+            # Expiries and renewals counted as writes, each below a feature level of its own.
             counts_as_write_below = _EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE
             if has_new_value or is_client_delete:
                 self.writes[key].append(Write(revision, None))
@@ -238,6 +240,7 @@ class LogInvariants(Evidence):
         )
 
     def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
+        # `before` is exclusive, whereas `_old_backdating_until` is inclusive.
         return self.may_have_applied_late_copy(key, after, min(before, self._old_backdating_until + 1))
 
     def may_have_lost_before(self, rival: RecordedOperation, write: RecordedOperation) -> bool:

@@ -37,7 +37,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimCluster, SimProcess
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 
-_UNTIL_S: Final = 6.0
+_UNTIL_S: Final = 6.0  # when key rotations, backups and changes of the data bound end
 _POLL_S: Final = 0.1
 _ROTATION_S_MAX: Final = 15.0
 _BACKUP_DIR: Final = "backups"
@@ -62,6 +62,7 @@ class StorageRun(SimWorkload):
 
         cluster.on_boot.append(self._on_boot)
         if ENCRYPTION in self._features:
+            # Each node has its own key. A third of them begin without encrypting.
             for number, name in enumerate(cluster.names, 1):
                 cluster.vaults[name] = Vault(_key_ring(rng.choice((PLAIN, number, number)), number), rng.randbytes)
 
@@ -106,13 +107,15 @@ class StorageRun(SimWorkload):
         vault = opened.vault
         rng = self._rng
         while not process.ended:
-            if set(vault.numbers) - {vault.active, *node.renewal.in_use()}:
+            unused_keys = set(vault.numbers) - {vault.active, *node.renewal.in_use()}
+            if unused_keys:
                 vault.replace(_key_ring(vault.active, *node.renewal.in_use()))
                 self._check_restart(process.name, opened)
 
             if self._cluster.time.now < _UNTIL_S and rng.random() < 0.05:
                 self._newest_key += 1
-                vault.replace(_key_ring(PLAIN if rng.random() < 0.2 else self._newest_key, *vault.numbers))
+                active_key = PLAIN if rng.random() < 0.2 else self._newest_key
+                vault.replace(_key_ring(active_key, *vault.numbers))
                 node.renewal.on_key_rotated()
             await asyncio.sleep(rng.uniform(0.0, 2 * _POLL_S))
 
@@ -135,12 +138,14 @@ class StorageRun(SimWorkload):
         intact = self._disk_after_power_loss(host)
         intact_summary = self._reopen(intact, opened)
 
-        for folder in (f"{opened.path}/{name}" for name in ("journal", "intents", "snapshots")):
+        for folder_name in ("journal", "intents", "snapshots"):
+            folder = f"{opened.path}/{folder_name}"
             for path in (f"{folder}/{name}" for name in intact.list(folder) if name.endswith((".seg", ".snap"))):
                 disk = intact.after_crash(KEPT)
                 size = len(intact.read(path))
                 offset = rng.choice((rng.randrange(size), rng.randrange(50), size - rng.randint(1, 50)))
-                rng.choice((disk.flip, disk.cut))(path, offset)
+                damage = rng.choice((disk.flip, disk.cut))
+                damage(path, offset)
                 with suppress(CorruptData):
                     if self._reopen(disk, opened) != intact_summary:
                         self._fail(f"damage goes unnoticed: {path} of {host}, at offset {offset}")
@@ -182,7 +187,9 @@ class StorageRun(SimWorkload):
         disk = self._backup_disks.get(host, SimDisk()).after_crash(rng.randrange)
         self._backup_disks[host] = disk
 
-        schedule = backup_schedule.Schedule(_BACKUP_DIR, rng.choice((1, 3)), rng.randint(1, 2), rng.randint(0, 1))
+        schedule = backup_schedule.Schedule(
+            _BACKUP_DIR, every_s=rng.choice((1, 3)), keep=rng.randint(1, 2), keep_daily=rng.randint(0, 1)
+        )
         no_thread = SimpleNamespace(submit=partial(process.loop.run_in_executor, None), close=lambda _timeout_s: None)
         with mock.patch.object(backup_schedule, "_DaemonWorker", return_value=no_thread):
             backups = backup_schedule.ScheduledBackups(
@@ -235,7 +242,7 @@ class StorageRun(SimWorkload):
         cluster = self._cluster
         rng = self._rng
         create_writer = snapshots.writer
-        damaged = None
+        damaged = None  # at most one snapshot in each process
         full_until_s = 0.0
 
         def damage_and_open(open_latest: Callable[[], object]) -> object:
@@ -257,6 +264,7 @@ class StorageRun(SimWorkload):
                 raise StorageFull("there is no room for a snapshot")
             return create_writer(*arguments)
 
+        # Replace these methods for this process only.
         vars(snapshots).update(
             open_latest=partial(damage_and_open, snapshots.open_latest),
             open_latest_raw=partial(damage_and_open, snapshots.open_latest_raw),

@@ -73,6 +73,7 @@ class HttpRequest(NamedTuple):
         if self.route not in _OPERATIONS:
             return True
         response = _OPERATIONS[self.route]["responses"].get(str(status))
+        # The reference to an error response lists its possible codes, separated by dots.
         return response is not None and (status < 400 or json.loads(body)["code"] in response["$ref"].split("."))
 
 
@@ -91,7 +92,7 @@ def sources() -> dict[str, Callable[[Draw], HttpRequest]]:
 
 
 def _api_request(route: str, draw: Draw) -> HttpRequest:
-    (method, path) = route.split()
+    method, path = route.split()
     operation = _OPERATIONS[route]
     query = {}
     headers = {}
@@ -101,7 +102,8 @@ def _api_request(route: str, draw: Draw) -> HttpRequest:
         place = parameter["in"]
         schema = parameter["schema"]
         if place == "path":
-            value = _from_schema(draw, f"{path.split('/')[2]}.{name}", schema)
+            resource = path.split("/")[2]  # "leases" in /v1/leases/{id}
+            value = _from_schema(draw, f"{resource}.{name}", schema)
             path = path.replace(f"{{{name}}}", quote(to_bytes(value), safe=""))
         elif place == "query" and draw.chance(_PARAMETER_SHARES.get(name, draw.option_share)):
             value = _from_schema(draw, name, schema)
@@ -131,7 +133,8 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
         name = schema["$ref"].rpartition("/")[2]
         target = _DOCUMENT["components"]["schemas"][name]
         if "if" in schema:  # each alternative narrows some properties of the target
-            target = target | {"properties": target["properties"] | draw.choice(schema["if"]["anyOf"])["properties"]}
+            alternative = draw.choice(schema["if"]["anyOf"])
+            target = target | {"properties": target["properties"] | alternative["properties"]}
         return _from_schema(draw, name, target)
     if alternatives := schema.get("anyOf") or schema.get("oneOf"):
         return _from_schema(draw, field, draw.choice(alternatives))
@@ -139,7 +142,8 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
         return draw.choice(schema["enum"])
 
     types = schema.get("type", "string")
-    match draw.choice(types) if isinstance(types, list) else types:
+    json_type = draw.choice(types) if isinstance(types, list) else types
+    match json_type:
         case "object" if "properties" in schema:
             required = schema.get("required", ())
             properties = schema["properties"]
@@ -185,7 +189,8 @@ def _from_message(draw: Draw, message: Any, depth: int) -> dict[str, Any]:
 
     body = {}
     for field in fields:
-        values = [_from_field(draw, field, depth) for _ in range(draw.randint(1, 3) if field.is_repeated else 1)]
+        count = draw.randint(1, 3) if field.is_repeated else 1
+        values = [_from_field(draw, field, depth) for _ in range(count)]
         body[field.name] = values if field.is_repeated else values[0]
     return body
 

@@ -67,7 +67,7 @@ class RequestsWorkload(Workload):
     redis: ProtocolHosts
 
     def prepare(self) -> None:
-        topics = ("", "PUT /v1/kv", "GET /v1/(kv|watch)", *self.rng.sample(_TOPICS, 4))
+        topics = ("", "PUT /v1/kv", "GET /v1/(kv|watch)", *self.rng.sample(_TOPICS, 4))  # "" matches every request
         self._topics = [[name for name in _NAMES if re.search(topic, name)] for topic in topics]
         self._seen: defaultdict[str, list[Any]] = defaultdict(list)
         """The values that responses have had, by the name of their field."""
@@ -136,7 +136,7 @@ class RequestsWorkload(Workload):
             await self.pause(0.05)
 
     def _related_values(self, value: str) -> dict[str, Sequence[Any]]:
-        """Usual values that refer to what exists. `value` is unique to the request."""
+        """Usual values for each field, mostly the last few that responses had. `value` is unique to the request."""
         seen = self._seen
         leases = self._seen["id"][-3:]
         return {
@@ -215,9 +215,11 @@ class RequestsWorkload(Workload):
 
     async def _get(self, voters: Sequence[str], target: str) -> bytes:
         """Repeat a read on the healed cluster until it succeeds."""
-        while not (reply := await self.redis.http(self.rng.choice(voters), "GET", target)) or reply.status != 200:
+        while True:
+            reply = await self.redis.http(self.rng.choice(voters), "GET", target)
+            if reply and reply.status == 200:
+                return reply.body
             await self.pause(0.1)
-        return reply.body
 
     async def finish(self, voters: Sequence[str]) -> None:
         self._shown += await self._get(voters, "/v1/dump?prefix=")

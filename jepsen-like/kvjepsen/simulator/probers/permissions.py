@@ -117,6 +117,7 @@ class PermissionProber(Prober):
         self._services[node] = Service("http", node, _AlwaysEnabled(node, clock=process.clock))
 
         if user := self._last_revoked:
+            # The entry at `revoked_index`: `committed` begins at index 2.
             entry = self.cluster.invariants.committed[int(user.revoked_index) - 2]
             is_stored = opened.journal.log.term_at(entry.index) == entry.term
             self.tasks.start(self._expect_refusal(user, process.name, Level.ONE, is_stored=is_stored))
@@ -144,6 +145,7 @@ class PermissionProber(Prober):
                 self.tasks.start(unless_failed(self.cluster.call(host, partial(send_requests, target))))
 
     async def _create_target(self, user: _User, verb: int) -> Target | None:
+        """Create keys on which `user` lacks only `verb`, with a lease; for ADMIN, a session. None if a write fails."""
         target = Target(f"prober/access/{user.name}/".encode())
         start, end = target.span
         grants = [
@@ -168,7 +170,9 @@ class PermissionProber(Prober):
             self.tasks.start(unless_failed(self.cluster.call(host, partial(self._watch, user))))
         await self.pause(0.3)
 
-        if await self._change([*revocations(user.name)[user.revocation], commands.put(_KEY, user.name.encode())]):
+        changes = [*revocations(user.name)[user.revocation], commands.put(_KEY, user.name.encode())]
+        is_revoked = await self._change(changes)
+        if is_revoked:
             user.revoked_index = self.cluster.invariants.commit_index
             self._last_revoked = user
             for _ in range(2):
@@ -216,6 +220,8 @@ class PermissionProber(Prober):
         self.checked += 1
 
     async def _expect_refusal(self, user: _User, host: str, level: Level, *, is_stored: bool = False) -> None:
+        """Check rules 1 and 2 at `host`. `is_stored`: it has restarted with the revocation on its disk."""
+
         async def request(node: SimNode) -> None:
             is_behind = not is_stored and node.machine.applied_index < user.revoked_index
             may_serve = level is Level.ONE and is_behind

@@ -68,8 +68,10 @@ class _KeySet:
         # Below this level, a string that replaces another type may differ from Redis.
         self.mixes_types = not Excuse.HELD_LEVEL_LOAD.covers(feature_level < PUTS_OF_ANY_TYPE, "types")
         known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
-        types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self.mixes_types else 1)
-        self._excluded = () if self.mixes_types or types[0] in ("string", "counter") else ("SET",)
+        type_count = rng.choice((1, 1, 2)) if self.mixes_types else 1
+        types = rng.sample([*known, "string", "string"], type_count)
+        may_set = self.mixes_types or types[0] in ("string", "counter")
+        self._excluded = () if may_set else ("SET",)
         self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
 
         self.history: list[Exchange] = []
@@ -86,9 +88,9 @@ class _KeySet:
             self._transaction: 12,
             self._watched_transaction: 10,
             self._listing_transaction: 6,
-            self._invalidation: 6 * self._has_lua,
+            self._invalidation: 6 if self._has_lua else 0,
             self._scan: 3,
-            self._large_reply: 1 * self.mixes_types,
+            self._large_reply: 1 if self.mixes_types else 0,
         }
         excluded = (*self._excluded, *(_NOT_AT_LEVEL_ALL if level == "all" else ()))
         while True:
@@ -102,7 +104,9 @@ class _KeySet:
 
     def _single(self) -> list[Pipeline]:
         command = self.source.draw()
-        return [_multi([command]) if Excuse.RETURNED_POP.covers(command[0] in _POPS) else [command]]
+        if Excuse.RETURNED_POP.covers(command[0] in _POPS):
+            return [_multi([command])]
+        return [[command]]
 
     def _pipeline(self) -> list[Pipeline]:
         return [[command for _ in range(self._rng.randint(2, 4)) for command in self._single()[0]]]
@@ -138,6 +142,7 @@ class _KeySet:
         """A write that is small enough for a slow link, and reads whose replies the server builds in slices."""
         key, other = self._rng.sample(self.source.keys, 2)
         many = [str(number) for number in range(limits.SLICE_ITEMS_MAX + 20)]
+        pairs = [*many, *many[1:], "0"]  # each number once at an even place, and once at an odd one
         value = "x" * 3_000
         copies = limits.BUFFER_SMALL_BYTES // len(value) + 2
         pipelines: list[Pipeline] = [
@@ -145,8 +150,8 @@ class _KeySet:
             [("SET", key, value), ("MGET", *[key] * copies)],
             [("RPUSH", key, *many), ("LRANGE", key, "0", "-1")],
             [("SADD", key, *many), ("SMEMBERS", key), ("SUNION", key, other)],
-            [("HSET", key, *many, *many[1:], "0"), ("HGETALL", key), ("HMGET", key, *many)],
-            [("ZADD", key, *many, *many[1:], "0"), *_multi([("ZRANGE", key, "0", "-1", "WITHSCORES")])],
+            [("HSET", key, *pairs), ("HGETALL", key), ("HMGET", key, *many)],
+            [("ZADD", key, *pairs), *_multi([("ZRANGE", key, "0", "-1", "WITHSCORES")])],
         ]
         return [[("DEL", key), *self._rng.choice(pipelines)]]
 
@@ -182,8 +187,8 @@ class LinearizableWorkload(Workload):
 
     def prepare(self) -> None:
         self._key_sets: list[_KeySet] = []
-        self._clock = count()
-        self._selected: dict[Connection, int] = {}
+        self._clock = count()  # orders all requests and replies
+        self._selected: dict[Connection, int] = {}  # the database of each connection
 
     async def run(self) -> None:
         await asyncio.gather(*(self._client() for _ in range(self.rng.randint(3, 4))))
@@ -224,14 +229,16 @@ class LinearizableWorkload(Workload):
         keys.requests += 1
         keys.unsettled += writes
         for pipeline in request:
-            if pipeline is request[-1] or pipeline[0][0] == "WATCH":
+            first_name, *first_arguments = pipeline[0]
+            if pipeline is request[-1] or first_name == "WATCH":
                 replies = await self._send(connection, keys, pipeline, timeout_s)
             else:
                 replies = await self._send_elsewhere(connection.node, keys, pipeline, timeout_s)
 
             # Follow the cursor of a SCAN to its end.
-            while pipeline[0][0] == "SCAN" and isinstance(replies[0], list) and replies[0][0] != "0":
-                replies = await self._send(connection, keys, [("SCAN", replies[0][0], *pipeline[0][2:])], timeout_s)
+            while first_name == "SCAN" and isinstance(replies[0], list) and (cursor := replies[0][0]) != "0":
+                _, *options = first_arguments
+                replies = await self._send(connection, keys, [("SCAN", cursor, *options)], timeout_s)
 
             unknown = [command for command, reply in zip(pipeline, replies, strict=True) if reply == UNKNOWN_OUTCOME]
             writes -= keys.count_writes(unknown)  # these stay unsettled
@@ -272,7 +279,7 @@ class LinearizableWorkload(Workload):
         """`_send` on a new connection to another node than `node`."""
         other = await self.connect(self.rng.choice([name for name in self.nodes if name != node] or [node]))
         if keys.mixes_types and self._feature_level([other.node]) < PUTS_OF_ANY_TYPE:
-            other.close()
+            other.close()  # the node is behind, and `_send` skips a closed connection
         replies = await self._send(other, keys, pipeline, timeout_s)
         other.close()
         return replies
@@ -291,7 +298,7 @@ class LinearizableWorkload(Workload):
             names = keys.source.keys
             types = await self._read_finally(voters, keys, [("TYPE", name) for name in names])
             reads = [_CONTENT_READS[kind] for kind in types]
-            contents = [(read[0], name, *read[1:]) for read, name in zip(reads, names, strict=True)]
+            contents = [(command, name, *options) for (command, *options), name in zip(reads, names, strict=True)]
             await self._read_finally(voters, keys, [*contents, *(("TTL", name) for name in names)])
 
     async def _read_finally(self, voters: Sequence[str], keys: _KeySet, reads: Pipeline) -> Reply:
