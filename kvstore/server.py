@@ -76,6 +76,7 @@ EXIT_CANNOT_LISTEN = 3
 EXIT_INTERNAL = 8
 # How long the disk's thread waits for the interpreter when its fsync is done and the loop has work: 5 ms by default.
 SWITCH_S = 0.0005
+# When a node first logs that it waits for other members, and how often it repeats that.
 MISSING_AFTER_S = 2.0
 MISSING_EVERY_S = 10.0
 OPEN_ADVICE = (
@@ -101,7 +102,7 @@ def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     if (open_files_max := raise_limit(wanted)) < wanted:
         log.warning("few_open_files", limit=open_files_max, wanted=wanted, advice="raise the hard limit")
 
-    watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)
+    watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)  # `_serve` starts it when the stop begins
     watchdog.daemon = True
     try:
         refuse_foreign_data(config.data_dir)
@@ -327,7 +328,7 @@ class Server:
         cluster = protocols.ClusterInfo(identity.cluster_id, node.engine, lambda: node.journal_bytes)
         self._protocols = protocols.servers(config, node, cluster, metrics, gate, tls, self._slow)
 
-        if isinstance(metrics, MainMetrics):
+        if isinstance(metrics, MainMetrics):  # the node has workers
             listeners = {name: server.listener for name, server in self._protocols.items()}
             self._workers = Pool(config, node, identity.cluster_id, listeners, gate, metrics)
             self._reloaders.append(self._workers.reload)
@@ -347,8 +348,9 @@ class Server:
         """Start the node, connect it to its peers, and publish its metrics."""
         config = self._config
         node = self._node
-        http_address = config.advertised("http", self._protocols["http"].address[1])
-        http_url = f"{'http' if tls is None else 'https'}://{http_address}"
+        _, http_port = self._protocols["http"].address
+        scheme = "http" if tls is None else "https"
+        http_url = f"{scheme}://{config.advertised('http', http_port)}"
         hello = member.hello(http_url)._replace(etcd=etcd_url)
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
             hello = hello._replace(

@@ -67,13 +67,14 @@ class Monitor:
     def _check(self) -> None:
         self.start()
 
-        self._node.quota.update_alarms()
         node = self._node
+        node.quota.update_alarms()
         update_database_alarms(node.alarms, node.name, node.machine.database_usage())
         update_table_alarm(node.alarms, node.name, node.machine.full_tables(node.clock.wall_ms()))
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
 
+        # These may outlast the interval, so each starts again only after its last run has ended.
         for check in (self._check_peers, self._node.peer_poll.run_once, self._node.divergence.run_once):
             if check not in self._latest_runs or self._latest_runs[check].done():
                 self._latest_runs[check] = self._tasks.start(check())

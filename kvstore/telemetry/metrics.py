@@ -122,7 +122,7 @@ class Seconds:
 
     def __init__(self, bounds: tuple[float, ...] = REQUEST_BUCKETS) -> None:
         self._bounds = bounds
-        self.counts = [0] * (len(bounds) + 1)
+        self.counts = [0] * (len(bounds) + 1)  # the last bucket has no upper bound
         self.total = 0.0
 
     def observe(self, seconds: float) -> None:
@@ -141,7 +141,10 @@ class Seconds:
         return sum(self.counts)
 
     def quantile_since(self, earlier: Sequence[int], share: float) -> float:
-        """The lower bound of the bucket with this quantile of what was observed since `counts` were `earlier`."""
+        """Estimate the quantile `share` of the observations since `earlier`, an older copy of `counts`.
+
+        The estimate is the lower bound of the quantile's bucket.
+        """
         totals = list(accumulate(now - then for now, then in zip(self.counts, earlier, strict=True)))
         lower_bounds = (0.0, *self._bounds)
         return lower_bounds[bisect_left(totals, share * totals[-1])]
@@ -294,6 +297,7 @@ class Metrics:
         self.watch("kv_requests_total", self.requests.totals)
         self.watch("kv_python_allocated_blocks", sys.getallocatedblocks)
 
+        # `record` keeps copies of the histogram. The recent syncs are those since the oldest copy.
         syncs = self.journal_sync_seconds
         self._sync_counts = deque([tuple(syncs.counts)], maxlen=limits.METRICS_RECENT_SYNC_SAMPLES_MAX)
         self.watch("kv_journal_sync_recent_p99_seconds", lambda: syncs.quantile_since(self._sync_counts[0], 0.99))

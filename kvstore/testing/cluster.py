@@ -192,6 +192,7 @@ class SimCluster:
         self.endpoints = self.first_names  # the hosts to which workloads send their requests
         self.seed = seed
 
+        # The simulation. Clients and faults run on `loop`, and each process on a loop of its own.
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="outside")  # type: ignore[abstract]
         self.loop.on_error = self._record_error
@@ -199,6 +200,7 @@ class SimCluster:
         self.network = SimNetwork(self.time, self._rng("network"))
         self.invariants = Invariants()
 
+        # By host. `processes` has only those that run, whereas a monitor outlives its process.
         self.disks = {name: SimDisk(disk_bytes) for name in self.names}
         self.processes: dict[str, SimProcess] = {}
         self.starts = dict.fromkeys(self.names, 0)
@@ -216,6 +218,7 @@ class SimCluster:
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
 
+        # The speed of disks.
         self.sync_s: dict[str, float] = {}  # how long each sync takes on a host, before any fault
         self.sync_jitter = 0.0  # the fraction by which a single sync may differ from that
         self.disk_bytes_per_s: dict[str, float] = {}  # hosts on which a sync also takes the time to write its bytes
@@ -232,12 +235,13 @@ class SimCluster:
 
         self.revisions: dict[tuple[int, int], int] = {}  # (index, term) of an applied entry -> the revision after it
         self.crashes_total = 0
-        self.error: BaseException | None = None
+        self.error: BaseException | None = None  # the first failure, which `run` raises
         self.expected_failures: set[str] = set()  # nodes whose disk fails: they may stop by themselves
         self.settings = settings
         self.segment_bytes = segment_bytes
         self._trace = trace
 
+        # Each purpose has its own random stream, so that a draw for one does not shift the others.
         self._fates = {name: self._rng(f"disk {name}") for name in self.names}
         self._clock_rng = self._rng("clocks")
         self._offload_rng = self._rng("offload")
@@ -246,6 +250,8 @@ class SimCluster:
 
         self._copies: dict[str, str] = {}  # host -> the member whose directory it runs
         self.twins: dict[str, str] = {}  # member -> the host that runs a duplicate of it
+
+        # The error of each host's clocks.
         self._rates = {name: 1.0 + self._clock_rng.uniform(-2e-4, 2e-4) for name in self.names}
         self._wall_offsets_ms = {name: self._clock_rng.randrange(-200, 200) for name in self.names}
 
@@ -549,7 +555,7 @@ class SimCluster:
         """Shut `name` down gracefully, as by SIGTERM. The future resolves when the process exits, for any reason."""
         ended: asyncio.Future[None] = self.loop.create_future()
         process = self.processes.get(name)
-        if process is None or process.node is None or process.loop.state:
+        if process is None or process.node is None or process.loop.state in (PAUSED, DEAD):
             ended.set_result(None)
             return ended
 
@@ -817,7 +823,10 @@ class SimCluster:
             for name, process in self.processes.items()
             if process.node is not None and process.node.engine.leads
         ]
-        return max(leaders)[1] if leaders else None
+        if not leaders:
+            return None
+        _, leader = max(leaders)
+        return leader
 
     def digests(self) -> dict[str, tuple[int, int]]:
         """Return the (applied index, state digest) of every running node, by node name."""

@@ -71,7 +71,7 @@ class _Inode:
     def resize(self, size: int) -> None:
         old_size = len(self.data)
         if size < old_size:
-            self.write(bytes(old_size - size), size)
+            self.write(bytes(old_size - size), size)  # a crash may keep the old size, yet lose the bytes
             del self.data[size:]
         elif size > old_size:
             self.data += bytes(size - old_size)
@@ -181,7 +181,9 @@ class _Directory:
     def after_crash(self, fate: Fate) -> "_Directory":
         names = dict(self._durable)
         for source, target, entry in self._changes:
-            if fate(2) and (source is None or names.get(source) is entry):
+            survives = fate(2)
+            has_source = source is None or names.get(source) is entry  # false if it depends on a lost change
+            if survives and has_source:
                 self._apply(names, source, target, entry)
 
         result = _Directory()
@@ -410,7 +412,7 @@ class SimDisk:
     def take_room(self, more: int) -> None:
         """Fail with ENOSPC if the files cannot grow by `more` bytes."""
         if more <= 0 or self.capacity_bytes - more > _STORED_BYTES_MAX:
-            return  # without adding up all files
+            return  # it fits for certain, so spare the cost of adding up all files
         if more > self.free_bytes(""):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

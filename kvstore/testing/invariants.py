@@ -94,7 +94,7 @@ class Invariants:
     @property
     def commit_index(self) -> int:
         """The highest commit index of any node."""
-        return len(self.committed) + 1
+        return _FIRST_INDEX + len(self.committed) - 1
 
     @property
     def last_elected_term(self) -> int:
@@ -217,7 +217,8 @@ class Invariants:
             self.committed.append(entry)
 
         if index > known_index:
-            self._commits.append((max(term, self._commits[-1][0]), index))
+            last_term, _ = self._commits[-1]
+            self._commits.append((max(term, last_term), index))
 
     def record_disk_restore(self, node: str, term: int) -> None:
         """Record that the disk of `node` was restored from an older copy; `term` is the highest term so far."""
@@ -427,7 +428,8 @@ class NodeMonitor:
             invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
         self._committed = max(self._committed, commit)
 
-        if role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity):
+        is_newly_elected = role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity)
+        if is_newly_elected:
             invariants.check_leader_completeness(self.name, term, last_entry.index, entries.term_at)
             self._on_elected(term)
 
@@ -476,9 +478,8 @@ class NodeMonitor:
 
         if position + 1 < length:
             self._invariants.check_log_matching(self.name, entries, position + 1)
-            self._invariants.check_single_change(
-                self.name, entries[max(self._core.commit_index - first_index, 0) + 1 :]
-            )
+            commit_position = max(self._core.commit_index - first_index, 0)
+            self._invariants.check_single_change(self.name, entries[commit_position + 1 :])
         self._checked = entries[-1]
 
     def _why_not_durable(self, entry: LogEntry) -> str | None:
@@ -489,6 +490,7 @@ class NodeMonitor:
         """
         configuration = self.journal.configuration
         voters = {member.name: member.identity for member in configuration.members if member.voter}
+        # While the configuration has no identity for a voter (""), any of its disks counts.
         holders = {
             monitor.member_name
             for monitor in self._disks()

@@ -77,8 +77,8 @@ class VirtualTime:
         self.now = 0.0
         self.steps = 0
         self._ready: deque[SimHandle] = deque()
-        self._timers: list[tuple[float, int, SimHandle]] = []
-        self._count = 0
+        self._timers: list[tuple[float, int, SimHandle]] = []  # a heap of (due time, number, handle)
+        self._count = 0  # numbers the timers, so that simultaneous ones run in the order of their creation
 
     def soon(self, handle: SimHandle) -> None:
         """Run `handle` after everything that is ready now."""
@@ -146,7 +146,8 @@ class VirtualTime:
             if when > self.now:
                 self.now = when
             while timers and timers[0][0] <= when:
-                ready.append(heapq.heappop(timers)[2])
+                _, _, due_handle = heapq.heappop(timers)
+                ready.append(due_handle)
             return
         raise NothingLeft("nothing is ready and no timer is set")
 
@@ -169,7 +170,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._time = time
         self._offset_s = offset_s
         self._rate = rate
-        self._deferred: list[SimHandle] = []
+        self._deferred: list[SimHandle] = []  # the callbacks that came due during a pause
         # Kept in creation order, so that killing a process is deterministic.
         self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], contextvars.Context] = weakref.WeakKeyDictionary()
 
@@ -445,6 +446,9 @@ class SimDiskExecutor:
         self._sync_s = sync_s
         self._loop = loop
         self._rng = rng
+
+        # One job at a time, in two phases. First `_work` waits until `_timer` calls `_run`. If its bytes then need
+        # time, `_work` is None until a second timer calls `_complete`. `_done` is set during both phases.
         self._work: Callable[[], None] | None = None
         self._done: Callable[[OSError | None], None] | None = None
         self._failed: OSError | None = None  # the result of work that has run, while its bytes are being written
@@ -466,7 +470,7 @@ class SimDiskExecutor:
         error, transfer_s = self._measure(work)
         overdue_s = self._loop.now - deadline
         if transfer_s and overdue_s > 0.0:
-            self._loop.blocked_until = deadline
+            self._loop.blocked_until = deadline  # the loop stops waiting, and the transfer goes on
             self._complete_later(overdue_s, done, error)
         else:
             done(error)

@@ -99,15 +99,16 @@ class SimStream(asyncio.Transport):
         self.host = host
         self.owner = network.hosts.get(host)  # the loop of the node; `loop` may be that of its child process
         self.protocol: asyncio.Protocol | None = None  # None until the connection is accepted
-        self.in_flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
+
+        self.in_flight: deque[tuple[float, bytes | None]] = deque()  # (due time, data); None ends the stream
         self.in_flight_bytes = 0
-        self._unread: list[bytes] = []
+        self._unread: list[bytes] = []  # has arrived here, and waits for the process
         self.unread_since_s = math.inf
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.delivery_scheduled = False
         self.retransmissions = 0  # of the first piece in flight
         self.closed = False  # this end no longer sends or receives
-        self.silent_since: float | None = None
+        self.silent_since: float | None = None  # since when a block or a power loss has cut it off
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self.closed:
@@ -138,8 +139,9 @@ class SimStream(asyncio.Transport):
         due = self.loop.now + queued_s + network.delay(link) + network.extra_s.get(link, 0.0)
         if (behind_since_s := network.behind_since_s.get(self.other.host)) is not None:
             due += LAG_GROWTH * (self.loop.now - max(behind_since_s, self.opened_s))
-        if self.in_flight and self.in_flight[-1][0] > due:
-            due = self.in_flight[-1][0]
+        if self.in_flight:
+            last_due, _ = self.in_flight[-1]
+            due = max(due, last_due)  # pieces never overtake each other
 
         self.in_flight.append((due, data))
         if data is not None:
@@ -215,6 +217,8 @@ class SimNetwork:
         self.listeners: dict[str, Callable[[], asyncio.Protocol]] = {}
         self.ports: dict[str, int] = {}  # hosts that accept connections only at this port; others ignore the port
         self.powered_off: set[str] = set()
+
+        # The properties of the links, which the module's docstring describes.
         self.delay_s = (0.0002, 0.002)
         self.link_delay_s: dict[tuple[str, str], tuple[float, float]] = {}
         self.spike_s = (0.01, 0.15)
@@ -224,12 +228,14 @@ class SimNetwork:
         self.loss_chance: dict[str, float] = {}  # by host
         self.behind_since_s: dict[str, float] = {}  # the hosts that fall behind
         self.release_s_max = RETRANSMIT_S_MAX  # maximum delay of stalled data after a heal
+
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
         self.longest_stall_s: dict[str, float] = {}  # by host: the longest that a blocked link has held data for it
         self.delivered_total = 0
         self.lost_total = 0
         self.trace: Callable[[str, str, bytes], None] | None = None
-        self._blocked: dict[tuple[str, str], float] = {}
+
+        self._blocked: dict[tuple[str, str], float] = {}  # (source, target) -> since when
         self._cannot_dial: set[tuple[str, str]] = set()
         self._rng = rng
         self._loop = SimLoop(time, name="network")  # type: ignore[abstract]
@@ -286,8 +292,9 @@ class SimNetwork:
         self.behind_since_s.pop(host, None)
         for stream in self.streams:
             if stream.other.host == host and stream.in_flight:
+                first_due, _ = stream.in_flight[0]
                 # What a blocked process has written is not on the wire before the block ends.
-                due = max(stream.in_flight[0][0], stream.loop.now)
+                due = max(first_due, stream.loop.now)
                 stream.in_flight = deque((min(piece_due, due), data) for piece_due, data in stream.in_flight)
 
     def reset(self, source: str, target: str) -> None:
@@ -369,8 +376,9 @@ class SimNetwork:
         """Draw the transit time of the next piece of data on `link` (source, target), in seconds."""
         random_ = self._rng.random
         if self.spike_chance and random_() < self.spike_chance:
-            return self.spike_s[0] + (self.spike_s[1] - self.spike_s[0]) * random_()
-        lowest_s, highest_s = self.link_delay_s.get(link, self.delay_s)
+            lowest_s, highest_s = self.spike_s
+        else:
+            lowest_s, highest_s = self.link_delay_s.get(link, self.delay_s)
         return lowest_s + (highest_s - lowest_s) * random_()
 
     def _round_trip_s(self, source: str, target: str) -> float:
@@ -380,7 +388,8 @@ class SimNetwork:
         """Schedule the delivery of the first piece in flight on `stream`."""
         if not stream.delivery_scheduled and stream.in_flight:
             stream.delivery_scheduled = True
-            self._loop.call_later(stream.in_flight[0][0] - self.time.now, self._deliver_due_data, stream)
+            first_due, _ = stream.in_flight[0]
+            self._loop.call_later(first_due - self.time.now, self._deliver_due_data, stream)
 
     def _release_stalled_data(self, stream: SimStream) -> None:
         if stream.in_flight and not stream.delivery_scheduled and not self.blocked(stream.host, stream.other.host):
@@ -399,12 +408,13 @@ class SimNetwork:
         now = self.time.now
         in_flight = stream.in_flight
         other = stream.other
-        self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - in_flight[0][0])
+        first_due, _ = in_flight[0]
+        self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - first_due)
 
         pieces: list[bytes] = []
         has_ended = False
         while in_flight and in_flight[0][0] <= now:
-            data = in_flight.popleft()[1]
+            _, data = in_flight.popleft()
             if data is None:
                 has_ended = True
             else:
@@ -487,7 +497,7 @@ class SimNetwork:
         since = stream.silent_since
         if since is None or stream not in self.streams or not self._is_silent(stream):
             return
-        if self.time.now - since < SILENCE_S_MAX - 1e-6:
+        if self.time.now - since < SILENCE_S_MAX - 1e-6:  # a new silence has begun since this timer was set
             self._loop.call_later(since + SILENCE_S_MAX - self.time.now, self._time_out_if_silent, stream)
             return
         self._break_connection(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))

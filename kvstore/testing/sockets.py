@@ -57,15 +57,15 @@ class SimSocket(asyncio.Transport):
         self._high_water_bytes = _WRITE_BUFFER_BYTES
         self._writing_paused = False
         self._reading_paused = False
-        self._closing = False
-        self._eof_wanted = False
-        self._eof_reported = False
+        self._closing = False  # takes no more writes, and closes the socket once the buffer is empty
+        self._eof_wanted = False  # sends a FIN once the buffer is empty
+        self._eof_reported = False  # the protocol has got `eof_received`
         self._poll_scheduled = False
 
-        # The kernel.
+        # The kernel. A packet in flight has its due time, and the other end's handler with its arguments.
         self._packets: deque[tuple[float, Callable[..., None], tuple[Any, ...]]] = deque()
-        self._unacknowledged = 0
-        self._beyond_window: deque[bytes] = deque()
+        self._unacknowledged = 0  # bytes
+        self._beyond_window: deque[bytes] = deque()  # segments that have arrived, and wait for room in `_unread`
         self._unread = bytearray()
         self._closed = False
         self._fin_sent = False
@@ -189,7 +189,8 @@ class SimSocket(asyncio.Transport):
             self._read()
         if self._write_buffer:
             self._flush()
-        if self._writing_paused and not self._closed and len(self._write_buffer) <= self._high_water_bytes // 4:
+        low_water_bytes = self._high_water_bytes // 4  # as in asyncio
+        if self._writing_paused and not self._closed and len(self._write_buffer) <= low_water_bytes:
             self._writing_paused = False
             self._protocol.resume_writing()
 
@@ -246,7 +247,8 @@ class SimSocket(asyncio.Transport):
         """Send a packet. Packets do not overtake each other."""
         if self.vanished or self._error is not None:
             return
-        delay_s = self._rng.uniform(*(_SPIKE_S if self._rng.random() < _SPIKE_CHANCE else _DELAY_S))
+        lowest_s, highest_s = _SPIKE_S if self._rng.random() < _SPIKE_CHANCE else _DELAY_S
+        delay_s = self._rng.uniform(lowest_s, highest_s)
         self._packets.append((self._wire.now + delay_s, on_arrival, arguments))
         if len(self._packets) == 1:
             self._wire.call_later(delay_s, self._deliver_packets)
@@ -260,8 +262,9 @@ class SimSocket(asyncio.Transport):
                 on_arrival(*arguments)
             if not packets:
                 return
-            if packets[0][0] > now:
-                self._wire.call_later(packets[0][0] - now, self._deliver_packets)
+            next_due, _, _ = packets[0]
+            if next_due > now:
+                self._wire.call_later(next_due - now, self._deliver_packets)
                 return
 
     def _send_fin(self) -> None:

@@ -159,10 +159,10 @@ class Link(asyncio.Protocol):
             if not future.done():
                 future.set_result(outcome)
 
-        self.request(
-            name, arguments, respond, deadline=self._loop.time() + timeout_s + limits.WORKER_GRACE_S, read=read
-        )
-        if isinstance(outcome := await future, KvError):
+        deadline = self._loop.time() + timeout_s + limits.WORKER_GRACE_S
+        self.request(name, arguments, respond, deadline=deadline, read=read)
+        outcome = await future
+        if isinstance(outcome, KvError):
             raise outcome
         return outcome
 

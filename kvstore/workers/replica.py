@@ -44,7 +44,7 @@ log = structlog.get_logger("kvstore.workers")
 
 T = TypeVar("T")
 
-_new_tuple: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__  # builds a NamedTuple without the cost of its constructor
 _DEFAULT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _CUT_OFF: Final = "this worker has lost contact with the node's main process"
 
@@ -144,10 +144,12 @@ class Replica(AppliedState):
         self._overlay = Overlay()
         self._stamp = ZERO_STAMP
 
-        # The requests of this loop iteration, by what they must have in common to be sent as one.
+        # The requests of this loop iteration, by what they must have in common to be sent as one: see `group_key`
+        # in `ensure_fresh` and `submit`.
         self._reads: dict[tuple[Level, int], list[Pending]] = {}
         self._writes: dict[tuple[Level, int, int, bool, int], list[Pending]] = {}
-        self._sent_writes: dict[int, list[Pending]] = {}
+
+        self._sent_writes: dict[int, list[Pending]] = {}  # the groups that wait for a response, by number
         self._write_numbers = itertools.count(1)
         self._backup_numbers = itertools.count(1)
         self._missed_heartbeats = 0
@@ -243,7 +245,8 @@ class Replica(AppliedState):
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
         is_alone = not all_plain or (context is not None and context.traceparent)
-        if self._overlay.newest_position and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
+        has_hints = self._overlay.newest_position
+        if has_hints and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
             is_alone = True  # its wait must not delay the writes of other keys
 
         own_group_id = id(pending) if is_alone else 0
@@ -308,7 +311,7 @@ class Replica(AppliedState):
         if acks is NO_ACKS:
             self.failed_write_bytes += sum(pending.size for pending in group)
 
-        first = 0
+        first = 0  # where the results of the next request begin
         for pending in group:
             try:
                 pending.on_result(results, first, acks)
@@ -514,7 +517,7 @@ class Replica(AppliedState):
         try:
             # The snapshot may pause just before the timeout, and then has as long again.
             backup.index, backup.size = await self.link.call("backup_opened", number, timeout_s=2 * timeout_s)
-            if not backup.size:
+            if not backup.size:  # its snapshot is not complete yet
                 raise BackupPending(backup.index)
         except BaseException:
             backup.close()

@@ -132,8 +132,8 @@ class LogInvariants(Evidence):
 
     def _record_writes(self, entry: AppliedEntry) -> None:
         for op, result in zip((*entry.command.ops, *entry.command.hints), entry.results, strict=True):
-            has_new_revision = entry.revision_before < result.revision <= self.machine.revision
-            if result.status != APPLIED or not has_new_revision:
+            has_written = result.status == APPLIED and entry.revision_before < result.revision <= self.machine.revision
+            if not has_written:
                 continue
             if isinstance(op, Put | PutTtl | HintedPut):
                 self._written.setdefault(result.revision, (op.key, op.value))

@@ -145,7 +145,7 @@ class PermissionProber(Prober):
                 self.tasks.start(unless_failed(self.cluster.call(host, partial(send_requests, target))))
 
     async def _create_target(self, user: _User, verb: int) -> Target | None:
-        """Create keys on which `user` lacks only `verb`, with a lease; for ADMIN, a session. None if a write fails."""
+        """Create a leased key on which `user` lacks `verb`; for ADMIN, a session. None if a write fails."""
         target = Target(f"prober/access/{user.name}/".encode())
         start, end = target.span
         grants = [
