@@ -103,7 +103,8 @@ def rendezvous(nodes: Sequence[Node], address: bytes) -> int:
         digest = blake2b(b"%d:%b%b" % (len(name), name, address), digest_size=8).digest()
         # In (0, 1], so that the logarithm is finite.
         share = (int.from_bytes(digest, "big") + 1) / _HASH_RANGE
-        return (max(node.weight, 1) / -math.log(share) if share < 1 else math.inf), node.name
+        points = max(node.weight, 1) / -math.log(share) if share < 1 else math.inf
+        return points, node.name  # the name breaks a tie
 
     return max(candidates(nodes), key=score)
 

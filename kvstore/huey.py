@@ -92,7 +92,8 @@ class ReliableStorage(RedisStorage):
         """Return overdue jobs to the head of the queue. Of all schedulers, one does so in each interval."""
         if not self.conn.exists(self.running_key, self.due_key, self.deadlines_key):
             return
-        if not self.conn.set(self.checked_key, 1, nx=True, px=int(self.check_interval * 1000)):
+        has_turn = self.conn.set(self.checked_key, 1, nx=True, px=int(self.check_interval * 1000))
+        if not has_turn:
             return
 
         now = time.time()

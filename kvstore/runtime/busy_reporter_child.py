@@ -88,7 +88,7 @@ class Reporter:
         self._detector = LongTurnDetector(lambda: read_main_thread(pid))
         self._connections: dict[str, socket.socket] = {}
         self._dialers: dict[str, threading.Thread] = {}
-        self._problems: dict[str, str | None] = {}
+        self._problems: dict[str, str | None] = {}  # what the node was last told of each peer; None: connected
         self._tls_context: ssl.SSLContext | None = None
 
     def run(self) -> None:
@@ -96,7 +96,8 @@ class Reporter:
         while True:
             self._maintain_connections()
             time.sleep(self._instructions.interval_s)
-            if self._detector.is_busy(has_ticked=self._read_from_node()) and self._instructions.report:
+            has_ticked = self._read_from_node()
+            if self._detector.is_busy(has_ticked=has_ticked) and self._instructions.report:
                 self._send_report()
 
     def _read_from_node(self) -> bool:

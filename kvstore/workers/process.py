@@ -104,6 +104,7 @@ class _Process:
         self._connections = connections
         self._link = Link(loop)
         self._tasks = Tasks("worker", loop, essential=True)
+        # `_on_start` sets these, and `_serve` waits for them.
         self._parameters: asyncio.Future[tuple[Any, ...]] = loop.create_future()
         self._draining = asyncio.Event()
         self._servers: dict[str, protocols.ProtocolServer] = {}
@@ -129,9 +130,8 @@ class _Process:
 
         config = msgspec.convert(settings, ServerConfig)
         set_up_logging(level=config.log_level, format=config.log_format)
-        self._parameters.set_result(
-            (config, Replica(config.name, self._link, self._loop, SystemClock()), *other_parameters)
-        )
+        replica = Replica(config.name, self._link, self._loop, SystemClock())
+        self._parameters.set_result((config, replica, *other_parameters))
 
     async def _serve(self) -> None:
         link = self._link

@@ -77,11 +77,14 @@ def make_workers_schedule(seed: int) -> Schedule:
 def _draw_cluster(seed: int, *, members: bool) -> Schedule:
     """A plan without faults and clients. It has spare hosts if its members are to change."""
     rng = random.Random(f"{seed} cluster")
-    size = rng.choice((3, 3, 3, 5) if rng.random() < 0.8 else (1, 2, 4))
-    shape = Shape(rng.choices((FOUNDED, RESTORED, RECOVERED), (83, 11, 6))[0], monitored=True)
+    sizes = (3, 3, 3, 5) if rng.random() < 0.8 else (1, 2, 4)
+    size = rng.choice(sizes)
+    (origin,) = rng.choices((FOUNDED, RESTORED, RECOVERED), weights=(83, 11, 6))
+    shape = Shape(origin, monitored=True)
 
     spares: tuple[str, ...] = ()
-    if shape.origin == RECOVERED or rng.random() < (0.45 if members else 0.15):
+    change_chance = 0.45 if members else 0.15
+    if shape.origin == RECOVERED or rng.random() < change_chance:
         spares = SPARES
         size = max(size, 2)
         founders = 1 if shape.origin == RECOVERED else rng.choice((1, rng.randint(1, size), size))
@@ -155,7 +158,7 @@ def _with_random_requests(plan: Schedule) -> Schedule:
 
 def _with_knobs(plan: Schedule) -> Schedule:
     knobs = draw_knobs(plan.seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
-    forgetful = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}
+    forgetful = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}  # these make the store forget deletes
     if forgetful and "linearizable" in plan.redis:
         knobs = {name: value for name, value in knobs.items() if name not in forgetful}
         plan = plan.excluding(Excuse.FORGOTTEN_DELETE)

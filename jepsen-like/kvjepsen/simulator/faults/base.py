@@ -144,7 +144,8 @@ class FaultKind(ABC):
     @classmethod
     def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
         """Draw the targets of a fault: by default one host, or sometimes two."""
-        return rng.sample(plan.hosts, 1 if rng.random() < 0.8 or len(plan.hosts) == 1 else 2)
+        count = 1 if rng.random() < 0.8 or len(plan.hosts) == 1 else 2
+        return rng.sample(plan.hosts, count)
 
     @classmethod
     def draw_amount(cls, rng: random.Random, plan: Schedule) -> int:

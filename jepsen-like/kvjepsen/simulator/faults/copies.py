@@ -19,7 +19,7 @@ from kvstore.testing.disk import SimDisk
 
 DISK_COPY_INTERVAL_S: Final = 0.1
 
-_Vote = tuple[int, str | None]
+_Vote = tuple[int, str | None]  # a term, and the candidate that got the node's vote in it
 
 
 class _DiskCopy(NamedTuple):
@@ -40,7 +40,7 @@ class _CopyFault(FaultKind):
     @classmethod
     def draw(cls, rng: random.Random, plan: Schedule) -> list[PlannedFault]:
         # Both kinds make the same choice, so they exclude each other.
-        chosen = plan.random("copies").choices((OldCopy, Twin, None), (24, 12, 64))[0]
+        (chosen,) = plan.random("copies").choices((OldCopy, Twin, None), weights=(24, 12, 64))
         return [cls.draw_one(rng, plan)] if chosen is cls else []
 
     @classmethod
@@ -147,7 +147,13 @@ class Twin(_CopyFault):
 
 def _is_later_vote(vote: _Vote | None, than: _Vote | None) -> bool:
     """Whether the (term, vote) pair `vote` is later than `than`. A node casts at most one vote per term."""
-    return vote is not None and (than is None or (vote[0], vote[1] or "") > (than[0], than[1] or ""))
+    if vote is None:
+        return False
+    if than is None:
+        return True
+    term, candidate = vote
+    other_term, other_candidate = than
+    return (term, candidate or "") > (other_term, other_candidate or "")
 
 
 KINDS: Final = (OldCopy, Twin)

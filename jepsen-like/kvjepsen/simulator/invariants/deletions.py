@@ -117,7 +117,8 @@ class Deletions:
         removals = (other for other in self._deletions if other.is_removal)
         keys_removed_since = {other.key for other in removals if deletion.revision <= other.revision <= until}
         is_dropped = self.dropped_tombstones.include(deletion.key, deletion.revision, until)
-        return deletion.is_removal and not (is_dropped and len(keys_removed_since) > self._tombstones_max)
+        is_rightly_dropped = is_dropped and len(keys_removed_since) > self._tombstones_max
+        return deletion.is_removal and not is_rightly_dropped
 
     def _has_mark(self, deletion: _Deletion, until: float) -> bool:
         """Whether the store must still know `deletion` by its delete mark, at the revision `until`."""
@@ -151,7 +152,7 @@ def _count_deletes(entry: AppliedEntry) -> int:
             case commands.Delete():
                 count += 1
             case commands.DeleteRange():
-                count += op.end == successor(op.start)
+                count += op.end == successor(op.start)  # only a range of one key counts
             case commands.DeleteKeys():
                 count += op.keys_max
             case commands.Txn() | commands.LargeTxn():

@@ -52,13 +52,15 @@ class ElectionRules(Observer):
     def __init__(self, cluster: SimCluster, process: SimProcess, opened: DataDirectory) -> None:
         super().__init__(cluster, process, opened)
         self._timeout_s = cluster.settings.election_s_min
+
         self._votes: defaultdict[int, set[str]] = defaultdict(set)  # by term
         self._pre_votes: defaultdict[int, set[str]] = defaultdict(set)
-        self._transfer_terms: set[int] = set()
+        self._transfer_terms: set[int] = set()  # in which a leader has asked this node to campaign
         self._vote_requests: dict[tuple[str, int], VoteRequest] = {}  # by candidate and term
+
         self._arrivals_s: dict[tuple[int, int], float] = {}  # by term and sequence number; NO_MESSAGE for keepalives
         self._contact = _Contact("", 0, -math.inf)  # the last that this node has answered
-        self._silent_ticks: Counter[str] = Counter()
+        self._silent_ticks: Counter[str] = Counter()  # by peer, since its last message
         # The sequence numbers and times of the last appends, by follower and term.
         self._last_appends: defaultdict[tuple[str, int], deque[tuple[int, float]]] = defaultdict(
             lambda: deque(maxlen=_UNANSWERED_APPENDS_MIN)
@@ -173,6 +175,7 @@ class ElectionRules(Observer):
         leadership = self.engine.leadership
         assert leadership is not None
 
+        # A connected follower is responsive unless it has left all of the last appends unanswered.
         responsive = []
         for peer, progress in leadership.progress.items():
             if appends := self._last_appends[peer, leadership.term]:

@@ -82,6 +82,7 @@ class MembershipRules(Observer):
     def _configuration_at(self, index: int) -> Configuration:
         """The configuration as of an entry of this log. A change that no log has held before is checked."""
         log = self.journal.log
+        # Go back to the last entry whose configuration is known, and then forward through the new entries.
         known_index = index
         while (configuration := self._configurations.get((known_index, log.term_at(known_index) or 0))) is None:
             if known_index == log.first_index:
@@ -108,7 +109,8 @@ class MembershipRules(Observer):
             self.fail("M3", f"appends the change {after.index} before it has committed an entry of its term {term}")
 
         for member in after.members:
-            if member != (former := before.member(member.name)):
+            former = before.member(member.name)
+            if member != former:
                 self._check_member(former, member)
 
     def _check_member(self, before: Member | None, after: Member) -> None:
@@ -123,25 +125,28 @@ class MembershipRules(Observer):
             for monitor in monitors
             if (monitor.member_name, monitor.identity) == (after.name, after.identity)
         ]
-        if after.identity != before.identity and (before.identity or not journals):
+        may_register = not before.identity and journals  # only once, and with a directory of its name
+        if after.identity != before.identity and not may_register:
             self.fail("M5", f"registers {after} in place of {before}")
 
         if after.voter and not before.voter:
             durable = ((journal.durable_index, journal.log.term_at(journal.durable_index) or 0) for journal in journals)
             stored = (self._configurations[entry] for entry in durable if entry in self._configurations)
-            if not any(
-                member.identity == after.identity for configuration in stored for member in configuration.members
-            ):
+            identities = (member.identity for configuration in stored for member in configuration.members)
+            if after.identity not in identities:
                 self.fail("M7", f"promotes {after.name}, which has not stored its registration")
 
     def _check_right_to_vote(self, *, campaigns: bool) -> None:
         cluster = self.cluster
         name = self.node.name
         has_founded = self._has_founded
-        if self.journal.last_index == 1 and not (has_founded and all(map(cluster.starts.get, cluster.first_names))):
+        is_log_empty = self.journal.last_index == 1  # every log begins with a no-op
+        have_founders_started = all(map(cluster.starts.get, cluster.first_names))
+        if is_log_empty and not (has_founded and have_founders_started):
             self.fail("M6", "takes part in an election with an empty data directory")
 
         own = self.journal.configuration.member(name)
+        # A founder is listed without an identity until it has registered.
         is_listed = own is not None and (own.identity == self.identity or (has_founded and not own.identity))
         if not is_listed or (campaigns and name not in self.journal.configuration.voters):
             self.fail("M7", f"takes part in an election with the directory {self.identity}, and is listed as {own}")

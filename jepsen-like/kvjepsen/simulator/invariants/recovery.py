@@ -52,7 +52,9 @@ class Recoveries:
 
     def check(self, vault: Vault) -> None:
         """Call it at the end of the run, with the keys of all nodes. Raises Violation."""
-        for _ in range(_RECOVERIES if self._copies else 0):
+        if not self._copies:
+            return
+        for _ in range(_RECOVERIES):
             names = self._rng.sample([*self._copies], self._rng.randint(1, min(len(self._copies), 3)))
             self._check_survivors(names, vault)
 
@@ -97,6 +99,7 @@ class Recoveries:
 
     def _check_damaged_copy(self, disk: SimDisk, names: Sequence[str], vault: Vault, intact: RecoveredState) -> None:
         damage = self._damage_a_file(disk, self._rng.choice(names))
+        # Rules 2 and 3: force the recovery only if it is refused.
         for is_forced in (False, True):
             with suppress(Unrecoverable):
                 state = recover_state(disk, names, self._wall_ms, vault, skip_bad_entries=is_forced)

@@ -41,10 +41,11 @@ class ReplicationRules(Observer):
         self._requests: dict[tuple[int, int], Append] = {}  # by term and sequence number
         self._last_seq: dict[int, int] = {}  # by term
         self._unanswered: dict[str, _StaleAppend] = {}  # by sender
+
         self._commit_index = self.journal.commit_index
-        self._commit_index_max = self._commit_index
+        self._commit_index_max = self._commit_index  # how far its leaders' messages allow it to commit (R2)
         self._uncommitted = self._uncommitted_entries()
-        self._leadership: Leadership | None = None
+        self._leadership: Leadership | None = None  # as of the last `on_change`
 
     def on_receive(self, peer: str, message: Message) -> None:
         term = self.journal.term

@@ -36,7 +36,7 @@ _SETUP: Final = (
     post("/v1/auth/users", name="tenant", password=_PASSWORD),
     post("/v1/auth/enable", password=_PASSWORD),
 )
-_LATE_COPIES_S: Final = 2.0
+_LATE_COPIES_S: Final = 2.0  # the wait for delayed requests, before auth is disabled
 
 
 class AuthWorkload(RequestsWorkload):
@@ -73,7 +73,7 @@ class AuthWorkload(RequestsWorkload):
         attempts = 0
         while True:
             node = self._any_node()
-            attempts = attempts + 1
+            attempts += 1
             reply = await self._send(node, await self._token("root", node), request)
             if reply and reply.status in (200, 201, 404, 409):
                 return attempts
@@ -87,7 +87,8 @@ class AuthWorkload(RequestsWorkload):
                 post("/v1/auth/token", user=user, password=_PASSWORD),
                 post("/v3/auth/authenticate", name=user, password=_PASSWORD),
             )
-            if (reply := await self._send(node, None, self.rng.choice(logins))) and reply.status == 200:
+            reply = await self._send(node, None, self.rng.choice(logins))
+            if reply and reply.status == 200:
                 self._tokens[user] = json.loads(reply.body)["token"]
                 self._issuers.add(process)
         return self._tokens.get(user)
@@ -99,24 +100,28 @@ class AuthWorkload(RequestsWorkload):
         user = self.rng.choice(_USERS)
         token = await self._token(user, node)
         is_enforced = self._process(node) in self._issuers
-        is_revoked = self._is_revoked
-        if not self._issuers or (token and user != "tenant") or Excuse.AUTH_UNKNOWN.covers(not is_enforced):
+        is_revoked = self._is_revoked  # only a revocation before the request counts
+        is_other_user = token and user != "tenant"
+        if not self._issuers or is_other_user or Excuse.AUTH_UNKNOWN.covers(not is_enforced):
             await self._send_random(node, token)
             return
 
         # What remains is the tenant, or a user without a token. Their requests are checked against the rules.
         store = self.redis.cluster.node(node)
+        # Whether the node may not have applied the revocation yet.
         is_behind = store is None or "tenant" not in store.auth.users or bool(store.auth.users["tenant"].roles)
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
 
         if isinstance(request, HttpRequest):
             is_served = response is not None and _is_served(request, response)
-            is_breach = is_served and (_is_forbidden(request) if token else not _is_login(request))
+            must_be_refused = _is_forbidden(request) if token else not _is_login(request)
+            is_breach = is_served and must_be_refused
             used_keys = is_served and _uses_keys(request)
             response = response and response.body
         else:
             words = {word for command in _executed(request, response) for word in command}
-            is_breach = (_PRIVATE in words and (b"SELECT", b"1") not in request) if token else bool(words)
+            used_private_key = _PRIVATE in words and (b"SELECT", b"1") not in request  # it is in database 0
+            is_breach = used_private_key if token else bool(words)
             used_keys = bool(words & _KEYS)
 
         if is_revoked and used_keys and not Excuse.OLD_ROLE.covers(is_behind and _LOCAL.search(repr(request))):

@@ -35,8 +35,8 @@ class MemberChanges:
         self._rng = random.Random(f"{cluster.seed} member changes")
         self._tasks = Tasks("member changes", cluster.loop)
         self._locks = {name: asyncio.Lock() for name in cluster.names}
-        self._leaving: list[str] = []
-        self._reset_founders: set[str] = set()
+        self._leaving: list[str] = []  # the members whose removal is in progress
+        self._reset_founders: set[str] = set()  # those that got an empty disk, and kept the flags of a founder
         self.failed_removals: set[str] = set()
         """The members whose removal was given up."""
 
@@ -50,7 +50,7 @@ class MemberChanges:
         return len(self._tasks)
 
     def settle(self) -> bool:
-        """Return whether all procedures have ended. Then begin one for each member that has lost its disk."""
+        """Return whether no procedure is left. If none runs, first begin one for each member that is outdated."""
         if not self._tasks:
             for member in self._committed().members:
                 if self._is_outdated(member):
@@ -89,7 +89,8 @@ class MemberChanges:
                 cluster.flags[name].pop(flag, None)
 
             # Old flags describe a new cluster if it was restored, or if all founders use them on empty disks (rule M6).
-            may_reset = self._reset_founders | {name} < set(founders) and not cluster.invariants.restored_index
+            leaves_a_founder = (self._reset_founders | {name}) < set(founders)
+            may_reset = leaves_a_founder and not cluster.invariants.restored_index
             Excuse.SECOND_CLUSTER.covers(name in founders and not may_reset)
             if may_reset and self._rng.random() < 0.4:
                 cluster.note(f"{name} keeps the flags of a founder")
@@ -132,7 +133,8 @@ class MemberChanges:
             while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= index:
                 leader = cluster.node(cluster.leader() or "")
                 may_get_entries = leader is not None and name in leader.engine.configuration.names
-                await asyncio.sleep(0.002 if may_get_entries else 0.02)
+                poll_s = 0.002 if may_get_entries else 0.02
+                await asyncio.sleep(poll_s)
             index = node.engine.status().last_index
 
             if self._rng.random() < 0.5:
@@ -179,6 +181,7 @@ class MemberChanges:
     # -- the state of the cluster
 
     def _committed(self) -> Configuration:
+        """The last committed configuration. Before the first change, that is the founders as voters."""
         cluster = self._cluster
         for data, index, _ in reversed(cluster.invariants.committed):
             if data[:1] == CONFIGURATION and index > cluster.invariants.restored_index:

@@ -95,7 +95,7 @@ class EarlierCluster(SimWorkload):
         write_file_atomically(medium, ".", "backup", [backup])
         new_cluster.inspect(medium, "backup")
 
-        cluster.invariants.record_restore(earlier.invariants.committed[: index - 1])
+        cluster.invariants.record_restore(earlier.invariants.committed[: index - 1])  # the entries 2 to `index`
         with mock.patch.object(new_cluster, "BackupDisk", return_value=medium):
             for name in cluster.first_names:
                 self._create_directory(name, new_cluster.restore, "backup")

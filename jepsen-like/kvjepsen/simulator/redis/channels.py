@@ -118,7 +118,9 @@ class ChannelsWorkload(Workload):
 
     async def finish(self, voters: Sequence[str]) -> None:
         for _ in range(_LAST_ATTEMPTS_MAX):
-            if await self._send(await self.connect(self.rng.choice(voters)), (NEWS, NOTES, KEYS)):
+            connection = await self.connect(self.rng.choice(voters))
+            is_acknowledged = await self._send(connection, (NEWS, NOTES, KEYS))
+            if is_acknowledged:
                 break
         else:
             raise Violation("no message can be published after the faults")
@@ -169,6 +171,7 @@ class ChannelsWorkload(Workload):
             self._check_run(subscription, received, matching)
 
     def _check_run(self, subscription: _Subscription, received: list[int], matching: list[int]) -> None:
+        """Rules 1 and 2: `received` must be a slice of `matching` that begins early enough."""
         if not received:
             return
 

@@ -106,7 +106,8 @@ class LimitsWorkload(Workload):
         If the client has `stalled`, a server without memory for the rest of its pipeline may refuse that.
         """
         for wanted in expected:
-            reply = await connection.read(_HEALED_TIMEOUT_S if self._healed else TIMEOUT_S)
+            timeout_s = _HEALED_TIMEOUT_S if self._healed else TIMEOUT_S
+            reply = await connection.read(timeout_s)
             if reply is LOST and self._healed and connection.open:
                 raise Violation(f"no reply to {connection.name} after the faults, in place of {wanted!r:.200}")
             if isinstance(reply, Failure) and reply.transient:
@@ -114,13 +115,15 @@ class LimitsWorkload(Workload):
             if stalled and isinstance(reply, Failure) and "the pipeline is too long" in reply.text:
                 return False
 
-            if (_error(reply.code) if isinstance(reply, Failure) else reply) != wanted:
+            comparable = _error(reply.code) if isinstance(reply, Failure) else reply
+            if comparable != wanted:
                 raise Violation(f"a wrong reply to {connection.name}: {reply!r:.200} in place of {wanted!r:.200}")
             self.counts["replies_at_limits"] += 1
         return True
 
     async def _expect_disconnection(self, connection: Connection) -> None:
-        if not isinstance(reply := await connection.read(0.5), Failure):
+        reply = await connection.read(0.5)
+        if not isinstance(reply, Failure):
             raise Violation(f"a wrong reply to {connection.name}: {reply!r:.200} in place of the connection's end")
 
     async def _write_in_pieces(self, connection: Connection, data: bytes) -> None:
