@@ -32,7 +32,7 @@ from kvstore.util.tasks import Tasks
 State = Literal["open", "stalled", "reset"]
 Address = tuple[str, int]
 
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, for 0 s: a close then sends a reset
 
 
 class Link:
@@ -51,7 +51,7 @@ class Link:
         self.held_bytes_total = 0
         self.delay_s = 0.0
         self.bytes_per_s = math.inf
-        self._busy_until = 0.0
+        self._busy_until = 0.0  # when a throttled link will have sent all that is reserved
         self.target = target
         self.pipes: set[_ProxiedConnection] = set()
         self._listen = listen
@@ -169,7 +169,7 @@ class _Endpoint(asyncio.Protocol):
     flow: "_ForwardingQueue"
 
     def __init__(self, pipe: _ProxiedConnection) -> None:
-        self.write_paused = True
+        self.write_paused = True  # until it is connected
         self.closed = False
         self._pipe = pipe
         self._transport: asyncio.Transport | None = None
@@ -275,7 +275,7 @@ class _ForwardingQueue:
             self._reserved = False
             self._queued_bytes -= len(data)
             if len(data) > self._bytes_until_cut:
-                if self._bytes_until_cut >= 1:
+                if self._bytes_until_cut >= 1:  # an empty write would close the connection instead of resetting it
                     self._target.write(data[: int(self._bytes_until_cut)])
                 self._pipe.cut()
                 return
@@ -287,6 +287,7 @@ class _ForwardingQueue:
             self._source.set_reading_paused(False)
 
     def _reserve_bandwidth(self, now: float) -> None:
+        """Split one turn's worth of bytes off the first chunk, and make it due when the link has had time for it."""
         due, data = self._chunks.popleft()
         head = data[: limits.LINK_THROTTLE_CHUNK_BYTES]
         rest = data[limits.LINK_THROTTLE_CHUNK_BYTES :]

@@ -90,7 +90,7 @@ class Cluster:
         self._env = dict(env)
         self._program = program
         self._progress = progress
-        self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._children: dict[str, subprocess.Popen[bytes]] = {}  # those that this object has started, and must reap
 
     @classmethod
     def open(
@@ -121,7 +121,8 @@ class Cluster:
         """The variables that make `Client.from_env()` and `kv` use this cluster."""
         variables = {"KV_ENDPOINTS": ",".join(self.endpoints)}
         if (files := self.topology.tls) is not None:
-            variables |= {"KV_CACERT": str(files.ca), "KV_CERT": str(files.client[0]), "KV_KEY": str(files.client[1])}
+            cert, key = files.client
+            variables |= {"KV_CACERT": str(files.ca), "KV_CERT": str(cert), "KV_KEY": str(key)}
         return variables
 
     def process(self, name: str) -> Process | None:
@@ -188,7 +189,8 @@ class Cluster:
         names = self.topology.names
         while (leader := self.leader()) is None:
             running = sum(self.state(name) == "running" for name in names)
-            if 2 * running <= len(names) or time.monotonic() >= deadline:
+            has_majority = 2 * running > len(names)
+            if not has_majority or time.monotonic() >= deadline:
                 raise NotReady("no node reports a leader")
             time.sleep(_POLL_S)
         return leader
@@ -197,7 +199,8 @@ class Cluster:
         """The end of the node's log."""
         try:
             with self.topology.log_path(name).open("rb") as log:
-                log.seek(max(0, log.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
+                size = log.seek(0, os.SEEK_END)
+                log.seek(max(0, size - _LOG_TAIL_BYTES))
                 return log.read().decode(errors="replace").strip()
         except FileNotFoundError:
             return ""
@@ -261,7 +264,8 @@ class Cluster:
         does not exit in time. Returns False if no node was running.
         """
         with lock_directory(self.topology.directory):
-            return bool(set(self._stop(self.topology.processes)) & set(self.topology.names))
+            stopped = self._stop(self.topology.processes)
+            return any(name in self.topology.names for name in stopped)
 
     def wait_ready(self, names: Iterable[str], timeout_s: float) -> None:
         """Wait until all nodes in `names` are ready. Raises NodeExited as soon as one of them has died, and NotReady
@@ -343,7 +347,8 @@ class Cluster:
             "nodes": nodes,
         }
         if (tls := self.topology.tls) is not None:
-            description["tls"] = {"cacert": str(tls.ca), "cert": str(tls.client[0]), "key": str(tls.client[1])}
+            cert, key = tls.client
+            description["tls"] = {"cacert": str(tls.ca), "cert": str(cert), "key": str(key)}
         return description
 
     def views(self) -> dict[str, dict[str, Any] | None]:

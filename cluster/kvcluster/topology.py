@@ -167,7 +167,8 @@ class Topology:
 
         names = [f"n{i + 1}" for i in range(count)]
         pairs = list(itertools.permutations(names, 2)) if proxy else []
-        ports = iter(free_ports((2 + redis + etcd) * count + len(pairs)))
+        ports_per_node = 2 + redis + etcd  # HTTP and peer, and one for each optional listener
+        ports = iter(free_ports(ports_per_node * count + len(pairs)))
         certificates = Certificates(directory.absolute() / _TLS_DIR_NAME) if tls else None
         nodes = tuple(
             NodeSpec(
@@ -360,13 +361,13 @@ def _candidate_ports() -> list[int]:
     except (OSError, ValueError):
         low, high = _EPHEMERAL_RANGE_DEFAULT
     pool = [port for port in range(_PORT_MIN, _PORT_MAX + 1) if not low <= port <= high]
+    # The largest cluster needs about MEMBERS_MAX**2 ports, mostly for links. The rest replace those that are taken.
     return random.SystemRandom().sample(pool, min(len(pool), 4 * limits.MEMBERS_MAX**2))
 
 
 def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
-    redis, etcd = (
-        (None if port is None else int(port)) for port in (stored.get("redis_port"), stored.get("etcd_port"))
-    )
+    redis = None if stored.get("redis_port") is None else int(stored["redis_port"])
+    etcd = None if stored.get("etcd_port") is None else int(stored["etcd_port"])
     return NodeSpec(str(stored["name"]), int(stored["http_port"]), int(stored["peer_port"]), redis, tls, etcd)
 
 

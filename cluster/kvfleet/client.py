@@ -76,7 +76,8 @@ class AgentClient(Calls):
         query_string = query((parameters or {}).items())
         write = method != "GET"
 
-        # An agent takes no names, and a late copy could undo a later change. A heartbeat counts only until the next.
+        # An agent cannot recognize a repeated write, and a late copy could undo a later change. Only a heartbeat is
+        # safe to repeat, because it counts only until the next one.
         request_type = RepeatableRequest if method == "POST" and path.endswith("/heartbeat") else Request
         message = request_type(method, path, query_string, headers, content, write=write, timed=False)
 
@@ -102,7 +103,10 @@ class AgentClient(Calls):
         NotFound.
         """
         path = f"{_instance_path(instance_id)}/maintenance"
-        document = await (self.request("PUT", path, {"reason": reason}) if reason else self.request("DELETE", path))
+        if reason:
+            document = await self.request("PUT", path, {"reason": reason})
+        else:
+            document = await self.request("DELETE", path)
         return msgspec.convert(document, ServiceInstance)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
@@ -225,6 +229,7 @@ class Fleet:
             self._services[service] = instances
         else:
             self._services.pop(service, None)
+        # Wake the present callers of `wait_change`; later ones wait for a new event.
         self._changed.set()
         self._changed = asyncio.Event()
 

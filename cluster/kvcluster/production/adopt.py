@@ -68,7 +68,7 @@ class _Survey:
     def __init__(self, hosts: Hosts, report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self._visited: set[tuple[str, str]] = set()
+        self._visited: set[tuple[str, str]] = set()  # each (name, address) that `visit` has tried, even in vain
         self.nodes: dict[tuple[str, str], _Node] = {}
         """By name and address; also those of other clusters, and those that are not installed."""
 
@@ -80,7 +80,7 @@ class _Survey:
             name = name or _only_node(host)
             inventory = host.inventory(name)
             if inventory.settings:  # the given address may be an alias
-                address = split_address(inventory.settings["advertise"])[0]
+                address, _ = split_address(inventory.settings["advertise"])
             self.nodes[name, address] = _Node(name, host, inventory)
             if not self._belongs(inventory):
                 raise InstallError(
@@ -150,7 +150,7 @@ class _Adoption:
 
     def run(self) -> Adopted:
         directory = self._directory
-        self._update(None)
+        self._update(view=None)
         # Only now can a directory with a new CA, or with expired certificates, query the cluster.
         if (view := self._view()) is not None:
             self._survey.visit({(member.name, split_address(member.peer)[0]) for member in view.members})
@@ -185,13 +185,13 @@ class _Adoption:
         return view
 
     def _update(self, view: ClusterView | None) -> None:
-        """Rewrite the directory, and make the members trust its CA."""
+        """Rewrite the directory, and make the members trust its CA. Without a `view`, only the hosts are consulted."""
         directory = self._directory
         history = self._survey.history()
         wanted, token = self._without_pending_restore(history)
         kept_changes = self._changes_to_keep(history, wanted)
         wanted = with_changes(wanted, kept_changes)
-        wanted = with_changes(wanted, dict.fromkeys(entries.dropped_authorities(history)))
+        wanted = with_changes(wanted, dict.fromkeys(entries.dropped_authorities(history)))  # None removes an entry
 
         signer = entries.authority_name(self._signer)
         if wanted.get(entries.SIGNER) != signer or signer not in wanted:
@@ -216,10 +216,12 @@ class _Adoption:
         directory.issue_client_certificates()
 
         # Kept changes keep their time, or they would override later ones on a host that is down now.
-        directory.history = history | (self._old_history - history).restricted_to({*kept_changes, entries.SOFTWARE})
+        unapplied = self._old_history - history
+        directory.history = history | unapplied.restricted_to({*kept_changes, entries.SOFTWARE})
         directory.write()
         for node in self._installed_members(plan).values():
-            if node.host.call("trust", node.name, self._signer.pem):
+            was_added = node.host.call("trust", node.name, self._signer.pem)
+            if was_added:
                 self._report(f"{node.host.address}: added the CA of {directory.path} to those that {node.name} trusts")
 
     # -- the plan
@@ -236,6 +238,7 @@ class _Adoption:
             number for number, generation in enumerate(history.generations) if number and CLUSTER in generation.changes
         ]
 
+        # The entry CLUSTER is the digest of the token. Undo restores, the newest first, until the token is known.
         while wanted[CLUSTER] not in tokens:
             members = {(name, member.host) for name, member in entries.to_members(wanted).items()}
             if not restores or not members <= self._survey.nodes.keys():
@@ -253,11 +256,11 @@ class _Adoption:
 
         A restore, the step of an upgrade and the drop of a CA cannot be undone, so they must be repeated.
         """
-        if not self._old_history:
+        if not self._old_history:  # a rebuilt directory, whose only change is its new CA
             return dict(entries.from_authorities([self._signer]))
         base = entries.common_base(self._old_history, history)
         kinds = ["CA", entries.SIGNER]
-        if self._old_entries[CLUSTER] == wanted[CLUSTER]:
+        if self._old_entries[CLUSTER] == wanted[CLUSTER]:  # no restore lies between the two
             kinds += ["port", "member", "setting", "certificate"]
 
         kept_changes = {}

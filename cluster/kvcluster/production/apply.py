@@ -75,6 +75,7 @@ class _Run:
     def run(self, hosts: Hosts) -> None:
         self._connect(hosts)
         self._check_history()
+        # A restore needs every host from the start. Other changes are first applied to those that can be reached.
         if not self._hosts or (self._restores() and self._state.restore is not None):
             self._require_all_hosts()
         self._check_expiry()
@@ -122,7 +123,7 @@ class _Run:
         for former in former_members:
             if (host := sessions.get(former.host)) is None:
                 self._report_left_behind(former)
-            elif host is not self._hosts.get(former.name):
+            elif host is not self._hosts.get(former.name):  # otherwise it is the present member, at another address
                 self._former[former] = host
 
         if not self._options.dry_run:
@@ -151,8 +152,9 @@ class _Run:
         machines: dict[str, Host] = {}
         # Members first, so that a machine with both kinds of address keeps the session without a timeout.
         for address in (*sorted(current), *sorted(former - current)):
+            timeout_s = None if address in current else limits.FORMER_HOST_RESPONSE_S_MAX
             try:
-                host = hosts.connect(address, None if address in current else limits.FORMER_HOST_RESPONSE_S_MAX)
+                host = hosts.connect(address, timeout_s)
                 sessions[address] = machines.setdefault(host.call("machine_id"), host)
             except InstallError as error:
                 if address in current and not isinstance(error, Unreachable):
@@ -215,6 +217,7 @@ class _Run:
     # -- guards that need more than one host
 
     def _recorded(self) -> History:
+        """The merged histories of the hosts."""
         return History(generation for history in self._histories.values() for generation in history.generations)
 
     def _check_history(self) -> None:
@@ -231,6 +234,7 @@ class _Run:
             for name, inventory in self._inventories.items()
             if inventory.is_member(self._directory.plan.token)
         }
+        # Hosts that were installed before 0.13 have recorded no history.
         if members and not recorded and (changes := takeover.later_changes(own, members)):
             raise self._outdated(f"the hosts were changed later{changes}")
 
@@ -305,9 +309,8 @@ class _Run:
         recorded_cas = {authority.subject for authority in entries.to_authorities(self._recorded().entries())}
         for name in filter(self._had_data, self._hosts):
             inventory = self._inventories[name]
-            if recorded_cas and any(
-                certificate.issuer not in recorded_cas for certificate in read_certificates(inventory.certificate)
-            ):
+            issuers = {certificate.issuer for certificate in read_certificates(inventory.certificate)}
+            if recorded_cas and not issuers <= recorded_cas:
                 continue  # it was down while its CA was dropped, so the others refuse it already
 
             trusts_new = not inventory.ca or signer in {
@@ -318,7 +321,7 @@ class _Run:
                     f"{name} and the nodes with new certificates would refuse each other. Apply each step of replacing "
                     "the CA (docs/operations/tls.md) before the next. 'kv cluster adopt HOST' makes them trust both CAs"
                 )
-            if any(certificate.issuer != signer for certificate in read_certificates(inventory.certificate)):
+            if issuers - {signer}:  # this run changes its CA, which a host that is not reached may not trust yet
                 self._require_all_hosts()
 
     def _may_replace_data(self, name: str) -> bool:
@@ -331,6 +334,7 @@ class _Run:
         )
         if origin == "first" or not self._is_new(name) or not is_own:
             return False
+        # A restore replaces the data of any node; a member that joins, only that of a node that does not serve.
         return origin == "restore" or self._hosts[name].call("not_ready", name) is not None
 
     # -- the comparison
@@ -396,6 +400,7 @@ class _Run:
     # -- the changes
 
     def _record(self) -> None:
+        """Store the directory's history on the hosts of present and former members."""
         for name, host in self._hosts.items():
             host.record(name, self._directory.history, self._directory.previous_software)
         for former, host in self._each_former():
@@ -403,6 +408,7 @@ class _Run:
                 host.record(former.name, self._directory.history)
 
     def _install(self, names: list[str]) -> None:
+        """Steps 2 to 4 of the module's docstring, for the members in `names`."""
         for name in names:
             self._hosts[name].call("prepare")
         self._record()
@@ -432,7 +438,7 @@ class _Run:
         """A member that does not serve, else a follower. The leader may change at any time."""
         reasons = {name: self._hosts[name].call("not_ready", name) for name in names}
         view = self._directory.view() if len(names) > 1 and not any(reasons.values()) else None
-        leader = view and view.leader
+        leader = None if view is None else view.leader
         # False sorts first: stopped nodes, then those that are not ready, then followers, and the leader last.
         return min(names, key=lambda name: (reasons[name] != NOT_RUNNING, reasons[name] is None, name == leader))
 
@@ -489,6 +495,7 @@ class _Run:
         directory = self._directory
         holds = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
         if self._options.request == "finalize":
+            # Reset the setting for the whole cluster (the name ""), and for each member.
             directory.plan.change_settings([f"{name}:{HOLD_SETTING}=" for name in ("", *self._members)])
         elif any(holds):
             self._check_no_alarms()

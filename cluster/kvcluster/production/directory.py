@@ -97,7 +97,7 @@ class Directory:
         self.profile = path / "admin.toml"
         self.prometheus = path / "prometheus" / "prometheus.yml"
         self._ca = path / "ca"
-        self.ca_file = authority.paths(self._ca, "ca")[0]
+        self.ca_file, _ = authority.paths(self._ca, "ca")
         self._backup = path / "restore.kvsnap"
         self._state_file = path / "state.json"
         self._previous_software_file = path / "previous-software.json"
@@ -224,6 +224,7 @@ class Directory:
         if self.state.upgrade == "rolled_back":
             # The previous version would refuse settings that it does not know.
             return {key: value for key, value in settings.items() if key in previous.settings}
+        # Hold the cluster at a level that the previous version supports, so that a rollback stays possible.
         if previous.feature_level < (parse_settings(settings).feature_level_max or LEVEL):
             settings[HOLD_SETTING] = str(previous.feature_level)
         return settings
@@ -262,7 +263,8 @@ class Directory:
 
     def certificate(self, name: str) -> authority.Certificate:
         """A member's certificate."""
-        return _read_certificates(authority.paths(self._ca, f"node-{name}")[0])[0]
+        certificate_file, _ = authority.paths(self._ca, f"node-{name}")
+        return _read_certificates(certificate_file)[0]
 
     def certificates(self) -> dict[str, authority.Certificate]:
         """The members' certificates by name, without missing and damaged ones."""
@@ -311,9 +313,8 @@ class Directory:
 
     def set_authorities(self, authorities: Sequence[authority.Certificate]) -> None:
         """Trust exactly these CAs. The directory must have the key of the first one."""
-        _write_file(
-            self.ca_file, "".join(dict.fromkeys(certificate.pem for certificate in authorities)).encode(), 0o644
-        )
+        unique_pems = dict.fromkeys(certificate.pem for certificate in authorities)
+        _write_file(self.ca_file, "".join(unique_pems).encode(), 0o644)
 
     # -- the running cluster
 
@@ -368,6 +369,8 @@ class Directory:
         return max((int(answer["feature_level"]) for answer in answers), default=None)
 
     def _query(self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
+        """Query these members (all, if `names` is empty) concurrently. Returns the answers of those that succeed."""
+
         async def query_one(name: str) -> T | None:
             try:
                 async with self.client(limits.PROBE_S_MAX, [self.plan.endpoint(name)]) as client:
@@ -472,9 +475,8 @@ class Directory:
         """Whether the present cluster has a quorum, and a restore onto `hosts` could fence it from new hosts alone."""
         restored = deepcopy(self.plan)
         restored.start_from_backup(hosts)
-        new_hosts = {member.host for member in restored.members.values()} - {
-            member.host for member in self.plan.members.values()
-        }
+        present_hosts = {member.host for member in self.plan.members.values()}
+        new_hosts = {member.host for member in restored.members.values()} - present_hosts
         return len(new_hosts) > len(restored.members) // 2 and self.feature_level() is not None
 
     def prepare_restore(self, backup: Path, last_index: int, hosts: Sequence[str]) -> Path:

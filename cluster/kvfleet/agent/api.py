@@ -160,12 +160,13 @@ class AgentApi:
             handler_args={"access_log": None},
         )
         for method, path, handler in ROUTES:
-            self.application.router.add_route(method, path, handler.__get__(self))
+            self.application.router.add_route(method, path, handler.__get__(self))  # binds the method to this object
 
     # -- services
 
     async def _get_services(self, request: web.Request) -> web.Response:
         registry = self._agent.registry
+        # The agent knows its own instances even if it has never reached the store.
         if not self._agent.instances:
             await wait_for_registry(self._agent)
         await self._block_on_index(request, "", registry.index)
@@ -277,11 +278,11 @@ class AgentApi:
             body.service_name,
             host,
             body.port,
-            0,
-            body.tags,
-            body.weight,
-            body.metadata,
-            body.check,
+            created_at_ms=0,  # set by `register`
+            tags=body.tags,
+            weight=body.weight,
+            metadata=body.metadata,
+            check=body.check,
         )
         return json_response(row_to_dict(await self._agent.register(instance)))
 
@@ -313,7 +314,7 @@ class AgentApi:
 
     async def _block_on_index(self, request: web.Request, name: str, index: int) -> None:
         """Implement a blocking query. If the request's `index` parameter equals the current `index`, wait until the
-        index changes or the request's `wait` time has passed.
+        index changes or the request's `wait` time has passed. `name` is a service, or "" for the whole registry.
         """
         if "index" not in request.query or _int_parameter(request, "index") != index:
             return
@@ -386,6 +387,7 @@ def json_response(body: Any, headers: dict[str, str] | None = None) -> web.Respo
 
 
 def _problem_response(error: KvError, request: web.Request) -> web.Response:
+    # Only a write has an outcome.
     body = error.to_problem() | ({"outcome": None} if request.method == "GET" else {})
     return web.Response(status=error.status, body=msgspec.json.encode(body), content_type="application/problem+json")
 

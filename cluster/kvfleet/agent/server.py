@@ -220,6 +220,7 @@ async def _start_service_components(
     await assignments.start(local)
     stack.push_async_callback(assignments.stop)
 
+    # By default (None), every host that may run services stands for election.
     if settings.controller or (settings.controller is None and settings.services):
         controller = Controller(client, agent.name, agent.registry)
         agent.components.append(controller)

@@ -95,15 +95,18 @@ class Controller(ElectedWorker):
 
     def max_replicas_by_service(self) -> dict[str, int]:
         """The `max_replicas` of each autoscaled service; empty unless this host leads."""
+        if not self.is_leader:
+            return {}
         services = {
-            name: with_serving_replicas(entry.row, self._rollout(name))
-            for name, entry in self._services.items()
-            if self.is_leader
+            name: with_serving_replicas(entry.row, self._rollout(name)) for name, entry in self._services.items()
         }
         return {name: service.max_replicas for name, service in services.items() if service.max_replicas}
 
     def replica_counts(self) -> dict[str, ReplicaCounts]:
         """The instance counts of each service that has a complete release; empty unless this host leads."""
+        if not self.is_leader:
+            return {}
+
         ready = Counter(
             task.service_name
             for name, entry in self._statuses.items()
@@ -111,11 +114,12 @@ class Controller(ElectedWorker):
             for task in entry.row.tasks.values()
             if task.ready
         )
-        return {
-            name: ReplicaCounts(serving_target(self._services[name].row, entry.row)[1], ready[name])
-            for name, entry in (self._rollouts.items() if self.is_leader else ())
-            if entry.row.good and name in self._services
-        }
+        counts = {}
+        for name, rollout in self._rollouts.items():
+            if rollout.row.good and name in self._services:
+                _, desired = serving_target(self._services[name].row, rollout.row)
+                counts[name] = ReplicaCounts(desired, ready[name])
+        return counts
 
     def _rollout(self, name: str) -> Rollout:
         return self._rollouts[name].row if name in self._rollouts else Rollout()
@@ -172,9 +176,10 @@ class Controller(ElectedWorker):
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
 
     def _hosts(self) -> dict[str, HostState]:
-        """The state of every host that has a status, and of removed hosts that still have assignments."""
+        """The state of every host that accepts services, still has assignments, or runs HAProxy."""
         hosts = {name: self._host_state(name) for name in sorted({*self._statuses, *self._runs})}
-        if self._registry.widespread_outage:  # the outage is wider than these hosts, so nothing is moved
+        if self._registry.widespread_outage:
+            # Silent hosts may only be cut off from the store, so they keep their instances, unless they were removed.
             hosts = {name: replace(host, lost=host.lost and host.removed) for name, host in hosts.items()}
         return {
             name: host
@@ -187,12 +192,14 @@ class Controller(ElectedWorker):
         status = self._statuses.get(name)
         now = asyncio.get_running_loop().time()
         silent_since = self._silent_since.get(name)
+        # A host is not waited for if it has no assignments, or does not report which ones it has received (`heard`).
+        is_behind = run is not None and status is not None and 0 < status.row.heard < run.revision
         return HostState(
             HostRun() if run is None else run.row,
             HostStatus() if status is None else status.row,
             alive=silent_since is None,
             lost=silent_since is not None and now - silent_since >= limits.FLEET_HOST_LOST_S,
-            acknowledged=run is None or status is None or not status.row.heard or status.row.heard >= run.revision,
+            acknowledged=not is_behind,
             draining=name in self._drains and self._drains[name].row.active,
             returning=name in self._drains and self._drains[name].row.is_returning(wall_ms()),
         )
@@ -201,13 +208,15 @@ class Controller(ElectedWorker):
         """Restore the assignments of the tasks that hosts are running, if the store lost these assignments when it was
         restored from a backup. Otherwise the next change would revert the hosts to the state in the backup.
         """
-        # Such a host has received newer assignments (`heard`) than the store has.
-        runs = {
-            name: HostRun({key: Assigned(task.service_name, task.release) for key, task in entry.row.tasks.items()})
-            for name, entry in self._statuses.items()
-            if entry.row.heard > (self._runs[name].revision if name in self._runs else 0)
-            and entry.row.heard < entry.revision
-        }
+        runs = {}
+        for name, status in self._statuses.items():
+            stored_revision = self._runs[name].revision if name in self._runs else 0
+            # The host has received (`heard`) newer assignments than the store has. A revision beyond that of the
+            # status itself is ignored: it cannot be one of this store.
+            if stored_revision < status.row.heard < status.revision:
+                tasks = {key: Assigned(task.service_name, task.release) for key, task in status.row.tasks.items()}
+                runs[name] = HostRun(tasks)
+
         # If the cache of these rows is merely behind, the comparison of their revisions fails.
         if runs and await self._commit_step(election, [], [], runs, []):
             log.warning("the store is older than the hosts; see 'kv deploy status'", hosts=sorted(runs))
@@ -282,11 +291,12 @@ class Controller(ElectedWorker):
         events: list[txn.Append],
     ) -> bool:
         """Commit the changes of one rollout step, provided that this host is still the leader and the rows that the
-        step has read are unchanged. Then wait until the local caches reflect the write. Returns whether it was
+        step has read are unchanged. Then wait briefly for the write to arrive in a local cache. Returns whether it was
         committed.
         """
         table = assignments_table(self._client)
         compare = [election.guard, *compare]
+        # The hosts that do not fit into one transaction are left to the next step.
         for host, run in sorted(runs.items())[:_HOSTS_PER_TXN_MAX]:
             cached_revision = self._runs[host].revision if host in self._runs else 0
             compare.append(txn.mod_revision(table.key(host)) == cached_revision)
@@ -297,11 +307,12 @@ class Controller(ElectedWorker):
             election.check()  # if still the leader, the caches were merely behind and will catch up
             return False
 
+        # The write may have changed only one of the two tables, so one cache is enough.
         while max(cache.revision for cache in (self._rollouts, self._runs)) < result.revision and not election.lost:
             self._changed.clear()
             if not await self._wait_for_change(limits.FLEET_CONTROLLER_STEP_S):
                 return True
-        self._changed.set()
+        self._changed.set()  # makes `_lead` take the next step at once
         return True
 
     async def _fetch_release(self, created_revision: int, key: str) -> None:
@@ -328,10 +339,8 @@ def _status_change_events(name: str, before: Rollout, after: Rollout) -> list[tx
 
         statuses = [deployment.status]
         # A rollback that has nothing to replace, as that of a canary, ends in the step in which it begins.
-        if deployment is after.latest and (previous, deployment.status) == (
-            DeploymentStatus.IN_PROGRESS,
-            DeploymentStatus.FAILED,
-        ):
+        failed_at_once = previous is DeploymentStatus.IN_PROGRESS and deployment.status is DeploymentStatus.FAILED
+        if failed_at_once and deployment is after.latest:
             statuses.insert(0, DeploymentStatus.ROLLBACK)
 
         fields = {"subject": name, "release": str(deployment.release)}

@@ -259,7 +259,8 @@ def step(
 
     if rollout.latest.status in _ACTIVE_STATUSES:
         rollout = _skip_unprepared_hosts(rollout, release, plan, now_ms)
-    if target := _replica_targets(service, rollout, release)[0].release:
+    target = _replica_targets(service, rollout, release)[0].release  # the newest release that should run, or 0
+    if target:
         plan.skipped = rollout.latest.skipped if target == service.release else {}
         rollout = _mark_crashing_tasks_to_move(rollout, target, release_of(target), tasks, plan)
 
@@ -326,7 +327,7 @@ def _start_deployment(rollout: Rollout, number: int, release: Release, now_ms: i
         )
 
     deployment = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
-    history = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
+    history = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]  # leaves room for the new one
     return msgspec.structs.replace(rollout, deployments=(*history, deployment), given_up={}, previous=0)
 
 
@@ -411,7 +412,8 @@ def _stop_excluded_releases(
     """
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
     remaining = [task for task in tasks if task.release not in excluded]
-    if sum(task.ready for task in remaining) < serving_target(service, rollout)[1]:
+    _, serving_replicas = serving_target(service, rollout)
+    if sum(task.ready for task in remaining) < serving_replicas:
         return tasks
 
     for task in tasks:
@@ -448,6 +450,7 @@ def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, 
     """
     latest = rollout.latest
     key = release_key(plan.name, rollout.latest.release)
+    # For each host: _PREPARED, the reason for a failure, or None if it has no result yet.
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
     skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
 
@@ -465,6 +468,7 @@ def _advance_pending_deployment(
     """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
     latest = rollout.latest
     key = release_key(plan.name, rollout.latest.release)
+    # In an application, only the first service (the owner) runs the release command.
     has_command = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
     if has_command:
         replicas = max(replicas, 1)  # the command needs a prepared host, even if no instance will run
@@ -481,7 +485,7 @@ def _advance_pending_deployment(
             return rollout
         return _update_deployment(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
     if has_command and _release_command_status(latest.job_host, key, plan).code != 0:
-        return rollout
+        return rollout  # it still runs; `_find_failure` handles a failure
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
@@ -583,7 +587,8 @@ def _deadline_failure(
 
 
 def _waits_for_peer_services(latest: Deployment, release: Release, plan: _StepPlan) -> bool:
-    if not plan.peers or None in plan.peers.values():
+    """Whether this service has done its part of the current stage, and waits only for the rest of its application."""
+    if not plan.peers or None in plan.peers.values():  # None: that peer's deployment has not begun
         return False
     if latest.status is DeploymentStatus.PENDING:
         return latest.stage is Stage.PREPARED and not applications.may_start(plan.name, release, plan.peers)
@@ -617,11 +622,13 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible_hosts(release)}
     remaining = [problem for name, problem in results.items() if name not in plan.skipped]
     failed = {name: problem for name, problem in results.items() if problem}
-    if remaining and (_PREPARED in remaining or len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX):
+    is_probably_broken = _PREPARED not in remaining and len(plan.skipped) >= limits.FLEET_PREPARE_FAILURES_MAX
+    if remaining and not is_probably_broken:
         return None
     if any(key in plan.host_run(name).prepare for name in results if name not in plan.skipped):
         return None  # a host is still working on it, and may succeed
 
+    # Prefer a host that reports a failure, because its report includes the log.
     host = min(failed or plan.skipped)
     first_line, *log = (failed.get(host) or plan.skipped[host]).splitlines()
     return Failure(f"{host} cannot prepare it: {first_line}", tuple(log))

@@ -103,7 +103,8 @@ class Deployments:
         # The service is part of an application, whose other services get the same code.
         shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
         specs = {member: msgspec.structs.replace(release.spec, **shared) for member, release in current.items()}
-        return (await self._deploy(next(iter(specs)), specs | {name: spec}, code))[name]
+        app = next(iter(specs))
+        return (await self._deploy(app, specs | {name: spec}, code))[name]
 
     async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
         """Deploy new releases of several services together, and return their numbers. The application is named after
@@ -158,7 +159,7 @@ class Deployments:
         completely deployed release whose code differs from that of the release that serves or is being deployed. It
         gets the current settings. The release command runs only if the target was never deployed completely.
         """
-        await self._store.service(name)
+        await self._store.service(name)  # raises NotFound
         target = await self._last_release_with_different_code(name) if number is None else number
         group = await self._store.release_group(name, await self._store.release(name, target))
         if number is None:
@@ -224,12 +225,9 @@ class Deployments:
         current = versions.get(await self.configured(owner))
         old_values = {} if current is None else current.values
         public, steps = await self._public_key_for_secrets(owner, group, old_values, given)
-        if (
-            if_changed
-            and current is not None
-            and not steps
-            and await asyncio.to_thread(is_unchanged_by, current, given)
-        ):
+        has_new_key = bool(steps)  # then even unchanged secrets must be encrypted again
+        may_skip = if_changed and not has_new_key
+        if may_skip and current is not None and await asyncio.to_thread(is_unchanged_by, current, given):
             return 0, 0
 
         configuration = apply_changes(owner, old_values, given, public)
@@ -246,7 +244,7 @@ class Deployments:
             numbers = await store.write(_replace_in_each_release(group, config=number), settings=settings)
             return number, numbers[name]
 
-        # The service is not deployed, so only the settings are written.
+        # The service is not deployed, so only the settings are written. With the new one, FLEET_RELEASES_KEPT stay.
         outdated = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
         steps += [txn.Delete(store.configurations.key(release_key(owner, version))) for version in outdated]
         if not (await self._client.txn(number_is_unused, steps)).succeeded:
@@ -265,9 +263,9 @@ class Deployments:
         if key is not None and not await self._is_service_key_lost(owner, key.row, group):
             return key.row.public, []
 
-        if unreadable := [
-            setting for setting, value in old_values.items() if value.encrypted and setting not in changes
-        ]:
+        # A new key cannot decrypt the old secrets.
+        unreadable = [setting for setting, value in old_values.items() if value.encrypted and setting not in changes]
+        if unreadable:
             raise BadRequest(
                 f"no live host can decrypt the secrets of {owner}: set all of them again in one call, or "
                 f"remove them first ({', '.join(unreadable)})"
@@ -367,14 +365,15 @@ class Deployments:
 
     async def stop(self, name: str) -> None:
         """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound, BadRequest."""
-        await self._store.service(name)
+        await self._store.service(name)  # raises NotFound
         await require_agent_version(self._client, "kv stop")
         # the rollout drops an autoscaled service's instance count once it is stopped
         rollout = await self._store.rollout(name)
 
         def stopped(row: Service) -> Service:
             row = row.started()
-            held = serving_target(row, rollout)[1] if row.held else 0
+            _, serving_replicas = serving_target(row, rollout)
+            held = serving_replicas if row.held else 0
             return msgspec.structs.replace(row, replicas=desired_replicas(row, rollout), held=held, stopped=True)
 
         await self._store.services.update(name, stopped)
@@ -482,7 +481,7 @@ class Deployments:
 
     async def history(self, name: str) -> tuple[Deployment, ...]:
         """The deployments of a service, the newest last. Raises NotFound."""
-        await self._store.service(name)
+        await self._store.service(name)  # raises NotFound
         return (await self._store.rollout(name)).deployments
 
     async def follow(self, name: str, number: int) -> AsyncIterator[Deployment]:

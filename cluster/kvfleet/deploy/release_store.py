@@ -132,7 +132,8 @@ class ReleaseStore:
 
     async def base_release_number(self, name: str) -> int:
         """The number of the service's `base_release`. Raises NotFound, NotARow."""
-        return (await self._base_release_rows(name))[0]
+        number, _, _ = await self._base_release_rows(name)
+        return number
 
     async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
         """Return the number of the service's `base_release`, and the service and rollout rows that determine its number
@@ -350,7 +351,7 @@ class ReleaseStore:
             (instance.service_name, instance.metadata.get("route", ""))
             async for entry in instances_table(self._client).scan()
             for instance in entry.row.instances
-            if "release" not in instance.metadata
+            if "release" not in instance.metadata  # deployed instances are covered by their releases, below
         ]
 
         for name, (service, rollout) in (await self.all_services()).items():
@@ -374,7 +375,7 @@ class ReleaseStore:
         difference = describe(replaced, release, await self._read_configuration(owner, replaced), configuration)
         if not cause and not difference:
             return "no change" if (await self.rollout(owner)).good else "first release, again"
-        return truncate_line(": ".join(filter(None, (cause, difference))))
+        return truncate_line(": ".join(part for part in (cause, difference) if part))
 
     async def _deploying_user(self) -> str:
         """The name of the user who is deploying: the user that the client is authenticated as or, without

@@ -413,11 +413,12 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
         """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
         if release.readers and not self.public_key:
             return "cannot read its secrets without the package cryptography (install it, and restart the agent)"
-        if release.readers and (trusted_key := release.readers.get(host)) != self.public_key:
-            if trusted_key is None:
-                return "cannot read its secrets before the next deployment"
-            return NEW_KEY.format(name=name, host=host)
-        return ""
+        trusted_key = release.readers.get(host)
+        if not release.readers or trusted_key == self.public_key:
+            return ""
+        if trusted_key is None:
+            return "cannot read its secrets before the next deployment"
+        return NEW_KEY.format(name=name, host=host)
 
 
 class DeploymentStatus(StrEnum):
@@ -515,7 +516,8 @@ def with_serving_replicas(service: Service, rollout: Rollout) -> Service:
     """A copy of `service` with the replica count and scaling range of the release that is serving. Those of a newer
     release take effect only when that release has been deployed completely.
     """
-    if not service.held or rollout.good in (0, service.release):
+    older_release_serves = rollout.good not in (0, service.release)
+    if not service.held or not older_release_serves:
         return service
     minimum, maximum = service.held_range
     return msgspec.structs.replace(service, replicas=service.held, min_replicas=minimum, max_replicas=maximum)
@@ -544,8 +546,14 @@ def service_row_for(number: int, spec: ServiceSpec, running: int) -> Service:
     instances; an autoscaled service starts from that number.
     """
     if spec.scaling is None or not spec.scaling.max_replicas:
-        return Service(number, spec.replicas, running)
-    return Service(number, running or spec.replicas, running, spec.scaling.min_replicas, spec.scaling.max_replicas)
+        return Service(number, spec.replicas, held=running)
+    return Service(
+        number,
+        replicas=running or spec.replicas,
+        held=running,
+        min_replicas=spec.scaling.min_replicas,
+        max_replicas=spec.scaling.max_replicas,
+    )
 
 
 def serving_target(service: Service, rollout: Rollout) -> tuple[int, int]:
@@ -695,6 +703,7 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
 
 def _check_ranges(spec: ServiceSpec) -> None:
     strategy = spec.strategy
+    stop_s_max = limits.FLEET_LEASE_S if spec.single else limits.FLEET_STOP_S_MAX
     for field, value, minimum, maximum in (
         ("replicas", spec.replicas, 0, 1 if spec.single else limits.FLEET_REPLICAS_MAX),
         ("port", spec.port, 0, 65_535),
@@ -702,12 +711,7 @@ def _check_ranges(spec: ServiceSpec) -> None:
         ("timeout_s", spec.timeout_s, 0, limits.FLEET_ROUTE_TIMEOUT_S_MAX),
         ("body_mib", spec.body_mib, 0, limits.FLEET_ROUTE_BODY_MIB_MAX),
         ("drain_s", spec.drain_s, 0, limits.FLEET_STOP_S_MAX),
-        (
-            "stop_s of a single service",
-            spec.stop_s,
-            0,
-            limits.FLEET_LEASE_S if spec.single else limits.FLEET_STOP_S_MAX,
-        ),
+        ("stop_s of a single service", spec.stop_s, 0, stop_s_max),
         ("max_surge", strategy.max_surge, 0, limits.FLEET_REPLICAS_MAX),
         ("max_unavailable", strategy.max_unavailable, 0, limits.FLEET_REPLICAS_MAX),
         ("min_ready_s", strategy.min_ready_s, 0, limits.FLEET_DEADLINE_S_MAX),

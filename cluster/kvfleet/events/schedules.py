@@ -57,6 +57,7 @@ _CRON_MACROS: Final = {
     "@hourly": "0 * * * *",
 }
 _CLOCK_JUMP_THRESHOLD_S: Final = 1.0
+_RECHECK_MS: Final = 1_000  # the longest pause between two looks at a schedule
 _START_DELAY_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
@@ -236,7 +237,7 @@ class Scheduler(ElectedWorker):
             rows = [(name, entry.row) for name, entry in self._schedules.items()]
             # Step all schedules concurrently: a write that the store does not accept is retried for a while.
             steps = (self._try_advance_schedule(name, row, election, now_ms) for name, row in rows)
-            next_ms = now_ms + 1_000
+            next_ms = now_ms + _RECHECK_MS
             for result in await asyncio.gather(*steps, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
@@ -253,7 +254,7 @@ class Scheduler(ElectedWorker):
             return next_ms
         except _SCHEDULE_ERRORS as error:  # the other schedules continue
             self._set_problem(name, str(error))
-            return now_ms + 1_000
+            return now_ms + _RECHECK_MS
 
     def _set_problem(self, name: str, problem: str) -> None:
         """Record why a schedule does not run, and log it once; "" clears the problem."""
@@ -269,6 +270,7 @@ class Scheduler(ElectedWorker):
 
     async def _check_clock(self, election: AsyncElection, now_ms: int) -> None:
         """Raises LocalError if this host's clock is more than SCHEDULE_AHEAD_S_MAX ahead of the store's."""
+        # The store stamps this write with its own time.
         await election.proclaim(self._host)
         candidate = await self._client.get(election.key)
         ahead_s = 0.0 if candidate is None else (now_ms - candidate.stamp.ms) / 1_000
@@ -287,15 +289,15 @@ class Scheduler(ElectedWorker):
         if run.state is RunState.RUNNING:
             if reason := self._lost_run_reason(run):
                 await self._write_run(name, last, finished_run(run, RunState.LOST, reason, now_ms), election)
-            return now_ms + 1_000
+            return now_ms + _RECHECK_MS
         if run.state is RunState.DUE and now_ms - run.changed_at_ms > _START_DELAY_MS_MAX:
             lost = finished_run(run, RunState.LOST, "no host has started it", now_ms)
             await self._write_run(name, last, lost, election)
-            return now_ms + 1
+            return now_ms + 1  # at once
         if _should_retry(schedule, run):
             retry = Run(run.due_ms, attempt=run.attempt + 1, changed_at_ms=now_ms)
             await self._write_run(name, last, retry, election)
-            return now_ms + 1_000
+            return now_ms + _RECHECK_MS
         return await self._start_if_due(name, schedule, last, election, now_ms)
 
     async def _start_if_due(
@@ -329,7 +331,7 @@ class Scheduler(ElectedWorker):
             due = datetime.fromtimestamp(due_ms / 1_000, UTC).isoformat()
             steps.append(txn.Append(schedule.stream, {"schedule": name, "due": due, **schedule.fields}))
         await self._write_run(name, last, run, election, *steps, lost=lost)
-        return now_ms + 1
+        return now_ms + 1  # at once
 
     def _lost_run_reason(self, run: Run) -> str:
         """The reason to consider a run lost: its host is unresponsive, or has a different agent now. Returns "" if the

@@ -123,12 +123,14 @@ class AssignmentSync:
         self._restored = False  # whether the store's row is older than the saved one (rule 2)
         self._lease = 0  # the lease under which the row was last read
         self._keys_shared_at = 0.0
-        self._published: tuple[int, HostStatus] | None = None
+        self._published: tuple[int, HostStatus] | None = None  # the lease and the status of the last write
 
-        self._local: dict[str, Assignment] = {}
-        self._id_conflicts: dict[str, Assigned] = {}
-        self._last_assignments: dict[str, Assignment] = {}
-        self._file_errors: dict[str, str] = {}
+        # By instance id.
+        self._local: dict[str, Assignment] = {}  # from the agent's configuration file
+        self._id_conflicts: dict[str, Assigned] = {}  # assigned, but not run, because `_local` has the same id
+        self._last_assignments: dict[str, Assignment] = {}  # what the runner was last given
+        self._file_errors: dict[str, str] = {}  # why the instance's files cannot be written
+
         self._tasks = Tasks("assignments", essential=True)
 
     async def start(self, local: Mapping[str, Assignment]) -> None:
@@ -180,7 +182,7 @@ class AssignmentSync:
             for task in sorted(self._file.state.run.tasks.values(), key=lambda task: task.release)
             if task.service_name == service
         ]
-        # The oldest: a newer one is still being deployed, and may fail.
+        # The oldest that is prepared (""): a newer one is still being deployed, and may fail.
         key = next((key for key in keys if self._preparer.results.get(key) == ""), None)
         return None if key is None else self._preparer.command_task(key, command)
 
@@ -239,7 +241,8 @@ class AssignmentSync:
         lease = self._agent.lease
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
-        if lease != self._lease or (_revision_or_zero(entry) < state.revision and not self._restored):
+        seems_newly_restored = _revision_or_zero(entry) < state.revision and not self._restored
+        if lease != self._lease or seems_newly_restored:
             # Read from the store, because the cache may be behind.
             entry = await assignments_table(self._client).get(self._agent.name)
             if _revision_or_zero(entry) < state.revision:
@@ -264,7 +267,8 @@ class AssignmentSync:
             for task_id, task in row.tasks.items()
             if task.key in state.releases and is_task_id(task_id, task)
         }
-        self._id_conflicts = {task_id: tasks.pop(task_id) for task_id in [*tasks] if task_id in self._local}
+        self._id_conflicts = {task_id: task for task_id, task in tasks.items() if task_id in self._local}
+        tasks = {task_id: task for task_id, task in tasks.items() if task_id not in self._local}
         state.ending = {
             task_id: task for task_id, task in (state.ending | state.run.tasks).items() if task_id not in tasks
         }
@@ -338,6 +342,7 @@ class AssignmentSync:
         """
         state = self._file.state
         deadline_s = self._singleton_deadline_s()
+        # The shim stops a `single` instance up to FLEET_LEASE_S (its `stop_s`) before the deadline.
         may_start = deadline_s > _boottime_s() + limits.FLEET_LEASE_S
 
         runnable = dict(self._local)
@@ -389,7 +394,8 @@ class AssignmentSync:
             status = add_report(status)
 
         published = self._agent.lease, status  # with another lease the row may be missing
-        if published == self._published or not self._agent.lease or not (status.services or self.reporters):
+        has_status = status.services or self.reporters
+        if published == self._published or not self._agent.lease or not has_status:
             return
 
         table = statuses_table(self._client)

@@ -68,8 +68,8 @@ class ReleasePreparer:
         self._files = directory / _SETTINGS_FILES_DIR
         self._environments = Environments(directory / _ENVIRONMENTS_DIR)
         self._release_dirs = ReleaseDirs(directory / _RELEASES_DIR)
-        self._releases_on_disk: set[str] = set()
-        self._settings: dict[str, dict[str, str]] = {}
+        self._releases_on_disk: set[str] = set()  # those that the last `remove_unused` has kept
+        self._settings: dict[str, dict[str, str]] = {}  # the decrypted settings of each release
 
         self._tasks = Tasks("preparation of releases", essential=True)
         self._running: dict[str, asyncio.Task[None]] = {}
@@ -102,7 +102,7 @@ class ReleasePreparer:
         for key, problem in [*self.results.items()]:
             is_retry_due = problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)
             if key not in needed or is_retry_due:
-                del self.results[key]
+                del self.results[key]  # if it is needed, the next call prepares it again
                 self._retry_at.pop(key, None)
 
         self._settings = {key: values for key, values in self._settings.items() if key in state.releases}
@@ -148,7 +148,8 @@ class ReleasePreparer:
         """
         words = command if isinstance(command, str) else tuple(command)
         program = msgspec.structs.replace(self.program(key, _job_settings_dir_name(key)), command=words, memory_mib=0)
-        return build_task(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.bin_dir(key))
+        service_name, _, _ = key.rpartition("/")
+        return build_task(program, {"SERVICE_NAME": service_name}, user=self._user, path=self.bin_dir(key))
 
     def bin_dir(self, key: str) -> Path | None:
         """The `bin` directory of a release's environment, if it has one."""
@@ -234,6 +235,7 @@ class ReleasePreparer:
                     self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
                 )
             await self._make_environment(key, release_dir / bundles.WHEELS_DIR)
+            # Without a build command, this only checks that the host can run the release's own command.
             task = self.command_task(key, release.spec.build or release.spec.command)
             if release.spec.build and not complete:
                 await _run_build_command(task)
@@ -308,7 +310,7 @@ class ReleasePreparer:
         """Call `path_of` with the key of each release in the host's state, and return the resulting paths."""
         used = []
         for key in self._file.state.releases:
-            with suppress(BadRequest):  # a release for a user that this host does not have has none
+            with suppress(BadRequest):  # the release's user does not exist on this host, so it has no files
                 used.append(path_of(key))
         return [path for path in used if path is not None]
 

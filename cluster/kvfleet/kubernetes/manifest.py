@@ -177,6 +177,7 @@ def _render_deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
         "selector": {"matchLabels": service_labels(name)},
         "strategy": {"type": "Recreate"} if spec.one_at_a_time else {"type": "RollingUpdate", "rollingUpdate": rolling},
         "minReadySeconds": min_ready_s,
+        # Kubernetes requires it to be greater than minReadySeconds.
         "progressDeadlineSeconds": max(math.ceil(strategy.deadline_s), min_ready_s + 1),
         "template": {"metadata": {"labels": service_labels(name) | {TEMPLATE_LABEL: _digest(pod)}}, "spec": pod},
     }
@@ -268,6 +269,7 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
 
 
 def _render_readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
+    # A made-up instance gives the same path, headers and timeout as an agent would use.
     probe = probe_for(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
     action: Object = {"tcpSocket": {"port": "http"}}
     if probe.path:

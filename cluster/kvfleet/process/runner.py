@@ -92,11 +92,14 @@ class Runner:
 
         self._agent = agent
         self._user = user
+
+        # By task id.
         self._desired: dict[str, Assignment] = {}
-        self._actions: dict[str, asyncio.Task[None]] = {}
-        self._started_assignments: dict[str, Assignment] = {}
-        self._exits: dict[str, int] = {}
+        self._actions: dict[str, asyncio.Task[None]] = {}  # the start or stop that is in progress
+        self._started_assignments: dict[str, Assignment] = {}  # those for which `_ensure_running` has finished
+        self._exits: dict[str, int] = {}  # the shim's count of exits, as last seen
         self._last_heartbeat_s: dict[str, float] = {}
+
         self._wakeup = asyncio.Event()
         self._background = Tasks("runner", essential=True)
 
@@ -219,8 +222,9 @@ class Runner:
         if status.state in ("running", "waiting") and status.digest != task.digest:
             log.info("task has changed", task=task_id)
             await self._stop_task(task_id, status, registered)
-            return
+            return  # the next reconciliation starts it again
 
+        # An instance without a check gets its heartbeats from `_update_health`, while its process runs.
         check = assignment.check or Check(ttl_s=_CHECK_TTL_S)
         host = assignment.host or self._agent.address
         registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
@@ -247,7 +251,7 @@ class Runner:
         exact_port = assignment.port if assignment.exact_port else 0
         current_port = exact_port or (0 if registered is None else registered.port)
         if current_port and (status.state != "ended" or self.supervisor.orphaned_process(task_id) is not None):
-            return current_port
+            return current_port  # its own process may still hold the port
 
         # The kernel considers the port of a restarting instance free, but no other instance may take it.
         holders = {other.port: other for other in self._agent.instances if other.id != task_id and not other.configured}
@@ -326,11 +330,8 @@ class Runner:
 
         steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_MIN_UPTIME_S
         now = asyncio.get_running_loop().time()
-        if (
-            instance.check.kind == "ttl"
-            and steady
-            and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _HEARTBEAT_INTERVAL_S
-        ):
+        is_beat_due = now - self._last_heartbeat_s.get(instance.id, 0.0) >= _HEARTBEAT_INTERVAL_S
+        if instance.check.kind == "ttl" and steady and is_beat_due:
             self._agent.beat(instance.id)
             self._last_heartbeat_s[instance.id] = now
 

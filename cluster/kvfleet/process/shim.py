@@ -127,21 +127,21 @@ class Shim:
         self._directory = directory
         self._task = task
         self._log = RotatingLog(os.path.join(directory, _LOG_FILE), task["log_bytes_max"], task["log_files"])
-        self._output, self._input = os.pipe()
+        self._output, self._input = os.pipe()  # the service writes to `_input`, and the shim reads `_output`
         with suppress(OSError):  # the user's pipe quota is used up; a smaller pipe works too
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         os.set_blocking(self._output, False)
 
-        self._pid = 0
+        self._pid = 0  # of the main process; 0 once it and all its descendants have exited
         self._started_at = 0.0
         self._backoff_s = _BACKOFF_S_MIN
-        self._start_at: float | None = 0.0
-        self._kill_at: float | None = None
-        self._shutting_down = False
-        self._stop_requested = False
+        self._start_at: float | None = 0.0  # when the next start is due; None if none is planned
+        self._kill_at: float | None = None  # when SIGKILL is due; None unless the service is being stopped
+        self._shutting_down = False  # no more restarts: the shim exits after the service
+        self._stop_requested = False  # SIGTERM has arrived; `_reconcile` acts on it
         self._stop_reason = ""  # why the shim itself has stopped the process
         self._exit_code: int | None = None  # the main process's exit code, kept until its descendants have exited
-        self._signalled: set[int] = set()
+        self._signalled: set[int] = set()  # the orphans that have been sent the stop signal
         self._status = {
             "task": task["digest"],
             "shim": process_identity(os.getpid()),
@@ -158,7 +158,7 @@ class Shim:
         os.set_blocking(wakeup_writer, False)
         signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self._on_sigterm)
-        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler wakes the poll
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
@@ -185,6 +185,7 @@ class Shim:
         now = time.monotonic()
         if self._stop_requested and not self._shutting_down:
             self._shut_down("stop requested")
+        # Begin `stop_s` early, so that the service is gone when the lease ends.
         if self._task["lease"] and not self._shutting_down and lease_left_s(self._directory) <= self._task["stop_s"]:
             self._shut_down("its lease has expired, so this host may no longer run it")
 
@@ -213,7 +214,7 @@ class Shim:
             pause_s = min(pause_s, _MEMORY_CHECK_INTERVAL_S)
         if self._task["lease"]:
             pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
-        return max(0, int(pause_s * 1000) + 1)
+        return max(0, int(pause_s * 1000) + 1)  # rounded up, so as not to wake too early
 
     def _shut_down(self, reason: str) -> None:
         self._log.write_shim_message(reason)
@@ -231,7 +232,7 @@ class Shim:
         fork meanwhile.
         """
         signal_group(self._pid, signal.SIGKILL)
-        for pid in descendants(os.getpid())[1:]:
+        for pid in descendants(os.getpid())[1:]:  # the first is the shim itself
             signal_process(pid, signal.SIGKILL)
         self._kill_at = time.monotonic() + _MEMORY_CHECK_INTERVAL_S
 
@@ -300,6 +301,7 @@ class Shim:
             self._signalled |= orphans
 
     def _on_exit(self, code: int) -> None:
+        """Record the end of the service, and plan its restart. A negative `code` is the signal that ended it."""
         self._copy_output()
         reason = self._stop_reason or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
         if time.monotonic() - self._started_at >= _BACKOFF_RESET_AFTER_S:
@@ -468,7 +470,8 @@ def rss_bytes(pid: int) -> int:
     """The resident set size (RSS) of a process, in bytes."""
     try:
         with open(f"/proc/{pid}/statm") as statm:
-            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            resident_pages = int(statm.read().split()[1])
+            return resident_pages * os.sysconf("SC_PAGE_SIZE")
     except OSError:
         return 0
 
@@ -512,7 +515,8 @@ def is_zombie(pid: int) -> bool:
     """Whether a process has exited and its parent has not reaped it."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat:
-            return stat.read().rpartition(")")[2].split()[0] in "ZXx"
+            state = stat.read().rpartition(")")[2].split()[0]  # field 3 in proc(5)
+            return state in "ZXx"
     except OSError:
         return True
 

@@ -71,6 +71,7 @@ _STARTUP_GRACE_S: Final = 5.0
 _POLL_S: Final = 0.1
 _RETRY_S: Final = 0.5
 _RELOAD_ATTEMPTS_MAX: Final = 10
+_FIRST_CHECK_DUE_S: Final = 1.2 * CHECK_INTERVAL_S  # one interval, with a margin
 
 
 class _SlotState(NamedTuple):
@@ -103,7 +104,7 @@ class HealthCheckResults:
         """Record the check results in `stats`, which were requested from HAProxy at `now_s`."""
         for row in stats:
             state = self._slots.get((row.backend, row.server))
-            if state is not None and row.check is not None and now_s - state.since_s > 1.2 * CHECK_INTERVAL_S:
+            if state is not None and row.check is not None and now_s - state.since_s > _FIRST_CHECK_DUE_S:
                 self._slots[row.backend, row.server] = state._replace(check=row.check)
 
     def status(self) -> ProxyStatus:
@@ -144,17 +145,17 @@ class Proxy:
         self._program = find_executable()
         self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
 
-        self._text = self._file.read_text() if self._file.exists() else ""
+        self._text = self._file.read_text() if self._file.exists() else ""  # the configuration that is on disk
         self._slots = parse_server_slots(self._text)
-        self._loaded_digest = ""
-        self._write_error = ""
+        self._loaded_digest = ""  # the `structure_digest` that HAProxy was last seen to run
+        self._write_error = ""  # why the file on disk is outdated (rule 2)
 
         self._resolver = Resolver()
         self._check_results = HealthCheckResults()
         self._frozen = FrozenServers()
         self._analyzer = CanaryAnalyzer()
-        self._releases: dict[Slot, int] = {}
-        self._missing_since: dict[tuple[str, str, int], float] = {}
+        self._releases: dict[Slot, int] = {}  # the release number of the instance in each slot
+        self._missing_since: dict[tuple[str, str, int], float] = {}  # by backend, host and port; see `_assign_slots`
         self._tasks = Tasks("proxy", essential=True)
 
     def assignment(self) -> Assignment:
@@ -199,8 +200,8 @@ class Proxy:
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
         full_sync = True  # the previous agent may have written the file, and not updated HAProxy
-        applied_inputs = (0, 0, 0)
-        update_at = 0.0
+        applied_inputs = (0, 0, 0)  # the change counters (`inputs`) at the last update
+        update_at = 0.0  # an update is due even without a change, to free the slots of missing servers
         while True:
             # keep the file on disk until the agent has current data
             if not self._agent.is_registry_current or (self._agent.has_registry and not self._deployed.loaded):
@@ -219,7 +220,10 @@ class Proxy:
                 self.problem = self._write_error
             except (LocalError, OSError) as error:
                 full_sync = True
-                await asyncio.sleep(_POLL_S if self._is_starting() else self._record_failure(str(error)))
+                if self._is_starting():
+                    await asyncio.sleep(_POLL_S)
+                else:
+                    await asyncio.sleep(self._record_failure(str(error)))
                 continue
             except Exception as error:  # HAProxy must not be left with old servers for ever
                 full_sync = True
@@ -260,7 +264,8 @@ class Proxy:
             for (backend, server), tally in tallies.items()
             if (backend, server) in self._releases
         ]
-        if self._analyzer.observe(handled, now):  # it has rejected a release (rule 4)
+        has_rejected_release = self._analyzer.observe(handled, now)
+        if has_rejected_release:  # rule 4
             await self._update(full_sync=False)
 
     async def _update(self, full_sync: bool) -> None:
@@ -318,7 +323,10 @@ class Proxy:
             key = name, *server.address
             if server.state != "ready" or server.address in wanted:
                 self._missing_since.pop(key, None)
-            elif now - self._missing_since.setdefault(key, now) < _MISSING_SERVER_GRACE_S:
+                continue
+
+            missing_since = self._missing_since.setdefault(key, now)
+            if now - missing_since < _MISSING_SERVER_GRACE_S:
                 wanted[server.address] = server
             else:
                 del self._missing_since[key]
@@ -347,11 +355,11 @@ class Proxy:
                 # No checks are reported then, so no deployment completes without its routes and access rules.
                 raise ProxyUnavailable(self._write_error) from None
 
-        before = self._slots
+        before = {} if full_sync else self._slots  # compared with nothing, every slot counts as changed
         self._slots = slots
         if full_sync or digest != self._loaded_digest:
             await self._reload(digest)
-        await self._api.execute(_changed_slot_commands(backends, {} if full_sync else before, slots))
+        await self._api.execute(_changed_slot_commands(backends, before, slots))
 
     async def _update_loaded_slots(self, slots: Mapping[str, list[Server]]) -> None:
         """Update only the server slots that the running HAProxy has already."""
@@ -408,7 +416,8 @@ class Proxy:
 
         if process.returncode:
             lines = errors.decode(errors="replace").splitlines()
-            reason = next((line for line in lines if "ALERT" in line), " ".join(lines)).rpartition(") : ")[2]
+            alert = next((line for line in lines if "ALERT" in line), " ".join(lines))
+            _, _, reason = alert.rpartition(") : ")  # after "[ALERT] (PID) : "
             raise ProxyUnavailable(f"HAProxy rejects its configuration: {reason[:500]}")
 
 

@@ -126,21 +126,24 @@ class Agent:
         self._directory = directory
         self._writer = EventWriter(client, SERVICES_STREAM)
         self._state = AgentState(uuid.uuid4().hex)
+
+        # By instance id.
         self._health: dict[str, HealthTracker] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}
         self._heartbeats: dict[str, asyncio.Event] = {}
+
         self._checker = HealthChecker()
-        self._changed = asyncio.Event()
+        self._changed = asyncio.Event()  # wakes `_publish`
         self._tasks = Tasks("agent", essential=True)
         self._check_tasks = Tasks("health checks")
         self._disk_executor = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
 
         self._hosts: Cache[Host] = hosts_table(client).cache()
         self._instance_rows: Cache[HostInstances] = instances_table(client).cache()
-        self._saved_index = 0
-        self._saved_at_ms = 0
-        self._watching = False
-        self._unsaved = False
+        self._saved_index = 0  # `registry.index` when the registry was last saved
+        self._saved_at_ms = 0  # when the registry that `start` read from disk was current; 0 if there was none
+        self._watching = False  # whether both caches have been loaded from the store
+        self._unsaved = False  # whether the last save of `_state` has failed or is still running
         self._started_ms = wall_ms()
         self.registry = Registry(lambda: asyncio.get_running_loop().time())
 
@@ -311,7 +314,7 @@ class Agent:
         health = HealthTracker(instance.check, instance.health_status, wall_ms, replaced=replaced)
         self._health[instance.id] = health
         if instance.check.kind == "none":
-            health.record(None)
+            health.record(None)  # no problem: it is healthy at once
             return
 
         self._heartbeats[instance.id] = asyncio.Event()
@@ -410,9 +413,9 @@ class Agent:
             return  # the cache has not seen the last write yet; `_changed` is set when it does
         row = self._instances_row()
         if entry is None and not row.instances:
-            return
+            return  # a host without instances needs no row
         if entry is not None and entry.revision == published.revision and entry.row == row:
-            return
+            return  # the stored row is this agent's own, and is current
 
         table = instances_table(self._client)
         holds_lease = txn.lease(hosts_table(self._client).key(self.name)) == self._state.lease
@@ -468,7 +471,7 @@ class Agent:
     @property
     def is_registry_current(self) -> bool:
         """Whether `registry` is current enough to act on. After a restart this is False until the agent has reached the
-        store, because the saved registry may lack the latest changes.
+        store, because the saved registry may lack the latest changes. An agent that never had a lease does not wait.
         """
         return self._watching or not self._state.lease
 
@@ -566,7 +569,8 @@ def _default_redaction(instance: ServiceInstance, problem: str) -> str:
     secrets. They cannot be masked yet, because after a restart of the agent, health checks resume before the secrets
     are loaded.
     """
-    return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
+    is_deployed = {"release", "version"} <= instance.metadata.keys()
+    return "fails its health check" if is_deployed else problem
 
 
 def _is_same_registration(before: ServiceInstance, new: ServiceInstance) -> bool:

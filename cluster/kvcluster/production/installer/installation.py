@@ -85,7 +85,7 @@ class Installation:
         # The stamp of the release to install; empty if the node runs an existing installation of kvstore.
         self._release = "" if options.kv else stamp_of(bundle)
         self._command = [*(options.kv or [str(node.releases.kv)]), "serve", "--config", str(node.config)]
-        self._previous: dict[str, Any] | None = None
+        self._previous: dict[str, Any] | None = None  # what `roll_back` restores; see `_record_previous`
         self._settings = self._settings_with_paths()
         self._files = {
             node.etc / TOKEN_FILE: bundle.text(TOKEN_FILE),
@@ -153,6 +153,7 @@ class Installation:
         )
 
     def _digest(self, settings: dict[str, Any]) -> str:
+        """A digest of the software, and of the settings whose change needs a restart."""
         ignored = () if "peers_fixed" in settings else MEMBER_LIST_SETTINGS
         relevant = {name: value for name, value in settings.items() if name not in ignored}
         text = json.dumps([relevant, self._bundle.wheel_digest], sort_keys=True, default=str)
@@ -171,7 +172,8 @@ class Installation:
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(node.data.parent), "--shell", "/usr/sbin/nologin"]
             run([useradd, "--system", "--user-group", *home, SERVICE_USER])
-        self._create_folder(node.etc, 0o750, (-1, node.owner()[1]))
+        _, group = node.owner()
+        self._create_folder(node.etc, 0o750, (-1, group))  # as in chown, -1 keeps the user
         self._create_folder(node.drop_in.parent, 0o755, CURRENT_USER)
         for folder in self._writable_folders():
             self._create_folder(folder, 0o700, node.owner())
@@ -199,7 +201,8 @@ class Installation:
 
         node.service.reload()
         deadline_s = time.monotonic() + limits.NODE_UNREADY_S_MAX
-        while node.probe(node.settings()).certificate() != certificates_in(self._bundle.text(CERTIFICATE_FILE))[0]:
+        chain = certificates_in(self._bundle.text(CERTIFICATE_FILE))
+        while node.probe(node.settings()).certificate() != chain[0]:
             if time.monotonic() >= deadline_s:
                 raise InstallError(f"{node.name} has not loaded its new certificate. {node.service.log_tail()}")
             time.sleep(limits.POLL_S)
@@ -251,6 +254,7 @@ class Installation:
             node.releases.prune(self._release, previous["release"])
 
     def _switch(self) -> None:
+        """Put the bundle's files, release and data in place, without starting the node."""
         node = self._node
         if not self._has_data():
             self._move_data_aside()
@@ -269,7 +273,7 @@ class Installation:
         if reason is None:
             self._report(f"{self._node.name} is ready")
         else:
-            port = split_address(self._settings["listen_peer"])[1]
+            _, port = split_address(self._settings["listen_peer"])
             self._report(f"{self._node.name} is running, and needs the other members at port {port}: {reason}")
 
     # -- the rollback
@@ -339,7 +343,8 @@ class Installation:
         # Not in /tmp, which may be in memory. The name is fixed, so the next run removes what a killed one leaves.
         folder = node.data.with_name(f".{node.name}.restore")
         shutil.rmtree(folder, ignore_errors=True)
-        create_folder(folder, 0o750, (-1, node.owner()[1]))
+        _, group = node.owner()
+        create_folder(folder, 0o750, (-1, group))
         try:
             backup = self._bundle.archive.extract(BACKUP_FILE, folder)
             os.chown(backup, *node.owner())
@@ -383,6 +388,7 @@ class Installation:
 
     def _render_drop_in(self) -> str:
         command = " ".join(map(_quote_for_unit, self._command))
+        # For systemd, "-" marks a folder that may be missing, and an empty value clears that of the main unit.
         writable = " ".join(_quote_for_unit(f"-{folder}") for folder in self._writable_folders())
         lines = ["[Service]", "EnvironmentFile=", "ExecStart=", f"ExecStart={command}", f"ReadWritePaths={writable}"]
 

@@ -57,15 +57,17 @@ class Releases:
 
     def current(self) -> str:
         """The stamp of the current release; empty without one."""
+        # With 0.11 `kv` is no link, so this reads the stamp in /opt/kvstore itself.
         return read_text(self.kv.resolve().parents[1] / _STAMP_FILE)
 
     def has(self, stamp: str) -> bool:
         """Whether this release is installed, and its interpreter still exists."""
+        # The current release may be that of 0.11, which has no folder in releases/.
         is_complete = stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
         return is_complete and (self._environment(stamp) / "bin/python").exists()
 
     def command(self, stamp: str) -> Path:
-        """The `kv` of an installed release."""
+        """The `kv` of an installed release. For the current one it is `self.kv`, which 0.11 has too."""
         return self.kv if stamp == self.current() else self._folder(stamp) / "bin/kv"
 
     def install(self, bundle: Bundle, report: Report) -> None:
@@ -119,6 +121,7 @@ class Releases:
             str(file): base64.b64encode(file.read_binary()).decode()
             for distribution in importlib.metadata.distributions(name="kvstore", path=folders)
             for file in distribution.files or ()
+            # Paths that begin with ".." are outside site-packages, such as the script bin/kv.
             if file.parts[0] != ".." and "__pycache__" not in file.parts
         }
 
@@ -150,8 +153,8 @@ def _install_wheel(environment: Path, wheel: Path, extras: list[str], report: Re
             if not pins:
                 raise
             unavailable = pins & set(re.findall(rf"\(constraint\) ({_PIN})", str(error)))
-            # pip names none if, for example, a tested version does not build for this Python.
-            pins = pins - unavailable if unavailable else set()
+            # pip names none if, for example, a tested version does not build for this Python. Then all are dropped.
+            pins = (pins - unavailable) if unavailable else set()
 
     if pins != all_pins:
         missing = ", ".join(sorted(all_pins - pins)) if pins else "the tested versions of the dependencies"
