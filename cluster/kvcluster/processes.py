@@ -145,7 +145,7 @@ def _read_stat(pid: int) -> _Stat | None:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    return _Stat(fields[0], int(fields[19]))
+    return _Stat(state_letter=fields[0], started=int(fields[19]))  # fields 3 and 22 in proc(5)
 
 
 def _run_ps(pid: int) -> _Stat | None:

@@ -128,9 +128,11 @@ class _Survey:
 def _only_node(host: Host) -> str:
     names: list[str] = host.call("names")
     if not names:
-        raise InstallError(f"{host.address} has no node that was installed from a bundle", 2)
+        raise InstallError(f"{host.address} has no node that was installed from a bundle", exit_code=2)
     if len(names) > 1:
-        raise InstallError(f"{host.address} has the nodes {', '.join(names)}; choose one as NAME={host.address}", 2)
+        raise InstallError(
+            f"{host.address} has the nodes {', '.join(names)}; choose one as NAME={host.address}", exit_code=2
+        )
     return names[0]
 
 
@@ -243,7 +245,9 @@ class _Adoption:
             members = {(name, member.host) for name, member in entries.to_members(wanted).items()}
             if not restores or not members <= self._survey.nodes.keys():
                 addresses = ", ".join(sorted(address for _, address in members))
-                raise InstallError(f"no present member was found; repeat this command when ssh reaches {addresses}", 3)
+                raise InstallError(
+                    f"no present member was found; repeat this command when ssh reaches {addresses}", exit_code=3
+                )
 
             number = restores.pop()
             before = history.up_to(number).entries()
@@ -320,7 +324,9 @@ class _Adoption:
                 return msgspec.json.decode(stored, type=Software)
         if self._directory.state.upgrade == "none":
             return None
-        raise InstallError("an upgrade is not finalized, and no host that ssh reaches has the previous software", 3)
+        raise InstallError(
+            "an upgrade is not finalized, and no host that ssh reaches has the previous software", exit_code=3
+        )
 
     def _update_certificate(self, name: str, wanted: Entries) -> None:
         """Keep or fetch the certificate that the plan names. A new one would make all other copies outdated."""

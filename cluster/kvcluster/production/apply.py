@@ -118,7 +118,7 @@ class _Run:
         self._hosts = {name: sessions[member.host] for name, member in self._members.items() if member.host in sessions}
         for name, other in combinations(self._hosts, 2):
             if self._hosts[name] is self._hosts[other]:
-                raise InstallError(f"{name} and {other} are on the same machine", 2)
+                raise InstallError(f"{name} and {other} are on the same machine", exit_code=2)
 
         for former in former_members:
             if (host := sessions.get(former.host)) is None:
@@ -193,7 +193,7 @@ class _Run:
             raise InstallError(
                 f"ssh cannot reach the host of {', '.join(missing)}. Repeat this command when it can; for a lost host "
                 "see docs/runbooks/lost-disk.md",
-                3,
+                exit_code=3,
             )
 
     def _had_data(self, name: str) -> bool:

@@ -91,9 +91,8 @@ def authority_name(authority: Certificate) -> str:
 
 def from_authorities(authorities: Sequence[Certificate]) -> Entries:
     """The entries for the trusted CAs, of which the first one issues certificates."""
-    return {authority_name(authority): authority.pem for authority in authorities} | {
-        SIGNER: authority_name(authorities[0])
-    }
+    trusted = {authority_name(authority): authority.pem for authority in authorities}
+    return trusted | {SIGNER: authority_name(authorities[0])}
 
 
 def to_authorities(entries: Entries) -> list[Certificate]:
@@ -130,7 +129,7 @@ def previous_software(history: History) -> str | None:
 
 
 def common_base(own: History, other: History) -> Entries:
-    """The plan from which the two histories have diverged."""
+    """The plan from which the two histories have diverged; the first plan of `own` if they share no generation."""
     return ((own & other) or own.up_to(1)).entries()
 
 

@@ -114,7 +114,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         name, _, host = member_spec.lower().rpartition("=")
         host = host.strip("[]")
         try:
-            address = parse_address(str(Address(host, 1)))
+            address = parse_address(str(Address(host, 1)))  # any port will do: only the host is checked
         except ValueError:
             raise PlanError(f"{member_spec!r} is not HOST or NAME=HOST; ports are set by --port") from None
         if address.is_wildcard:
@@ -131,7 +131,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return name, host
 
     def _next_numbered_name(self) -> str:
-        candidates = (f"n{number}" for number in range(1, limits.MEMBERS_MAX + 2))
+        candidates = (f"n{number}" for number in range(1, limits.MEMBERS_MAX + 2))  # one more than can be taken
         return next(name for name in candidates if name not in self.members)
 
     def member(self, name: str) -> Member:
@@ -188,7 +188,8 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
     def _extend_setting(self, name: str, values: Sequence[str], count_max: int) -> None:
         """Append to a comma-separated setting, and keep its newest values."""
         earlier = [value for value in self.settings.get(name, "").split(",") if value and value not in values]
-        self.change_settings([f"{name}={','.join([*earlier, *values][-count_max:])}"])
+        newest = [*earlier, *values][-count_max:]
+        self.change_settings([f"{name}={','.join(newest)}"])
 
     def node_settings(self, name: str) -> dict[str, Any]:
         """The [serve] table of a member's configuration file, without the paths that the installer adds."""

@@ -85,7 +85,7 @@ class Host:
         # With the newline, because a refusal of sudo quotes the command, which contains the greeting.
         while self._read_until(f"{_GREETING}\n", _PASSWORD_PROMPT).endswith(_PASSWORD_PROMPT.encode()):
             if attempts == limits.SUDO_ATTEMPTS_MAX:
-                raise InstallError(f"{self.address}: sudo has refused the password", 6)
+                raise InstallError(f"{self.address}: sudo has refused the password", exit_code=6)
             self._send(password(self.address, attempts > 0))
             attempts += 1
 
@@ -174,12 +174,12 @@ class Host:
         """The error for a session that has ended early. `output` is what the host printed instead of a response."""
         exit_code = self._ssh.wait()
         if self._timed_out:
-            return Unreachable(f"{self.address}: no response within {self._timeout_s:g} s", 3)
+            return Unreachable(f"{self.address}: no response within {self._timeout_s:g} s", exit_code=3)
 
         self._ssh_errors.seek(0)
         text = (self._ssh_errors.read() + output).decode(errors="replace").strip()
         message = f"{self.address}: {text or 'the connection was closed'}"
-        return Unreachable(message, 3) if exit_code == _SSH_FAILED else InstallError(message)
+        return Unreachable(message, exit_code=3) if exit_code == _SSH_FAILED else InstallError(message)
 
 
 def _decode(line: bytes) -> Any:
@@ -200,7 +200,9 @@ class Hosts(ExitStack):
     def connect(self, address: str, timeout_s: float | None = None) -> Host:
         """Open a session. Raises Unreachable, InstallError."""
         if shutil.which("ssh") is None:
-            raise InstallError("the command ssh is not installed. On Debian and Ubuntu: apt install openssh-client", 2)
+            raise InstallError(
+                "the command ssh is not installed. On Debian and Ubuntu: apt install openssh-client", exit_code=2
+            )
         host = Host(address, self._report, timeout_s)
         self.callback(host.close)
         host.log_in(self._password)

@@ -73,7 +73,7 @@ def unrecorded_changes(history: History, found: Mapping[str, Inventory]) -> Hist
         # After a newer installer, any other difference is a recorded change that has yet to reach this host.
         if node.from_old_installer:
             changes |= _changed_settings(plan, name, installed, changed_later)
-            changes |= dict.fromkeys(_distrusted_authorities(planned, node))
+            changes |= dict.fromkeys(_distrusted_authorities(planned, node))  # None removes an entry
         changes = {key: new for key, new in changes.items() if key not in changed_later and new != planned.get(key)}
         if changes:
             generations.append(Generation(node.written_s, changes))
@@ -133,7 +133,8 @@ def add_member(plan: Plan, name: str, found: Inventory) -> None:
     assert found.data_id
     # Not "first": on a host that has lost its data, such a bundle would start an empty cluster.
     origin: Origin = "join" if "join" in found.settings else "restore"
-    member = Member(split_address(found.settings["advertise"])[0], origin, found.data_id)
+    host, _ = split_address(found.settings["advertise"])
+    member = Member(host, origin, found.data_id)
     plan.members[name] = member
     member.settings = _chosen_settings(found.settings, plan.node_settings(name))
 
@@ -152,7 +153,8 @@ def _plan_of(found: Mapping[str, Inventory]) -> Plan:
         add_member(plan, name, node)
 
     # A setting that all nodes have in common moves from the members to the plan.
-    plan.settings = dict(sorted(set.intersection(*(set(members[name].settings.items()) for name in found))))
+    common_settings = set.intersection(*(set(members[name].settings.items()) for name in found))
+    plan.settings = dict(sorted(common_settings))
     for member in members.values():
         member.settings = {key: value for key, value in member.settings.items() if key not in plan.settings}
     return plan
@@ -160,6 +162,7 @@ def _plan_of(found: Mapping[str, Inventory]) -> Plan:
 
 def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dict[str, str]:
     """The settings that the operator has chosen: those of `installed` that differ from `defaults`."""
+    # A node whose audit log is off has no such setting, so on both sides a missing one counts as "off".
     defaults = {"backup_dir": DEFAULT_BACKUP_DIR, "audit_log": AUDIT_LOG_OFF} | defaults
     return {
         name: setting_text(value)

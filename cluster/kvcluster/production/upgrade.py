@@ -57,7 +57,7 @@ def decide(directory: Directory, request: Request | None, observed: Observed) ->
         case "rolled_back", None:
             return  # a plain `apply` must not install the rejected version again
         case "rolled_back", "finalize":
-            raise InstallError("the upgrade was rolled back; to try it again: kv cluster apply --upgrade", 2)
+            raise InstallError("the upgrade was rolled back; to try it again: kv cluster apply --upgrade", exit_code=2)
         case "rolled_back", _:
             state.upgrade = "running"
 
@@ -112,9 +112,11 @@ def _check_rollback(directory: Directory, level: int | None) -> None:
     previous = directory.previous_software
     if previous is None:
         if entries.previous_software(directory.history):
-            raise InstallError(f"{directory.path} lacks the earlier software. To fetch it: kv cluster adopt HOST", 2)
+            raise InstallError(
+                f"{directory.path} lacks the earlier software. To fetch it: kv cluster adopt HOST", exit_code=2
+            )
         raise InstallError(
-            f"{directory.path} has no earlier software: 'kv cluster apply' has not upgraded its hosts", 2
+            f"{directory.path} has no earlier software: 'kv cluster apply' has not upgraded its hosts", exit_code=2
         )
 
     if level is None:  # a rollback must be possible when the new version has brought the cluster down

@@ -61,13 +61,15 @@ class ConsulApi:
             "Server": False,
             "Version": _CONSUL_VERSION,
         }
-        return self._respond({"Config": config, "Member": {"Name": name, "Addr": address, "Status": 1}}, 0)
+        member = {"Name": name, "Addr": address, "Status": 1}  # 1: alive
+        return self._respond({"Config": config, "Member": member}, index=0)
 
     async def _get_leader(self, _request: web.Request) -> web.Response:
-        return self._respond(f"{self._agent.address}:8300" if self._agent.has_registry else "", 0)
+        leader = f"{self._agent.address}:8300" if self._agent.has_registry else ""  # the port of a Consul server
+        return self._respond(leader, index=0)
 
     async def _get_datacenters(self, _request: web.Request) -> web.Response:
-        return self._respond([self._datacenter], 0)
+        return self._respond([self._datacenter], index=0)
 
     async def _get_nodes(self, request: web.Request) -> web.Response:
         await self._block_on_index(request, "")
@@ -213,7 +215,7 @@ class ConsulApi:
 
     async def _block_on_index(self, request: web.Request, name: str) -> None:
         """Validate the parameters that all queries share. If the client already has the current index, block until the
-        index changes or the `wait` time is over.
+        index changes or the `wait` time is over. `name` is a service, or "" for the whole registry.
         """
         query = request.query
         if (dc := query.get("dc") or self._datacenter) != self._datacenter:

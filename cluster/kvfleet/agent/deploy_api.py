@@ -78,7 +78,8 @@ class DeployApi:
         header = request.headers.get(hdrs.AUTHORIZATION)
         if header is not None and not header.startswith(_BEARER):
             raise Unauthenticated("the agent accepts only tokens: Authorization: Bearer TOKEN ('kv token')")
-        async with self._client_for_token(None if header is None else header.removeprefix(_BEARER).strip()) as client:
+        token = None if header is None else header.removeprefix(_BEARER).strip()
+        async with self._client_for_token(token) as client:
             yield client
 
     @asynccontextmanager
@@ -108,14 +109,12 @@ class DeployApi:
             await deployments.check(name)
             check_user(spec, self._user)
 
-            try:
-                requirements = (
-                    await lock(spec.package, resolve_user(spec, self._user), spec.python or PYTHON)
-                    if spec.package
-                    else ""
-                )
-            except CannotInstall as error:
-                raise BadRequest(str(error).partition("\n")[0]) from None
+            requirements = ""
+            if spec.package:
+                try:
+                    requirements = await lock(spec.package, resolve_user(spec, self._user), spec.python or PYTHON)
+                except CannotInstall as error:
+                    raise BadRequest(str(error).partition("\n")[0]) from None
             number = await deployments.deploy(name, spec, requirements=requirements)
         return json_response({"service": name, "release": number})
 

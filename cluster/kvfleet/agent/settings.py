@@ -168,7 +168,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
                 service.tags,
                 service.weight,
                 metadata,
-                version=service.host,
+                version=service.host,  # part of the task's digest, so a new address restarts the process
                 host=service.host,
             )
     return assignments
@@ -251,10 +251,10 @@ def configured_instance(name: str, service: LocalService, settings: Settings) ->
         name,
         service.host or settings.address,
         service.port,
-        0,
-        service.tags,
-        service.weight,
-        service.metadata,
-        service.check,
+        created_at_ms=0,  # set by `Agent.register`
+        tags=service.tags,
+        weight=service.weight,
+        metadata=service.metadata,
+        check=service.check,
         configured=True,
     )

@@ -130,7 +130,7 @@ class Environments:
         async with self._lock:  # one at a time: concurrent builds would compete for disk and network
             venv = self.path(environment)
             if markers.is_complete(venv):
-                os.utime(venv / markers.READY_FILE)
+                os.utime(venv / markers.READY_FILE)  # `prune` keeps those that were used last
                 return venv / "bin"
 
             self._directory.mkdir(parents=True, exist_ok=True)
@@ -167,9 +167,8 @@ class Environments:
         package's code.
         """
         requirements, user, _ = environment
-        cache = self._make_owned_dir(
-            venv.with_name(f"{_CACHE_DIR_PREFIX}{os.geteuid() if user is None else user.uid}"), user
-        )
+        uid = os.geteuid() if user is None else user.uid
+        cache = self._make_owned_dir(venv.with_name(f"{_CACHE_DIR_PREFIX}{uid}"), user)
         env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
         await self._create_venv(self._make_owned_dir(venv, user), environment, env)
         if not requirements.strip():
@@ -194,7 +193,8 @@ class Environments:
         installed = installers.python_interpreters()
         uv = installers.uv()
         if python != PYTHON and uv:
-            downloads = venv.with_name(f"{_PYTHON_DOWNLOADS_DIR_PREFIX}{os.geteuid() if user is None else user.uid}")
+            uid = os.geteuid() if user is None else user.uid
+            downloads = venv.with_name(f"{_PYTHON_DOWNLOADS_DIR_PREFIX}{uid}")
             env = {"UV_PYTHON_INSTALL_DIR": str(self._make_owned_dir(downloads, user))} | env
             command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(venv)]
         else:

@@ -48,30 +48,31 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
     path = project.root / name
     match name:
         case "uv.lock":
-            return Dependencies(
-                name, await _read_uv_lock(project, groups), True, read_toml(path).get("requires-python", "")
-            )
+            lines = await _read_uv_lock(project, groups)
+            python = read_toml(path).get("requires-python", "")
+            return Dependencies(name, lines, locked=True, requires_python=python)
         case "poetry.lock":
             lock = read_toml(path)
             python = lock.get("metadata", {}).get("python-versions", "")
-            return Dependencies(name, [*_read_poetry_lock(lock, groups)], True, python)
+            return Dependencies(name, [*_read_poetry_lock(lock, groups)], locked=True, requires_python=python)
         case "pylock.toml":
             lock = read_toml(path)
-            return Dependencies(name, [*_read_pylock(lock, groups)], True, lock.get("requires-python", ""))
+            python = lock.get("requires-python", "")
+            return Dependencies(name, [*_read_pylock(lock, groups)], locked=True, requires_python=python)
         case "Pipfile.lock":
             lock = json.loads(read_text(path))
             python = lock["_meta"].get("requires", {}).get("python_version", "")
-            return Dependencies(name, [*_read_pipfile_lock(lock, groups)], True, python)
+            return Dependencies(name, [*_read_pipfile_lock(lock, groups)], locked=True, requires_python=python)
         case "requirements.txt":
             lines = requirements_files.read(path)
             hashed = any("--hash" in line for line in lines)
             if hashed and groups:
                 raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
-            return Dependencies(name, [*lines, *_group_requirements(project, groups)], hashed)
+            return Dependencies(name, [*lines, *_group_requirements(project, groups)], locked=hashed)
 
     _require_lock_file(project)
     lines = [] if project.is_package else project.table("project").get("dependencies", [])
-    return Dependencies("", [*lines, *_group_requirements(project, groups)], False)
+    return Dependencies("", [*lines, *_group_requirements(project, groups)], locked=False)
 
 
 def _require_lock_file(project: Project) -> None:
@@ -129,7 +130,7 @@ def _read_poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterato
         if isinstance(marker, dict):
             marker = _join_markers_with_or([marker.get(group, "") for group in selected])
         if package.get("optional") and selected == ["main"] and "extra" not in marker:
-            continue
+            continue  # only an extra needs it, and its marker would not exclude it
         # No extra is installed, so `extra == "x"` is false and `extra != "x"` is true.
         marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant_marker(test[1] == "!"), marker)
 

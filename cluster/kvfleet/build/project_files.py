@@ -82,7 +82,8 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
             for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
         ]
 
-        matches = [name for path in files if not _is_never_shipped(name := path.relative_to(folder).as_posix())]
+        relative_names = [path.relative_to(folder).as_posix() for path in files]
+        matches = [name for name in relative_names if not _is_never_shipped(name)]
         if not matches:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
         names += matches

@@ -133,7 +133,7 @@ async def overview(client: AsyncClient) -> Overview:
 
     for name in sorted(instances.keys() - rows.keys()):
         if not await store.is_being_removed(name):
-            problems.append(_restored_store_problem(name, instances[name], 0))
+            problems.append(_restored_store_problem(name, instances[name], good=0))
     return Overview(services, problems)
 
 
@@ -141,11 +141,10 @@ def _replicas_to_show(service: Service, rollout: Rollout) -> int:
     """The number of instances to display as desired. If the newest deployment has failed, this is the number that
     applied before that deployment.
     """
-    return (
-        serving_target(service, rollout)[1]
-        if rollout.latest.status is DeploymentStatus.FAILED
-        else desired_replicas(service, rollout)
-    )
+    if rollout.latest.status is DeploymentStatus.FAILED:
+        _, replicas = serving_target(service, rollout)
+        return replicas
+    return desired_replicas(service, rollout)
 
 
 async def _describe_scaling(
@@ -219,6 +218,7 @@ def _service_problems(name: str, service: Service, state: ServiceOverview) -> It
 
     remedy = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
     crashed = [instance for instance in state.instances if instance.status.crashes and instance.status.restarts]
+    # A single crash is no problem if the instance is ready again.
     if repeated := [instance for instance in crashed if instance.status.crashes > 1 or not instance.status.ready]:
         task_id, host, status = max(repeated, key=lambda instance: instance.status.restarts)
         detail = f"{name!r} crashes: {task_id} on {host} {status.last_exit} (restarts: {status.restarts})"
@@ -231,7 +231,8 @@ def _service_problems(name: str, service: Service, state: ServiceOverview) -> It
             for instance in state.instances
             if instance.status.problem
         ]
-        detail = f"{name!r} has {state.ready} of {state.replicas} instances ready{''.join(reasons[:1])}"
+        first_reason = reasons[0] if reasons else ""
+        detail = f"{name!r} has {state.ready} of {state.replicas} instances ready{first_reason}"
         yield Problem(name, detail, f"see 'kv service show {name}' and 'kv logs {name}'")
 
     if state.latest.status is DeploymentStatus.SUCCESS:

@@ -106,11 +106,12 @@ class LogResponder:
             if request.follow:
                 self._on_follow(name, request)
                 continue
-            self._pending.pop(request.public_key, None)
+            self._pending.pop(request.public_key, None)  # so that it becomes the newest
             self._pending[request.public_key] = name, min(max(0, request.lines), limits.FLEET_LOG_REQUEST_LINES_MAX)
 
         while len(self._pending) > _CONCURRENT_REQUESTS_MAX:
-            del self._pending[next(iter(self._pending))]
+            oldest = next(iter(self._pending))
+            del self._pending[oldest]
         self._wake()
 
 
@@ -132,7 +133,7 @@ def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
     for lines in logs.values():
         bytes_left = share
         for index in reversed(range(len(lines))):
-            bytes_left -= len(msgspec.json.encode(lines[index])) + 1
+            bytes_left -= len(msgspec.json.encode(lines[index])) + len(",")
             if bytes_left >= 0:
                 continue
             if index == len(lines) - 1:  # even the newest line is too long, so send its beginning

@@ -102,14 +102,19 @@ class Observation:
     may_shrink: bool = True
 
 
+class _Sample(NamedTuple):
+    at_s: float
+    demand: float
+
+
 class DemandHistory:
     """The recent history of a service's demand, which is the number of instances that its load needs. The history
     exists only in the controller's memory, so a new controller waits before it scales down.
     """
 
     def __init__(self) -> None:
-        self._peaks: deque[tuple[float, float]] = deque()  # times ascending, demands descending
-        self._since_s = -math.inf
+        self._peaks: deque[_Sample] = deque()  # times ascending, demands descending
+        self._since_s = -math.inf  # since when samples have come without a gap
         self._last_s = -math.inf
 
     def peak(self, demand: float, now_s: float) -> float:
@@ -122,12 +127,12 @@ class DemandHistory:
         self._last_s = now_s
 
         # An earlier sample that is no higher can never be the peak again.
-        while self._peaks and self._peaks[-1][1] <= demand:
+        while self._peaks and self._peaks[-1].demand <= demand:
             self._peaks.pop()
-        self._peaks.append((now_s, demand))
-        while self._peaks[0][0] < now_s - limits.FLEET_SCALE_DOWN_S:
+        self._peaks.append(_Sample(now_s, demand))
+        while self._peaks[0].at_s < now_s - limits.FLEET_SCALE_DOWN_S:
             self._peaks.popleft()
-        return self._peaks[0][1] if now_s - self._since_s >= limits.FLEET_SCALE_DOWN_S else math.inf
+        return self._peaks[0].demand if now_s - self._since_s >= limits.FLEET_SCALE_DOWN_S else math.inf
 
 
 def check_policy(policy: ScalingPolicy) -> None:
@@ -188,7 +193,7 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
     age_s = abs(now_ms - before.at_ms) / 1000
     peak = history.peak(_instances_needed(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
-        return before
+        return before  # the metrics still include the time before that decision
 
     within_threshold = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
     tried = {name: reading for name, reading in before.tried.items() if name not in within_threshold}
@@ -208,7 +213,7 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
         return before if would == before.would else Scaled(replicas, now_ms, reason, would)
     if target == replicas:
         return msgspec.structs.replace(before, would=0, tried=tried)
-    if cause is not None and cause.name != CPU:
+    if cause is not None and cause.name != CPU:  # rule 4
         tried[cause.name] = cause.value, seen.requests_per_s
     return Scaled(target, now_ms, reason, tried=tried)
 
@@ -229,12 +234,12 @@ def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, f
     last scale-up that it caused did not help.
     """
     measured_share = observation.measured / max(observation.measured, observation.serving, 1)
-    causes = [
-        metric
-        for name, metric in observation.figures.items()
-        if metric.ratio * (1 if name == RESPONSE else measured_share) > 1
-        and (name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name]))
-    ]
+    causes = []
+    for name, metric in observation.figures.items():
+        # HAProxy measures the response time over all instances.
+        ratio = metric.ratio if name == RESPONSE else metric.ratio * measured_share
+        if ratio > 1 and (name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name])):
+            causes.append(metric)
     return max(causes, key=lambda metric: metric.ratio, default=None)
 
 

@@ -65,11 +65,16 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def is_idle(self, release: int) -> bool:
         """Whether the release with this number should get no requests under this traffic split."""
-        return release in self.excluded or self.share == (0 if release == self.candidate else 1)
+        if release in self.excluded:
+            return True
+        if release == self.candidate:
+            return self.share == 0
+        return self.share == 1  # the candidate gets everything
 
     def watch_left_ms(self, now_ms: int) -> int:
         """The time left in the watch period."""
-        return max(0, self.since_ms + self.watch_ms + self.paused_ms - (self.silent_since_ms or now_ms))
+        ends_ms = self.since_ms + self.watch_ms + self.paused_ms
+        return max(0, ends_ms - (self.silent_since_ms or now_ms))  # during a pause, time stands still
 
     def describe_watch(self, now_ms: int | None = None) -> str:
         """Describe the watch period, such as "10 % for 180 s more". Without `now_ms`, its full length is given instead
@@ -218,16 +223,18 @@ class CanaryAnalyzer:
 
     def _record_baseline(self, name: str, tally: RequestTally, now_s: float) -> None:
         buckets = self._recent.setdefault(name, deque(maxlen=_BASELINE_BUCKETS_MAX))
-        if buckets and now_s - buckets[-1][0] < _BASELINE_BUCKET_S:
+        if buckets:
             started_s, bucket = buckets[-1]
-            buckets[-1] = (started_s, bucket.plus(tally))
-        else:
-            buckets.append((now_s, tally))
+            if now_s - started_s < _BASELINE_BUCKET_S:
+                buckets[-1] = (started_s, bucket.plus(tally))
+                return
+        buckets.append((now_s, tally))
 
     def _baseline_tally(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
         """The old release's requests from just before the trial. A blue-green trial needs them for comparison, because
         the old release gets no requests during the watch period.
         """
-        recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
+        is_all_or_nothing = traffic.share in (0, 1)
+        recent = self._recent.get(name, ()) if is_all_or_nothing else ()
         tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BASELINE_BUCKET_S]
         return RequestTally(sum(tally.requests for tally in tallies), sum(tally.failures for tally in tallies))

@@ -100,7 +100,8 @@ class RunFiles:
             label, reason = self._record.read_text().splitlines()
             if label == _run_label(run):
                 reason = json.loads(reason)
-                return RunState.FAILED if reason else RunState.DONE, reason
+                state = RunState.FAILED if reason else RunState.DONE
+                return state, reason
         except (OSError, ValueError):
             pass
         return RunState.LOST, "its result is unknown: the host or the agent was restarted while it ran"
@@ -184,10 +185,10 @@ class ScheduledRuns:
         if schedule is None or schedule.row.program is None or name in self._running:
             return
 
-        if run.state is RunState.RUNNING and run.agent == self._agent_id():
-            self._running[name] = self._supervisors.start(self._supervise(name, entry, None))
+        if run.state is RunState.RUNNING and run.agent == self._agent_id():  # claimed earlier, as before a restart
+            self._running[name] = self._supervisors.start(self._supervise(name, entry, schedule=None))
         elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
-            self._running[name] = self._supervisors.start(self._supervise(name, None, None))
+            self._running[name] = self._supervisors.start(self._supervise(name, entry=None, schedule=None))
         elif run.state is RunState.DUE and any(fnmatchcase(name, pattern) for pattern in self._allowed):
             service = schedule.row.service
             lacks_release = service and self._task_in_release(service, schedule.row.program.command) is None
@@ -240,8 +241,9 @@ class ScheduledRuns:
             except (KvError, LocalError):
                 await asyncio.sleep(_RETRY_S)
 
+        # Wait for the cache, or `_claim_or_resume_run` would still see the run as running, and resume it.
         while (cached := self._runs.get(name)) is not None and cached.revision == entry.revision:
-            await asyncio.sleep(_POLL_S)  # or the run would be adopted again
+            await asyncio.sleep(_POLL_S)
 
     def _build_task(self, name: str, schedule: Schedule, run: Run) -> Task:
         program = schedule.program or Program()

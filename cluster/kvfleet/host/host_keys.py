@@ -30,7 +30,7 @@ class HostKeys:
         self._client = client
         self._name = name
         self._directory = directory
-        self._host_key: PrivateKey | None = None
+        self._host_key: PrivateKey | None = None  # None before `load`, and without `cryptography`
         self._services: Cache[Service] = services_table(client).cache()
         self._key_rows: Cache[ServiceKey] = service_keys_table(client).cache()
         self._watching = False
@@ -111,9 +111,8 @@ class HostKeys:
 
     def decrypt(self, service: str, configuration: Configuration) -> dict[str, str]:
         """Return all settings of `configuration` in plaintext, using the service's key. Raises CannotDecrypt."""
-        return decrypt_settings(
-            service, configuration, self._service_key(service) if has_secrets(configuration) else None
-        )
+        key = self._service_key(service) if has_secrets(configuration) else None
+        return decrypt_settings(service, configuration, key)
 
     async def seal_for_new_readers(self) -> Mapping[str, dict[str, str]]:
         """Encrypt each service key for the hosts that were given access to the service's secrets after the key was

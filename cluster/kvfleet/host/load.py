@@ -114,10 +114,11 @@ class LoadMeter:
             and (policy := scaling_policy(deployed.service, deployed.rollout, spec)) is not None
         }
 
+        # N intervals lie between N + 1 samples.
         window_size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
         samples = self._take_samples(scaled, now_s) if scaled else {}
         self._windows = {
-            key: deque([*self._windows.get(key, ()), sample], window_size) for key, sample in samples.items()
+            key: deque([*self._windows.get(key, ()), sample], maxlen=window_size) for key, sample in samples.items()
         }
 
         loads = {}
@@ -130,9 +131,10 @@ class LoadMeter:
             if full_windows:
                 load = self._average_load(name, full_windows)
                 last = self._loads.get(name)
-                loads[name] = (
-                    load if last is None or _has_changed_significantly(policy, memory_mib, last, load) else last
-                )
+                if last is None or _has_changed_significantly(policy, memory_mib, last, load):
+                    loads[name] = load
+                else:
+                    loads[name] = last
         self._loads = loads
 
     def _take_samples(

@@ -89,7 +89,8 @@ class OneOffJobs:
 
         # The commands of `kv run`.
         for key in requests.keys() - state.jobs.keys() - self._start_errors.keys():
-            release = release_key(key.partition("/")[0], requests[key].release)
+            service, _, _ = key.partition("/")
+            release = release_key(service, requests[key].release)
             if self._preparer.results.get(release) != "":
                 self._start_errors[key] = "was not started: the host does not have this release any more"
             elif len(state.jobs) >= limits.FLEET_JOBS_MAX:
@@ -98,8 +99,8 @@ class OneOffJobs:
                 await self._start_job(key, release, requests[key].command)
 
     def _requests_for_this_host(self) -> dict[str, JobRequest]:
-        """The job requests addressed to this host. A request whose id is a number is ignored, because its key could be
-        mistaken for that of a release command.
+        """The job requests addressed to this host, by key (SERVICE/run-ID). Any other key is ignored, because it could
+        be mistaken for that of a release command (SERVICE/N).
         """
         return {
             key: entry.row
@@ -148,7 +149,7 @@ class OneOffJobs:
             task_dir = self._supervisor.task_dir(_task_id(key, job))
             if key in requests:
                 statuses[key] = self._status_with_output(key, requests[key], task_dir, _job_status(process))
-            elif key == job.release:
+            elif key == job.release:  # a release command
                 statuses[key] = _job_status(process)
                 if process.state == "ended" and process.code != 0:
                     lines = [line.decode(errors="replace") for line in last_lines(task_dir, limits.FLEET_JOB_LOG_LINES)]
@@ -198,7 +199,7 @@ def _job_status(process: Status) -> JobStatus:
 
 
 def _is_kv_run_job_id(text: str) -> bool:
-    return text.startswith("run-") and text.isascii() and text[4:].isalnum()
+    return text.startswith("run-") and text.isascii() and text.removeprefix("run-").isalnum()
 
 
 def _task_id(key: str, job: StartedJob) -> str:

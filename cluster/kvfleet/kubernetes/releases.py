@@ -138,7 +138,8 @@ class Releases:
                 )
         self._kubectl.apply(objects, dry_run=True)  # so that nothing is applied if anything would be refused
 
-        release = Release(history[-1].number + 1 if history else 1, workload, DeploymentStatus.IN_PROGRESS)
+        number = history[-1].number + 1 if history else 1
+        release = Release(number, workload, DeploymentStatus.IN_PROGRESS)
         self._kubectl.run("create", objects=[self._release_config_map(release)])
         self._apply(objects)
         return release
@@ -210,6 +211,7 @@ class Releases:
         return ()
 
     def _record_outcome(self, release: Release, reason: str) -> Release:
+        """Record the release as failed for `reason`, or as successful if `reason` is empty."""
         status = DeploymentStatus.FAILED if reason else DeploymentStatus.SUCCESS
         record = self._release_config_map(release)["metadata"]["name"]
         self._kubectl.run(

@@ -91,7 +91,7 @@ def validate_program(program: Program) -> None:
     if any("\0" in text for text in texts):
         raise BadRequest("a program's settings must not contain a zero byte")
 
-    _signal_number(program.stop_signal)
+    _signal_number(program.stop_signal)  # raises for an unknown signal
     for name, minimum, maximum in (
         ("memory_mib", 0, limits.FLEET_MEMORY_MIB_MAX),
         ("open_files", 0, limits.FLEET_OPEN_FILES_MAX),
@@ -124,17 +124,18 @@ def build_task(
         raise BadRequest(f"{directory} is not a directory of this host")
 
     identity = msgspec.json.encode((program, dict(variables), user, version), order="deterministic")
+    command = ("/bin/sh", "-c", program.command) if isinstance(program.command, str) else program.command
     return Task(
-        hashlib.sha256(identity).hexdigest(),
-        ("/bin/sh", "-c", program.command) if isinstance(program.command, str) else program.command,
-        directory,
-        env | dict(variables) | program.env,
-        _user_ids(account),
-        program.memory_mib << 20,
-        program.open_files,
-        program.stop_s,
-        program.log_mib << 20,
-        program.log_files,
+        digest=hashlib.sha256(identity).hexdigest(),
+        command=command,
+        directory=directory,
+        env=env | dict(variables) | program.env,
+        user=_user_ids(account),
+        memory_bytes_max=program.memory_mib << 20,
+        open_files_max=program.open_files,
+        stop_s=program.stop_s,
+        log_bytes_max=program.log_mib << 20,
+        log_files=program.log_files,
         stop_signal=_signal_number(program.stop_signal),
     )
 

@@ -148,6 +148,7 @@ def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
     requests = {(probe.path, probe.host) for probe in probes}
     if len(requests) == 1:
         path, host = requests.pop()
+        # The path is written into HAProxy's configuration, so it may have only the characters of a path, and "?".
         if host and URL_PATH.fullmatch(path.replace("?", "/")):
             return Probe(path, host, timeout_s)
     return Probe("", "", timeout_s)
@@ -159,11 +160,11 @@ class Resolver:
     """
 
     def __init__(self) -> None:
-        self.changes = 0
+        self.changes = 0  # grows whenever a name gets a new address
         self._addresses: dict[str, str] = {}
         self._tasks = Tasks("resolver", essential=True)
         self._lookups: dict[str, asyncio.Task[None]] = {}
-        self._used: set[str] = set()
+        self._used: set[str] = set()  # the names asked for since their last lookup; the lookups of others end
 
     def resolve(self, host: str) -> str | None:
         """The IP address of `host`. Never blocks: None until the name has been resolved in the background."""

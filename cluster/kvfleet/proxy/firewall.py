@@ -118,6 +118,7 @@ class Firewall:
         self._is_running = is_running
 
         self._configured = bool(allowed)
+        # Empty if this agent manages no table.
         self._allowed = () if _EXTERNAL_FIREWALL_MARKER in allowed else allowed
         self._names = [source for source in self._allowed if not _is_network(source)]
         for name in self._names:

@@ -86,7 +86,7 @@ def join_commands_into_lines(commands: Iterable[str]) -> Iterator[str]:
     """
     line = ""
     for command in commands:
-        if line and len(line) + len(command) + 2 > limits.FLEET_PROXY_LINE_BYTES_MAX:
+        if line and len(line) + len("; ") + len(command) > limits.FLEET_PROXY_LINE_BYTES_MAX:
             yield line
             line = ""
         line = f"{line}; {command}" if line else command
@@ -110,17 +110,18 @@ def _parse_stats_row(row: dict[str, str]) -> Stats:
         return int(row.get(column) or 0)
 
     responses = tuple(number(f"hrsp_{status_class}") for status_class in STATUS_CLASSES)
+    # Failed connections, failed responses, and requests that were passed on to another server.
     errors = number("econ") + number("eresp") + number("wredis")
     timed_out = row.get("status", "").startswith("DOWN") and row["check_status"].endswith(("L4TOUT", "L7TOUT"))
     return Stats(
-        row["pxname"],
-        row["svname"],
-        _parse_check_result(row),
-        responses,
-        number("rtime"),
-        number("scur"),
-        errors,
-        timed_out,
+        backend=row["pxname"],
+        server=row["svname"],
+        check=_parse_check_result(row),
+        responses=responses,
+        response_ms=number("rtime"),
+        active=number("scur"),
+        errors=errors,
+        timed_out=timed_out,
     )
 
 
@@ -166,9 +167,9 @@ class RuntimeApi:
         """
         # "-1 6 -1" selects the backends (2) and servers (4) of all proxies.
         response = await self.query(f"show info; show table {REFUSALS_TABLE}; show stat -1 6 -1")
-        head, header, rows = response.partition("\n# pxname")
-        worker = head.partition("\nPid: ")[2].partition("\n")[0]
-        return worker, parse_stats(header.lstrip() + rows), parse_refusals(head)
+        info_and_table, csv_start, csv_rest = response.partition("\n# pxname")
+        worker = info_and_table.partition("\nPid: ")[2].partition("\n")[0]
+        return worker, parse_stats(csv_start.lstrip() + csv_rest), parse_refusals(info_and_table)
 
     async def query(self, line: str) -> str:
         """Send one line of commands, and return HAProxy's response."""

@@ -71,7 +71,7 @@ class HealthTracker:
         self.status = status
         self._check = check
         self._now_ms = now_ms
-        self._consecutive = 0
+        self._consecutive = 0  # results in a row that contradict `status`
         if replaced:
             self._starting = status.status is not HealthState.HEALTHY
         else:
@@ -88,7 +88,7 @@ class HealthTracker:
         if self.status.status is observed:
             self._consecutive = 0
             message = truncate_line(problem or "")
-            # Ignore a change in the response body alone, which may differ each time: every change is a write to the
+            # Of "GET PATH: STATUS: BODY", ignore the body. It may differ each time, and every change is a write to the
             # store.
             if message.split(": ")[:2] == self.status.error_message.split(": ")[:2]:
                 return False
@@ -101,7 +101,8 @@ class HealthTracker:
             return False
 
         self._consecutive = 0
-        self._starting = self._starting and problem is not None
+        if problem is None:
+            self._starting = False
         self.status = HealthStatus(observed, self._now_ms(), truncate_line(problem or ""))
         return True
 
@@ -136,7 +137,9 @@ class HealthChecker:
                 code = error.errno if isinstance(error, OSError) else None
                 if code == errno.ECONNREFUSED:
                     return await _explain_refusal(instance)
-                return os.strerror(code) if code is not None else str(error) or type(error).__name__
+                if code is not None:
+                    return os.strerror(code)
+                return str(error) or type(error).__name__
 
     async def _get(self, instance: ServiceInstance) -> str | None:
         if self._http is None:

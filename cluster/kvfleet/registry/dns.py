@@ -67,8 +67,8 @@ class DnsResponder:
         self._domain = tuple(self._zone.split("."))
         self._datacenter = datacenter.lower()
         self._has_registry = has_registry
-        self._state = (-1, False)
-        self._cache: dict[bytes, list[bytes]] = {}
+        self._state = (-1, False)  # the registry's index and `has_registry()` for which the cache is valid
+        self._cache: dict[bytes, list[bytes]] = {}  # responses by query and transport; query ids are left out
 
     def answer(self, packet: bytes, *, udp: bool) -> bytes | None:
         """The response to `packet`; None if the packet is not a query. For each query, a few responses with differently
@@ -79,7 +79,8 @@ class DnsResponder:
             self._state = state
             self._cache.clear()
 
-        cached = self._cache.setdefault(packet[_QUERY_ID_BYTES:] + (b"u" if udp else b"t"), [])
+        transport = b"u" if udp else b"t"
+        cached = self._cache.setdefault(packet[_QUERY_ID_BYTES:] + transport, [])
         if len(cached) >= _CACHED_ORDERINGS_PER_RESPONSE:
             return packet[:_QUERY_ID_BYTES] + random.choice(cached)
 
@@ -97,11 +98,11 @@ class DnsResponder:
         reply = DNSRecord(DNSHeader(id=query.header.id, qr=1, aa=1, rd=query.header.rd), q=query.q)
         edns = next((record for record in query.ar if record.rtype == QTYPE.OPT), None)
         size = _UDP_BYTES_DEFAULT if edns is None else min(max(edns.edns_len, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
-        if edns is not None and edns.edns_ver:
+        if edns is not None and edns.edns_ver:  # only version 0 exists
             return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_EDNS_BAD_VERSION)])
 
         options: list[RR] = [] if edns is None else [EDNS0(udp_len=_UDP_BYTES_MAX)]
-        if query.header.opcode:
+        if query.header.opcode:  # anything but a standard query
             reply.header.opcode = query.header.opcode
             reply.header.rcode = RCODE.NOTIMP
             return _pack(reply, [], options)
@@ -139,12 +140,12 @@ class DnsResponder:
             labels = labels[:-1]
         match labels:
             case () | ("service" | "node" | "addr",):
-                return []
+                return []  # these names exist, but have no records
             case (*host, "node"):
                 hosts = {name.lower(): row for name, row in self._registry.hosts.items()}
                 name = ".".join(host)
                 return [Target(hosts[name].address)] if name in hosts else None
-            case (encoded, "addr"):
+            case (encoded, "addr"):  # the target of an SRV record; see `_srv_records`
                 with suppress(ValueError):
                     return [Target(str(ipaddress.ip_address(bytes.fromhex(encoded))))]
             case (name, tag, "service") | (name, tag) if name.startswith("_") and tag.startswith("_"):
@@ -155,13 +156,11 @@ class DnsResponder:
 
     def _instance_targets(self, name: str, tag: str) -> list[Target] | None:
         service = self._registry.service(name)
+        if not service.instances:
+            return None
         healthy = (registered.instance for registered in service.healthy)
         tagged = [instance for instance in healthy if not tag or tag in map(str.lower, instance.tags)]
-        return (
-            [Target(instance.host, instance.port, instance.weight) for instance in tagged]
-            if service.instances
-            else None
-        )
+        return [Target(instance.host, instance.port, instance.weight) for instance in tagged]
 
     def _build_records(self, name: DNSLabel, kind: int, targets: list[Target]) -> list[_AnswerRecords]:
         if kind == QTYPE.SRV:
@@ -170,6 +169,7 @@ class DnsResponder:
         hosts = [*dict.fromkeys(target.host for target in targets)]
         addresses = [record for host in hosts if (record := _address_record(name, host)) is not None]
         if hosts and not addresses and kind in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME, QTYPE.ANY):
+            # All of them are registered by name, and a name may have only one CNAME.
             return [_AnswerRecords(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
         return [_AnswerRecords(address) for address in addresses if kind in (address.rtype, QTYPE.ANY)]
 
@@ -200,6 +200,7 @@ def _pack_truncated(reply: DNSRecord, records: list[_AnswerRecords], options: li
     """Encode a response with as many of the leading `records` as fit into `size` bytes (RFC 6891, section 7)."""
     count = min(len(records), size // _RECORD_BYTES_MIN)
     if len(_pack(reply, records[:count], options)) > size:
+        # Search for the largest count that fits.
         count = bisect.bisect(range(1, count), size, key=lambda length: len(_pack(reply, records[:length], options)))
     reply.header.tc = int(count < len(records))
     return _pack(reply, random.sample(records[:count], count), options)
@@ -259,7 +260,7 @@ class DnsServer:
         """
         with suppress(OSError):  # the client sends its query again
             packet, destination, _, client = udp.recvmsg(_UDP_BYTES_MAX, _PKTINFO_BYTES_MAX)
-            if udp.family == socket.AF_INET:  # without the interface, which the routing table chooses
+            if udp.family == socket.AF_INET:  # zero the interface (4 bytes), so that the routing table chooses it
                 destination = [(level, kind, bytes(4) + data[4:]) for level, kind, data in destination]
             if (response := self._names.answer(packet, udp=True)) is not None:
                 udp.sendmsg([response], destination, 0, client)

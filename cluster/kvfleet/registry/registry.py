@@ -77,11 +77,12 @@ class Registry:
         self._by_service: dict[str, SortedKeyList[RegisteredInstance]] = {}
         self._silent_since: dict[str, float] = {}
         self._widespread_outage = False
+
         self._services: dict[str, Service] = {}  # as of their last query
         self._changed: dict[str, int] = {}  # the new index of each service that has changed since
         self._revision = 0
         self._unconfirmed: set[str] = set()  # services whose index is not based on a store revision
-        self._waiters: dict[str, set[asyncio.Future[None]]] = {}
+        self._waiters: dict[str, set[asyncio.Future[None]]] = {}  # by service; "" for the whole registry
 
     # -- queries
 
@@ -120,7 +121,8 @@ class Registry:
         """Wait until the index of the service `name` differs from `index`, or until the timeout. If `name` is "", the
         index of the whole registry is used.
         """
-        if (self.service(name).index if name else self.index) != index:
+        current_index = self.service(name).index if name else self.index
+        if current_index != index:
             return
 
         changed = asyncio.get_running_loop().create_future()
@@ -172,7 +174,7 @@ class Registry:
         for host in expired:
             names |= self._replace_instances(host, None)
             del self._silent_since[host]
-        self._advance_index(names, 0)
+        self._advance_index(names, revision=0)  # this agent's own change, which has no revision in the store
         return expired
 
     def _replace_instances(self, host: str, row: HostInstances | None) -> set[str]:

@@ -224,7 +224,8 @@ def parse_routes(routes: str) -> tuple[tuple[str, str], ...]:
     for route in routes.split(" "):
         host, slash, path = route.partition("/")
         valid = (not host or _ROUTE_HOST.fullmatch(host)) and (not slash or URL_PATH.fullmatch(slash + path))
-        if not valid or (routes and not route):
+        is_stray_space = bool(routes) and not route
+        if not valid or is_stray_space:
             raise BadRequest(f"{route or routes!r} is not a route: HOST, /PATH or both, as in shop.example/api")
         parsed.append((host.lower(), slash + path))
     return tuple(dict.fromkeys(parsed))

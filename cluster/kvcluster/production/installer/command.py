@@ -39,7 +39,7 @@ def install(bundle: Path, options: Options, report: Report) -> None:
     Raises InstallError.
     """
     if options.root is None and os.geteuid() != 0:
-        raise InstallError("only root can install a node, or see what is installed: use sudo", 2)
+        raise InstallError("only root can install a node, or see what is installed: use sudo", exit_code=2)
 
     try:
         needs_lock = not (options.root or options.dry_run)
@@ -51,7 +51,7 @@ def install(bundle: Path, options: Options, report: Report) -> None:
             else:
                 _uninstall(node, options, report)
     except OSError as error:
-        raise InstallError(str(error), 8) from None
+        raise InstallError(str(error), exit_code=8) from None
 
 
 def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> None:

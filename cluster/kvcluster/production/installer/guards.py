@@ -79,7 +79,8 @@ def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[st
 def check_history(node: Node, history: History) -> None:
     """Refuse a plan that lacks a generation of the host's. `check` deals with the plan of another cluster."""
     stored = node.history()
-    if (not history or history.is_related(stored)) and not history.contains(stored):
+    may_be_same_cluster = not history or history.is_related(stored)
+    if may_be_same_cluster and not history.contains(stored):
         raise InstallError(
             f"this plan is older than the installed one, generation {len(stored)}, or from an outdated copy of the "
             "directory. Use the current bundle, or update that copy: kv cluster adopt HOST"
@@ -166,7 +167,7 @@ def _check_paths(bundle: Bundle, options: Options) -> None:
     paths = {name: value for name, value in bundle.manifest.settings.items() if str(value).startswith("/")}
     for setting, path in {"Python": python, **paths}.items():
         if problem := path_problem(setting, path) or path_problem(setting, os.path.realpath(path)):
-            raise InstallError(problem, 2)
+            raise InstallError(problem, exit_code=2)
 
 
 def _check_ca(node: Node, bundle: Bundle) -> None:
@@ -245,6 +246,7 @@ def _survivor_of(bundle: Bundle, restore: Restore) -> str | None:
         client = Path(bundle.archive.extract(METRICS_CLIENT_FILE, directory))
         probe = Probe(manifest.settings, bundle.text(CA_FILE), client)
         pages = {name: probe.metrics(name) for name in member_hosts(manifest.settings) if name != manifest.name}
+        # Only the metrics of the restored cluster have the digest of its token.
         pages = {name: page for name, page in pages.items() if restore.token_digest in page}
         ahead = [name for name, page in pages.items() if _metric(page, "kv_raft_commit_index") > restore.last_index]
 

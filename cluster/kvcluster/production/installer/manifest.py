@@ -91,7 +91,9 @@ class Bundle:
 
             document = json.loads(self.text(MANIFEST_FILE))
             if document["format"] > FORMAT:
-                raise InstallError(f"this bundle is from a newer version of kvstore; run it: python3 {file.name}", 7)
+                raise InstallError(
+                    f"this bundle is from a newer version of kvstore; run it: python3 {file.name}", exit_code=7
+                )
             restore = document.pop("restore", None)
             self.manifest = Manifest(**document, restore=restore and Restore(*restore))
             if any(name != Path(name).name or name.startswith(".") for name in (document["name"], document["wheel"])):
@@ -100,7 +102,7 @@ class Bundle:
             self.wheel_digest = hashlib.sha256(self.archive.read(self.manifest.wheel)).hexdigest()
             self.history = History.decode(self.text(HISTORY_FILE)) if self.manifest.format >= 3 else History()
         except (zipfile.BadZipFile, KeyError, TypeError, ValueError) as error:
-            raise InstallError(f"{file.name} is not a complete bundle ({error}); copy it again", 7) from None
+            raise InstallError(f"{file.name} is not a complete bundle ({error}); copy it again", exit_code=7) from None
         self.has_backup = BACKUP_FILE in self.archive.namelist()
 
     def text(self, name: str) -> str:

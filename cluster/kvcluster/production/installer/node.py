@@ -97,8 +97,8 @@ class Node:
         self.receipt_file = self.etc / "installed.json"
         self.history_file = self.etc / HISTORY_FILE
         self.generation_file = self.etc / "generation"
-        self.started_file = self.etc / "started-with"
-        self.rollback_file = self.etc / "rollback.json"
+        self.started_file = self.etc / "started-with"  # a digest of the software and settings of the last start
+        self.rollback_file = self.etc / "rollback.json"  # what to go back to, until a restarted node is back
 
         self.data = self.root / "var/lib/kvstore" / name
         self.data_id_file = self.data / "bundle-data-id"
@@ -116,7 +116,8 @@ class Node:
     def write(self, path: Path, content: str) -> None:
         """Replace one of the node's files. Only root and the node can read those in its folder of settings."""
         if path.parent == self.etc:
-            write_text(path, content, 0o640, self.owner()[1])
+            _, group = self.owner()
+            write_text(path, content, 0o640, group)
         else:
             write_text(path, content)
 
@@ -145,7 +146,9 @@ class Node:
         except FileNotFoundError:
             return History()
         except ValueError as error:
-            raise InstallError(f"{self.history_file} cannot be read: {error}. If it is damaged, delete it", 7) from None
+            raise InstallError(
+                f"{self.history_file} cannot be read: {error}. If it is damaged, delete it", exit_code=7
+            ) from None
 
     def record(self, history: History) -> None:
         """Add `history` to the stored one, or replace that of another cluster."""
@@ -176,7 +179,8 @@ class Node:
     def inventory(self) -> Inventory:
         """Read what is installed."""
         token, ca, certificate = (read_text(self.etc / file) for file in (TOKEN_FILE, CA_FILE, CERTIFICATE_FILE))
-        wheel_digest = "" if self.external_kv() else self.releases.current().partition("[")[0]
+        stamp = "" if self.external_kv() else self.releases.current()
+        wheel_digest, _, _ = stamp.partition("[")  # see `stamp_of`
         return Inventory(
             settings=self.settings(),
             data_id=self.data_id(),
@@ -200,6 +204,7 @@ class Node:
         if self.service is not None:
             return self.service.is_running()
 
+        # Without systemd: a running node holds the lock in its data directory.
         try:
             with (self.data / "lock").open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # on NFS, an exclusive lock needs write access

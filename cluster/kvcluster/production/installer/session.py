@@ -25,11 +25,12 @@ from kvcluster.production.installer.node import Inventory, Node, installed_names
 from kvcluster.production.installer.system import InstallError, create_folder, host_lock, read_text, write_text
 
 _CHUNK_BYTES: Final = 64 << 10
+_EXIT_INTERNAL: Final = 8
 
 
 def serve() -> None:
     """Answer the requests on standard input, until it ends or stays silent."""
-    signal.signal(signal.SIGHUP, lambda *_: None)
+    signal.signal(signal.SIGHUP, lambda *_: None)  # a lost connection must not interrupt a request
     with ExitStack() as resources, suppress(EOFError):
         session = Session(resources)
         while True:
@@ -40,7 +41,7 @@ def serve() -> None:
                 except InstallError as error:
                     _send("error", str(error), error.exit_code)
                 except OSError as error:
-                    _send("error", str(error), 8)
+                    _send("error", str(error), _EXIT_INTERNAL)
 
 
 def _receive(size: int | None = None) -> bytes:
@@ -68,7 +69,7 @@ class Session:
     def __init__(self, resources: ExitStack) -> None:
         self._resources = resources
         self._is_locked = False
-        self._installation: Installation
+        self._installation: Installation  # set by `load`
 
     def lock(self) -> None:
         """Exclude other installers until the session ends."""
@@ -113,7 +114,8 @@ class Session:
         """Compare and swap the node's history."""
         node = Node(name)
         history = History.decode(encoded_history)
-        with nullcontext() if self._is_locked else host_lock(_report):
+        lock = nullcontext() if self._is_locked else host_lock(_report)
+        with lock:
             guards.check_history(node, history)
             node.record(history)
 
@@ -149,7 +151,7 @@ class Session:
         bundle = Bundle(file)
         node = Node(bundle.manifest.name)
         if node.service is None:
-            raise InstallError("this host does not run systemd; install its bundle by hand", 2)
+            raise InstallError("this host does not run systemd; install its bundle by hand", exit_code=2)
         options = Options(replace_data=replace_data, kv=node.external_kv(), force=force)
         if options.kv:
             _report(f"keeps the kvstore of {options.kv[0]}, with which it was installed")
