@@ -50,6 +50,7 @@ _READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"
 _FIRST_NODE: Final = "n1"
 _SECOND_NODE: Final = "n2"
+_MAJORITY: Final = 3  # of five nodes
 
 
 @dataclass
@@ -73,7 +74,7 @@ class Figure8Result:
         """The run's verdict. A run without a failure is "vacuous" unless a majority held the write in every round."""
         if self.problem is not None or self.findings:
             return "failed"
-        return "passed" if self.times > 0 and self.copies == 3 * self.times else "vacuous"
+        return "passed" if self.times > 0 and self.copies == _MAJORITY * self.times else "vacuous"
 
 
 async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Figure8Result:
@@ -100,9 +101,9 @@ class _Round:
         self._cluster = cluster
         self._outcome = outcome
         self._progress = progress
-        self._shown = False
-        self._before = b"before %d" % number
-        self._write = b"older %d" % number
+        self._shown = False  # whether a read in step (c) returned the uncommitted write
+        self._before = b"before %d" % number  # the committed value, which must remain
+        self._write = b"older %d" % number  # the value that must never be committed
         self._others = [name for name in cluster.topology.names if name not in (_FIRST_NODE, _SECOND_NODE)]
 
     async def run(self) -> None:
@@ -122,10 +123,10 @@ class _Round:
         view = await self._wait_for_view(_FIRST_NODE, lambda view: view["leader"] == _FIRST_NODE, "does not lead")
         index = int(view["commit_index"]) + 1
 
-        await self._restrict_replication(_FIRST_NODE, [_SECOND_NODE], None)
-        await self._restrict_replication(_SECOND_NODE, self._others, index)
+        await self._restrict_replication(_FIRST_NODE, to=[_SECOND_NODE], upto=None)
+        await self._restrict_replication(_SECOND_NODE, to=self._others, upto=index)
         for name in self._others:
-            await self._restrict_replication(name, [], None)
+            await self._restrict_replication(name, to=[], upto=None)
         return index
 
     async def _replicate_to_one_follower(self, index: int) -> None:
@@ -167,7 +168,7 @@ class _Round:
             lambda view: view["leader"] == _SECOND_NODE and all(_has_replicated(view, name, index) for name in peers),
             f"does not lead, or has not sent entry {index} to {', '.join(peers)}",
         )
-        self._outcome.copies += 3
+        self._outcome.copies += _MAJORITY
         self._progress(
             f"(c) {_SECOND_NODE}, {', '.join(peers)} hold entry {index}, of an older term than {_SECOND_NODE} leads in"
         )
@@ -284,8 +285,10 @@ def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
         click.echo(f"incomplete: {error}")
         sys.exit(error.exit_code)
 
-    for line in [*outcome.findings, *([] if outcome.problem is None else [outcome.problem])]:
-        print_progress(line)
+    for finding in outcome.findings:
+        print_progress(finding)
+    if outcome.problem is not None:
+        print_progress(outcome.problem)
     if outcome.verdict != "passed":
         print_progress(f"data and logs are kept in {run_directory}")
     click.echo(

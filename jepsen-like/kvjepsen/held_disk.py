@@ -50,7 +50,7 @@ class _FileBuffer:
         """Return `size` bytes at `offset`: the real file's `on_disk_data`, overlaid with the unsynced changes."""
         content = bytearray(on_disk_data.ljust(size, b"\0"))
         for position, data in self._changes:
-            start = position - offset
+            start = position - offset  # within `content`; negative if the change begins before it
             if data is None:  # a resize: everything after it reads as zeros
                 if start < size:
                     first = max(start, 0)
@@ -132,12 +132,14 @@ class _DirectoryBuffer:
         removed = {name for name, real in self.real.items() if real is None and name not in moves}
 
         while moves:
+            # Choose a move whose target is not itself waiting to be moved.
             real = next(real for real, name in moves.items() if name not in moves)
             target = os.path.join(self.directory, moves.pop(real))
             if os.path.exists(target):
                 forget(target)
             os.replace(os.path.join(self.directory, real), target)
 
+        # Also delete the new files that were removed or replaced before this sync.
         for name in removed | (self._created - still_named):
             path = os.path.join(self.directory, name)
             if os.path.exists(path):

@@ -177,10 +177,11 @@ def _step_read(state: VersionedState, call: Call) -> State:
         return state if call.revision == state.revision else ILLEGAL
     if call.revision <= state.revision or call.revision in state.excluded_revisions:
         return ILLEGAL
-    return VersionedState(state.value, call.revision, True, state.version)
+    return VersionedState(state.value, call.revision, exact=True, version=state.version)  # the read reveals it
 
 
 def _step_failed_condition(state: VersionedState, condition: int) -> State:
+    """A condition failed. If the key's revision is unknown, that rules out one revision."""
     if not _condition_can_hold(state, condition):
         return state
     if state.exact or condition == 0:
@@ -202,20 +203,21 @@ def _append(value: Any, suffix: str) -> Any:
 
 
 def _to_call(op: Operation) -> Call | None:
-    position = (op.i, op.i, op.ended)
+    position = (op.i, op.i, op.ended)  # `i`, `invoked` and `ended` of the call
     if op.outcome == "fail":
         return _failed_to_call(op)
     if op.f == "read":
         if op.outcome != "ok":
             return None
-        return Call(*position, True, READ, comparable(op.shown), None, op.revision, op.version)
+        value = comparable(op.shown)
+        return Call(*position, required=True, kind=READ, value=value, revision=op.revision, version=op.version)
 
     versioning = (op.revision, op.version, op.asked_revision)
     if op.f == "write":
         return Call(*position, op.took_effect, WRITE, comparable(op.value), None, *versioning)
     if op.f == "delete":
         # The version of a deleted key is 0, or not reported.
-        return Call(*position, op.took_effect, WRITE, None, None, op.revision, None, op.asked_revision)
+        return Call(*position, op.took_effect, WRITE, revision=op.revision, condition=op.asked_revision)
     if op.f == "cas":
         old, new = op.value
         return Call(*position, op.took_effect, CAS, comparable(new), comparable(old), *versioning)
@@ -226,14 +228,16 @@ def _to_call(op: Operation) -> Call | None:
 
 def _failed_to_call(op: Operation) -> Call | None:
     """Convert a failed operation to a read-only call if its error reveals the key's state. Otherwise return None."""
-    position = (op.i, op.i, op.ended, True)
+    position = (op.i, op.i, op.ended)
     if op.error == ABSENT:
-        return Call(*position, READ)
+        return Call(*position, required=True, kind=READ)
     if op.error != UNMET:
         return None
     if op.asked_revision is not None:
-        return Call(*position, FAILED_CONDITION, condition=op.asked_revision)
-    return Call(*position, FAILED_CAS, old=comparable(op.value[0])) if op.f == "cas" else None
+        return Call(*position, required=True, kind=FAILED_CONDITION, condition=op.asked_revision)
+    if op.f == "cas":
+        return Call(*position, required=True, kind=FAILED_CAS, old=comparable(op.value[0]))
+    return None
 
 
 def history_prefix(calls: Sequence[Call], moment: int) -> list[Call]:

@@ -126,18 +126,25 @@ class _Revision:
 
 
 class _KeyChecker:
-    """Checks one key. It sorts the operations that have a revision by that revision, then fits in the others."""
+    """Checks one key. It sorts the operations that have a revision by that revision, then fits in the others.
+
+    Call `add` for every operation, then `match_reads_to_writes`, and then the checks.
+    """
 
     def __init__(self) -> None:
-        self.ambiguous = False  # whether another matching of reads to writes might avoid a violation
+        # Filled by `add`.
         self._revisions: dict[int, _Revision] = {}
         self._indeterminate: list[Operation] = []  # mutations with unknown outcome and revision
-        self._unobserved: list[Operation] = []  # those of them that can still explain a skipped version
-        self._unobserved_max = 0
-        self._first_unobserved = NEVER  # invocation of the first mutation that may have taken effect unobserved
         self._refused: list[Operation] = []
+        # Operations that reveal the state without a revision, each with a test of whether a revision fits it.
         self._observations: list[tuple[Operation, Callable[[_Revision], bool]]] = []
-        self._order: list[_Revision] = []
+
+        # Set by `match_reads_to_writes`.
+        self.ambiguous = False  # whether another matching of reads to writes might avoid a violation
+        self._order: list[_Revision] = []  # ascending; it begins with revision 0, the absent key
+        self._unobserved: list[Operation] = []  # unconditional mutations that can still explain a skipped version
+        self._unobserved_max = 0  # how many more mutations, conditional or not, may have taken effect unobserved
+        self._first_unobserved = NEVER  # invocation of the first mutation that may have taken effect unobserved
 
     def add(self, op: Operation) -> None:
         """Add an operation.
@@ -262,10 +269,15 @@ class _KeyChecker:
                 problem = f"version {reported} at revision {entry.revision}, it should be {version}"
                 # An unobserved delete may also precede earlier writes, if they reported no version.
                 restarted_earlier = 1 < reported < version and previous.reported_version is None
-                if reported < 1 or restarted_earlier or op.f == "cas" or op.asked_revision is not None:
+                if reported < 1 or restarted_earlier or not _is_unconditional(op):
                     self._fail_precondition(problem, previous, op)
-                # Either unobserved writes were overwritten, or the key was deleted and written again.
-                writes, removals = (reported - version, 0) if reported > version else (reported - 1, 1)
+
+                if reported > version:  # unobserved writes were overwritten
+                    writes = reported - version
+                    removals = 0
+                else:  # the key was deleted and written again
+                    writes = reported - 1
+                    removals = 1
                 self._explain_unobserved(writes, removals, ends[position], _Violation(problem, previous.mutation, op))
                 version = reported
 
@@ -287,6 +299,7 @@ class _KeyChecker:
                 self._unobserved.remove(op)
 
     def _fail_precondition(self, problem: str, previous: _Revision, op: Operation) -> None:
+        """Raise a violation, or leave it to the search if an unobserved mutation may have preceded `op`."""
         if self._first_unobserved < op.ended:
             raise _NeedsSearch
         raise _Violation(problem, previous.mutation, op)
@@ -324,6 +337,7 @@ class _KeyChecker:
         reached = HighWaterMark(0)  # the positions that earlier observations have taken
         for op, fits in sorted(self._observations, key=lambda observation: observation[0].i):
             reached.advance_to(op)
+            # The first and the last position that real time allows.
             low = bisect.bisect_right(ends, op.i)
             high = bisect.bisect_left(begun, op.ended) - 1
 

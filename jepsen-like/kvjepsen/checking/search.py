@@ -75,7 +75,7 @@ class SearchResult(NamedTuple, Generic[C]):
 
 
 # The path to a configuration: the path to its parent, the read-only calls linearized there (a bitmask), the next call.
-# That call is `j` if it is required, and `~k` (which is negative) if it is optional.
+# That call is given by its index among the required calls, or by `~index` (a negative number) among the optional ones.
 SearchPath = tuple["SearchPath", int, int] | None
 Configuration = tuple[int, int, State, SearchPath]  # done, used, the state, and how the search got there
 
@@ -118,11 +118,12 @@ def linearize(
 
         before, used, state, path = stack.pop()
         done, frontier, moment = space.advance(before, state)
+        reads_done = done & ~before
         if done == space.all_required:
-            return SearchResult(Verdict.VALID, states=states, linearization=space.linearization(path, done & ~before))
+            return SearchResult(Verdict.VALID, states=states, linearization=space.linearization(path, reads_done))
         reached = max(reached, moment)
 
-        for successor in space.successors((done, used, state, path), done & ~before, frontier, moment):
+        for successor in space.successors((done, used, state, path), reads_done, frontier, moment):
             next_done, next_used, next_state, _ = successor
             visits = seen.setdefault((next_done, next_state), [])
             if not any(visit & ~next_used == 0 for visit in visits):  # no visit used a subset: reduction 1
@@ -178,8 +179,8 @@ class SearchSpace(Generic[C]):
             frontier: list[int] = []
             moment = NEVER
             reads = 0
-            # Start at the first call that is not linearized yet.
-            for j in range((~done & (done + 1)).bit_length() - 1, count):
+            first_remaining = (~done & (done + 1)).bit_length() - 1  # the lowest bit that is not set
+            for j in range(first_remaining, count):
                 if invoked[j] > moment:
                     break
                 bit = 1 << j
@@ -188,7 +189,7 @@ class SearchSpace(Generic[C]):
                 if ended[j] < moment:
                     moment = ended[j]
                 if before is not None and before[j] & ~done:
-                    continue
+                    continue  # a call that must precede it is not linearized yet
                 if read_only[j] and step(state, required[j]) == state:
                     reads |= bit
                 else:
@@ -247,7 +248,8 @@ class _RegisterSpace(SearchSpace[Call]):
         self._previous_identical = _previous_identical_calls(optional)
 
     def may_take(self, k: int, done: int, used: int) -> bool:
-        return self._previous_identical[k] < 0 or bool(used >> self._previous_identical[k] & 1)
+        previous = self._previous_identical[k]  # it must come first: reduction 3
+        return previous < 0 or bool(used >> previous & 1)
 
     def is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
         """Whether a call that may come next depends on the key's value and is legal in `state`.
@@ -287,7 +289,7 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
     """
     wanted: set[object] = set()
     if not all(_add_required_value(call, wanted) for call in required):
-        return optional
+        return optional  # any value may matter
 
     useful: list[Call] = []
     remaining = optional
@@ -333,7 +335,8 @@ def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
         group = by_revision[revision]
         mutations = sum(1 << j for j in group if not required[j].is_read_only)
         for j in group:
-            before[j] = below | mutations if required[j].is_read_only else below
+            # A read also follows the mutation that created its revision.
+            before[j] = (below | mutations) if required[j].is_read_only else below
         below |= sum(1 << j for j in group)
     return before
 

@@ -91,7 +91,7 @@ def termless_replies() -> Patch:
 
     def handle_message(self: Dispatcher, peer: str, message: Any, lead: Leadership | None) -> None:
         if lead is not None and isinstance(message, AppendReply) and message.term < lead.term:
-            fields = [getattr(message, name) for name in message.__struct_fields__[2:]]
+            fields = [getattr(message, name) for name in message.__struct_fields__[2:]]  # all after term and seq
             message = AppendReply(lead.term, lead._seq, *fields)
         receive(self, peer, message, lead)
 
@@ -108,6 +108,7 @@ def counted_before_fsync() -> Patch:
     original = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
+        # The leader's own index is the first in `held`.
         return original(log, commit, term, [log[-1].index, *held[1:]])
 
     return mock.patch.object(rules, "new_commit_index", count_own_log)

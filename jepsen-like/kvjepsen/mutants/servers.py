@@ -184,7 +184,8 @@ def commit_without_followers() -> Patch:
     """A leader commits without waiting for its followers, so two leaders can acknowledge writes at once."""
 
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
-        return original(log, commit, term, [held[0]] * len(held))
+        own_index = held[0]
+        return original(log, commit, term, [own_index] * len(held))
 
     original = rules.new_commit_index
     return mock.patch.object(rules, "new_commit_index", committed)
@@ -215,8 +216,9 @@ def partial_transaction() -> Patch:
     def faulty_write(
         contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any, **options: Any
     ) -> Any:
-        if old is not None and contents.revision == revision:
-            return metadata(old)[2] + 1
+        if old is not None and contents.revision == revision:  # this transaction has already written a key
+            old_version = metadata(old)[2]
+            return old_version + 1
         return changes.write(contents, revision, key, value, old, *others, **options)
 
     return mock.patch.object(
@@ -382,7 +384,8 @@ def older_term_commit() -> Patch:
     """A leader commits an entry of an older term by counting replicas (figure 8 of the Raft paper)."""
 
     def committed(_log: Any, commit: int, _term: int, held: list[int]) -> int:
-        return max(commit, sorted(held)[(len(held) - 1) // 2])
+        held_by_majority = sorted(held)[(len(held) - 1) // 2]
+        return max(commit, held_by_majority)
 
     return mock.patch.object(rules, "new_commit_index", committed)
 
@@ -412,13 +415,13 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "quorum-overtakes": (quorum_overtakes_one, MutantSpec(("order",), ("delay",))),
     "no-fsync": (no_fsync, MutantSpec(("register", "set"), ("power",))),
     "seldom-fsync": (most_fsyncs_skipped, MutantSpec(("register", "set"), ("power",))),
-    "vote-forgotten": (vote_forgotten, MutantSpec(("register", "set"), ("kill-all", "kill-leader"), 5)),
+    "vote-forgotten": (vote_forgotten, MutantSpec(("register", "set"), ("kill-all", "kill-leader"), nodes=5)),
     "follower-read": (quorum_read_served_locally, MutantSpec(("register", "levels"), ("isolate", "delay"))),
     "forgetful-session": (non_monotonic_reads, MutantSpec(("register", "levels"), ("isolate", "delay"))),
     "diverging-replica": (diverging_replica, MutantSpec(("register", "mixed"), ("kill",))),
     "older-term-commit": (
         older_term_commit,
-        MutantSpec(("register", "levels"), ("kill-leader", "kill-all", "stall"), 5),
+        MutantSpec(("register", "levels"), ("kill-leader", "kill-all", "stall"), nodes=5),
     ),
     "half-a-transaction": (partial_transaction, MutantSpec(("bank",), ("kill",))),
     "drifting-pages": (pages_at_different_revisions, MutantSpec(("bank",), ("kill",))),
@@ -446,7 +449,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "worker-keeps-role": (worker_keeps_role, MutantSpec(("roles",), ("pause-workers",), workers=1, sealed=True)),
     "stock": (
         published_library,
-        MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server"),
+        MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, program="kvjepsen.programs.stock_server"),
     ),
 }
 

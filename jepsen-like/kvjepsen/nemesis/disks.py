@@ -170,7 +170,7 @@ def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> t
         file.seek(offset)
         (byte,) = file.read(1)
         file.seek(offset)
-        file.write(bytes([byte ^ 1 << rng.randrange(8)]))
+        file.write(bytes([byte ^ (1 << rng.randrange(8))]))
     return path, offset
 
 
@@ -206,7 +206,8 @@ class SlowSync(Fault):
             await context.send_command(targets, slow_sync_ms=[0, 0])
 
         spent = sum([await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]) - sum(before)
-        if spent > self.slow_ms[0] / 1_000:
+        shortest_delay_s = self.slow_ms[0] / 1_000
+        if spent > shortest_delay_s:
             injection.effects.append(f"{spent:.2f} s spent in fsync")
 
 
@@ -295,6 +296,7 @@ def torn_group(segment: Segment, rng: random.Random) -> bytes:
     else:
         whole = sealed_group(segment.cipher, rng.randbytes(NONCE_BYTES), group, records)
 
+    # Either the write ends after the group's header and before its last byte, or one of its sectors is missing.
     if rng.random() < 0.5:
         return whole[: rng.randint(form.GROUP_RECORD_BYTES + 4, len(whole) - 1)]
     lost_sector = rng.randrange(len(whole) // _SECTOR_BYTES)

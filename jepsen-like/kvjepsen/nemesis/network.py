@@ -316,7 +316,9 @@ class OneWay(_Partition):
     title = "one node cannot send to the others, or cannot receive from them"
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
-        return [await context.leader_or_random_node() if context.rng.random() < 0.5 else context.random_node()]
+        if context.rng.random() < 0.5:
+            return [await context.leader_or_random_node()]
+        return [context.random_node()]
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         others = [name for name in context.names if name not in nodes]

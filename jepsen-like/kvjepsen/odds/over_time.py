@@ -97,9 +97,9 @@ async def run_over_time(
     jobs = [_apply_changes(cluster, draw_schedule(failure_model), changes, begun)]
     for position, level in enumerate(LEVELS):
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
-        first = position / len(LEVELS)
+        phase = position / len(LEVELS)
         start_times = [
-            probe_settings.interval_s * (number + first)
+            probe_settings.interval_s * (number + phase)
             for number in range(int(failure_model.seconds / probe_settings.interval_s))
         ]
         jobs.append(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun))

@@ -317,7 +317,7 @@ def map_simulations(
 ) -> Iterator[_R]:
     """Yield `run(trial)` for each trial, from `jobs` processes that take `batch_size` trials at a time."""
     rest = iter(trials)
-    batches = iter(lambda: list(islice(rest, batch_size)), [])
+    batches = iter(lambda: list(islice(rest, batch_size)), [])  # ends at the first empty batch
     run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run, mutant)
     for results in map_in_processes(run_batch, batches, jobs):
         yield from results

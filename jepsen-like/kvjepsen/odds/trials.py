@@ -63,7 +63,7 @@ async def run_trials(
     budget_s: float,
     each: Callable[[Observation], None] = lambda observation: None,
 ) -> None:
-    """Run the trials of `plan` that are not yet in `results`, `jobs` at a time."""
+    """Run the trials of `plan` that are not yet in `results`, `jobs` at a time. `each` gets every observation."""
     queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
     await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
@@ -115,10 +115,13 @@ class _TrialQueue:
         self._workers[n] -= 1
 
     def next(self, n: int, *, new_cluster: bool) -> Trial | None:
+        """Take the next trial with `n` nodes. A new cluster gets one in which a minority fails, if one is left."""
         waiting = self._waiting[n]
-        if new_cluster and (first := next((trial for trial in waiting if trial.fails_minority), None)) is not None:
-            waiting.remove(first)
-            return first
+        if new_cluster:
+            for trial in waiting:
+                if trial.fails_minority:
+                    waiting.remove(trial)
+                    return trial
         return waiting.popleft() if waiting else None
 
     def done(self, observation: Observation) -> None:
@@ -129,12 +132,16 @@ class _TrialQueue:
 async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, results: Results, until: float) -> None:
     loop = asyncio.get_running_loop()
     problems_before = len(results.problems)
-    while loop.time() < until and (n := queue.assign_size()) is not None:
+    while loop.time() < until:
+        n = queue.assign_size()
+        if n is None:
+            return
+
         try:
             async with open_runner(n) as runner:
                 await _run_queued_trials(runner, n, queue, until)
         except TimeoutError:
-            return
+            return  # the budget has expired
         except SetupFailed as error:
             queue.setup_failures.setdefault(n, []).append(str(error))
         except TrialFailed as error:
@@ -147,7 +154,11 @@ async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, resu
 
 async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, until: float) -> None:
     new_cluster = True
-    while asyncio.get_running_loop().time() < until and (trial := queue.next(n, new_cluster=new_cluster)) is not None:
+    while asyncio.get_running_loop().time() < until:
+        trial = queue.next(n, new_cluster=new_cluster)
+        if trial is None:
+            return
+
         async with asyncio.timeout_at(until):
             try:
                 observation = await runner.run_trial(trial)
@@ -353,6 +364,7 @@ async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
 
 
 def _nodes_to_try(cluster: TrialCluster, trial: Trial, fault: NodeFailure) -> list[str]:
+    """The nodes that a client tries, rotated so that trials begin at different ones."""
     # An isolated node is cut off from clients too.
     reachable = [name for name in cluster.names if fault != "isolate" or name not in trial.failed]
     turn = (len(trial.failed) + trial.number) % max(len(reachable), 1)

@@ -85,14 +85,15 @@ def check(history: Sequence[Exchange]) -> Result:
 
 def describe(exchange: Exchange) -> str:
     """An exchange in one line."""
-    command, reply = (text[:_SHOWN_CHARACTERS_MAX] for text in (" ".join(exchange.command), repr(exchange.reply)))
+    command = " ".join(exchange.command)[:_SHOWN_CHARACTERS_MAX]
+    reply = repr(exchange.reply)[:_SHOWN_CHARACTERS_MAX]
     return f"[{exchange.sent}, {exchange.answered}] connection {exchange.connection}: {command} -> {reply}"
 
 
 class _Call(NamedTuple):
     """Commands that take effect atomically, with a reply for each; `replies` is None for an EXEC that failed.
 
-    `watch` identifies the WATCH that this call is, or that it ends.
+    `watch` identifies the WATCH that this call is, or that it ends, by the time when that WATCH was sent.
     """
 
     source: Exchange
@@ -127,6 +128,8 @@ def _step(state: _State, call: _Call, *, strict: bool) -> State:
     if call.watch is not None:
         if call.source.command[0] == "WATCH":
             return _State(state.entries, watches | {_Watch(call.watch, key) for key in call.source.command[1:]})
+
+        # An EXEC: it ends its WATCH, whether it fails or succeeds.
         own = {watched for watched in watches if watched.watch == call.watch}
         watches -= own
         if call.replies is None:
@@ -168,8 +171,8 @@ class _Space(SearchSpace[_Call]):
     def __init__(self, calls: Iterable[_Call], *, strict: bool) -> None:
         required: list[_Call] = []
         optional: list[_Call] = []
-        before: list[int] = []
-        self._before_optional: list[int] = []
+        before: list[int] = []  # for each required call, a bitmask of the required calls that it must follow
+        self._before_optional: list[int] = []  # the same for each optional call
         earlier: dict[int, int] = {}  # for each connection, a bitmask of its required calls so far
         listing = 0  # the bits of the current exchange's EXISTS calls, which have no order among themselves
 
@@ -180,11 +183,13 @@ class _Space(SearchSpace[_Call]):
                 self._before_optional.append(mask)
                 continue
 
-            if not (required and required[-1].source is call.source and call.is_read_only):
+            continues_listing = required and required[-1].source is call.source and call.is_read_only
+            if not continues_listing:
                 listing = 0
             before.append(mask & ~listing)
-            listing |= 1 << len(required)
-            earlier[call.source.connection] = mask | 1 << len(required)
+            bit = 1 << len(required)
+            listing |= bit
+            earlier[call.source.connection] = mask | bit
             required.append(call)
 
         super().__init__(required, optional, partial(_step, strict=strict), before)
@@ -207,6 +212,7 @@ class _Calls:
 
     def __init__(self, history: Sequence[Exchange]) -> None:
         self.calls: list[_Call] = []
+        # Every argument of every command, which includes the name of every key.
         self._words = sorted({word for exchange in history for word in exchange.command[1:]})
         connections: dict[int, _Connection] = {}
         for exchange in history:
@@ -249,10 +255,12 @@ class _Calls:
         elif replies is not None:
             replies = [_ANY] * (len(commands) + 1)  # a malformed reply of EXEC, which no state explains
 
+        watch_id = None
         if watch is not None:
-            self.calls.append(_Call(watch, watch.sent, watch.answered, (), (), watch.sent))
+            watch_id = watch.sent
+            self.calls.append(_Call(watch, watch.sent, watch.answered, commands=(), replies=(), watch=watch_id))
         ended = NEVER if exchange.reply == UNKNOWN_OUTCOME else exchange.answered
-        self.calls.append(_Call(exchange, exchange.sent, ended, commands, replies, watch and watch.sent))
+        self.calls.append(_Call(exchange, exchange.sent, ended, commands, replies, watch_id))
 
     def _comparable(self, exchange: Exchange, commands: Sequence[Command], reply: Reply) -> Reply:
         """What the model must reply to the last of `commands`. The reply of KEYS is added as a listing instead."""
@@ -271,6 +279,7 @@ class _Calls:
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, [("EXISTS", name)], [count]))
 
         if exchange.command[0] == "KEYS":
+            # KEYS on its own: at one moment, no unlisted name holds a string.
             unlisted = [("TYPE", name) for name in sorted(matching.difference(listed))]
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, unlisted, [_NO_STRING] * len(unlisted)))
 
@@ -282,15 +291,18 @@ class _Calls:
         if exchange.reply in (*_REFUSALS, UNKNOWN_OUTCOME):
             return
         if isinstance(exchange.reply, Error):
-            self.calls.append(_Call(exchange, exchange.sent, exchange.answered, (), None))
+            # No other error is allowed, so add a call that is illegal in every state.
+            self.calls.append(_Call(exchange, exchange.sent, exchange.answered, commands=(), replies=None))
             return
 
+        # An iteration begins and ends with the cursor 0. Each reply is [next cursor, names].
         if exchange.command[1] == "0":
             pages.clear()
         pages.append(exchange)
         if exchange.reply[0] == "0":
             names = sorted({name for page in pages for name in page.reply[1]})
-            self._add_listing(exchange._replace(sent=pages[0].sent, reply=names), exchange.command[3], names)
+            pattern = exchange.command[3]
+            self._add_listing(exchange._replace(sent=pages[0].sent, reply=names), pattern, names)
 
     def _add_invalidation(self, exchange: Exchange) -> None:
         """A listing, and then one DEL of what it has listed. Without the reply, it may have deleted any match."""

@@ -109,7 +109,8 @@ def _flat(pairs: Iterable[tuple[str, object]]) -> list[str]:
 
 def _between(items: Iterable[Any], start: str, stop: str) -> list[Any]:
     """Both ends are included, and negative ones count from the end."""
-    return list(items)[int(start) : int(stop) + 1 or None]
+    end = None if int(stop) == -1 else int(stop) + 1
+    return list(items)[int(start) : end]
 
 
 # Keys of any type.
@@ -139,10 +140,17 @@ def _renamenx(db: Database, key: str, target: str) -> Reply:
 
 
 def _expire(db: Database, key: str, amount: str, condition: str = "") -> Reply:
-    if key not in db.entries or condition == ("NX" if db.has_ttl(key) else "XX"):
+    unmet_condition = "NX" if db.has_ttl(key) else "XX"
+    if key not in db.entries or condition == unmet_condition:
         return 0
     db.replace(key, db.entries[key]._replace(has_ttl=True) if int(amount) > 0 else None)
     return 1
+
+
+def _ttl(db: Database, key: str) -> Reply:
+    if key not in db.entries:
+        return -2
+    return 1 if db.has_ttl(key) else -1
 
 
 def _persist(db: Database, key: str) -> Reply:
@@ -157,9 +165,11 @@ def _persist(db: Database, key: str) -> Reply:
 
 def _set(db: Database, key: str, value: str, *options: str) -> Reply:
     old = db.read(key, "string") if "GET" in options else None
-    if ("NX" if key in db.entries else "XX") in options:
+    unmet_condition = "NX" if key in db.entries else "XX"
+    if unmet_condition in options:
         return old
-    db.replace(key, Entry("string", value, "EX" in options or ("KEEPTTL" in options and db.has_ttl(key))))
+    has_ttl = "EX" in options or ("KEEPTTL" in options and db.has_ttl(key))
+    db.replace(key, Entry("string", value, has_ttl))
     return old if "GET" in options else "OK"
 
 
@@ -220,7 +230,9 @@ def _push(end: str, db: Database, key: str, *added: str) -> Reply:
 def _pop(end: str, db: Database, key: str) -> Reply:
     items = db.read(key, "list")
     db.update(key, "list", items[1:] if end == "LEFT" else items[:-1])
-    return items[0 if end == "LEFT" else -1] if items else None
+    if not items:
+        return None
+    return items[0] if end == "LEFT" else items[-1]
 
 
 def _lmove(db: Database, source: str, target: str, from_end: str, to_end: str) -> Reply:
@@ -270,7 +282,7 @@ def _merge(kind: str, db: Database, key: str, pairs: Iterable[tuple[str, object]
 
 def _remove(kind: str, db: Database, key: str, *names: str) -> Reply:
     pairs = db.read(key, kind)
-    remaining = frozenset(pair for pair in pairs if pair[0] not in names)
+    remaining = frozenset((name, value) for name, value in pairs if name not in names)
     db.update(key, kind, remaining)
     return len(pairs) - len(remaining)
 
@@ -300,6 +312,7 @@ def _zincrby(db: Database, key: str, amount: str, member: str) -> Reply:
 
 
 def _ranked(db: Database, key: str) -> list[tuple[str, int]]:
+    """The pairs of member and score, ordered by score and then by member."""
     return sorted(db.read(key, "zset"), key=lambda pair: pair[::-1])
 
 
@@ -365,6 +378,11 @@ def _sunionstore(db: Database, target: str, *keys: str) -> Reply:
 # Streams.
 
 
+def _events(db: Database, key: str) -> Any:
+    _last_id, events = db.read(key, "stream")
+    return events
+
+
 def _xadd(db: Database, key: str, wanted: str, *fields: str) -> Reply:
     """The id has the form `MILLISECONDS-*`, which needs no clock."""
     (last_ms, last_sequence), events = db.read(key, "stream")
@@ -380,26 +398,26 @@ def _xadd(db: Database, key: str, wanted: str, *fields: str) -> Reply:
 
 def _xrange(db: Database, key: str, start: str, end: str) -> Reply:
     assert (start, end) == ("-", "+")
-    return [[event_id, list(fields)] for event_id, fields in db.read(key, "stream")[1]]
+    return [[event_id, list(fields)] for event_id, fields in _events(db, key)]
 
 
 def _xdel(db: Database, key: str, *ids: str) -> Reply:
     last, events = db.read(key, "stream")
-    remaining = tuple(event for event in events if event[0] not in ids)
+    remaining = tuple((event_id, fields) for event_id, fields in events if event_id not in ids)
     db.update(key, "stream", (last, remaining))
     return len(events) - len(remaining)
 
 
 def _xtrim(db: Database, key: str, strategy: str, length: str) -> Reply:
     assert strategy == "MAXLEN"
-    ids = [event_id for event_id, _ in db.read(key, "stream")[1]]
-    return _xdel(db, key, *ids[::-1][int(length) :])
+    newest_first = [event_id for event_id, _ in reversed(_events(db, key))]
+    return _xdel(db, key, *newest_first[int(length) :])
 
 
 _READS: Final[dict[str, Callable[..., Reply]]] = {
     "EXISTS": lambda db, *keys: sum(key in db.entries for key in keys),
     "TYPE": lambda db, key: db.entries[key].type if key in db.entries else "none",
-    "TTL": lambda db, key: 1 if db.has_ttl(key) else -1 if key in db.entries else -2,
+    "TTL": _ttl,
     "KEYS": lambda db, pattern: sorted(key for key in db.entries if fnmatchcase(key, pattern)),
     "GET": lambda db, key: db.read(key, "string"),
     "MGET": _mget,
@@ -418,7 +436,7 @@ _READS: Final[dict[str, Callable[..., Reply]]] = {
     "SINTER": partial(_combine, frozenset.intersection),
     "SUNION": partial(_combine, frozenset.union),
     "SDIFF": partial(_combine, frozenset.difference),
-    "XLEN": lambda db, key: len(db.read(key, "stream")[1]),
+    "XLEN": lambda db, key: len(_events(db, key)),
     "XRANGE": _xrange,
 }
 _WRITES: Final[dict[str, Callable[..., Reply]]] = {

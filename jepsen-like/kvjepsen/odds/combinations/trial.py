@@ -138,11 +138,16 @@ class _Trial:
         assert running is not None
         return running
 
+    def _is_ready(self, node: int) -> bool:
+        why_not = self._node(node).ready()
+        return why_not is None
+
     # -- faults
 
     async def _inject_faults(self, watch_s: float) -> None:
         faults = self._combination.faults
         if self._combination.together:
+            # A full disk gets a head start, so that all faults take effect at the same time.
             offsets_s = [0.0 if fault.kind == plan.FULL else _FILL_S for fault in faults]
         else:
             offsets_s = [place * FAULT_INTERVAL_S for place in range(len(faults))]
@@ -174,7 +179,7 @@ class _Trial:
         while True:
             await asyncio.sleep(_POLL_S)
             nodes = range(self._combination.n)
-            if any(self._node(node).ready() is not None or self._node(node).hints_pending for node in nodes):
+            if any(not self._is_ready(node) or self._node(node).hints_pending for node in nodes):
                 continue
             if all(await asyncio.gather(*(self._write(node, "all") for node in nodes))):
                 return
@@ -248,12 +253,12 @@ class _Trial:
     def _check_readiness(self, node: int) -> None:
         """Compare what `node` says about itself with its last reads."""
         now_s = self._time.now
-        reason = self._node(node).ready()
+        reason = self._node(node).ready()  # why it is not ready, or None
         previously_not_ready_s = self._not_ready_s[node]
         if reason is not None:
             self._not_ready_s[node] = now_s
 
-        # It may have been able to serve until just before the next read was sent, hence one round more.
+        # The node may have been able to serve until just before the next read was sent, hence one round more.
         since_s = now_s - ADMIT_S - _ROUND_S
         if since_s < self._clients_began_s:
             return
@@ -261,7 +266,8 @@ class _Trial:
         reads = [read for read in self._reads if read.node == node and read.began_s >= since_s]
         answered = [read for read in reads if read.outcome == "acknowledged"]
         prompt = [read for read in answered if read.duration_s(now_s) <= _PROMPT_S]
-        if self._not_ready_s[node] < since_s and not answered:
+        has_stayed_ready = self._not_ready_s[node] < since_s
+        if has_stayed_ready and not answered:
             self.report(f"{node_label(node)} is ready, but answers no read")
 
         # A fault may have struck since the last read, so the node must have said the same before that read.
@@ -274,7 +280,7 @@ class _Trial:
 
     def _check_overdue_disks_are_reported(self) -> None:
         for node in sorted(self._running):
-            if self._has_working_majority and self._has_overdue_disk(node) and self._node(node).ready() is None:
+            if self._has_working_majority and self._has_overdue_disk(node) and self._is_ready(node):
                 self.report(f"{node_label(node)} is ready although its syncs are overdue")
 
     def _check_contents(self) -> None:
