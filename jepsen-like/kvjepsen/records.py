@@ -42,7 +42,8 @@ GONE: Final = "lease_gone"
 class Line(msgspec.Struct):
     """One line of a history file (docs/reference/history-format.md).
 
-    In an `invoke` line, `revision` is the revision that the request is conditional on.
+    `i` is the line's index, and `f` its operation, such as "read". In an `invoke` line, `revision` is the revision that
+    the request is conditional on.
     """
 
     i: int
@@ -170,7 +171,7 @@ class Pairing:
 
     def __init__(self) -> None:
         self.history = History()
-        self._open: dict[int | str, Operation] = {}
+        self._open: dict[int | str, Operation] = {}  # by process: its operation that has no definite outcome yet
         self._last_i = -1
         self._last_ns = 0
 

@@ -359,6 +359,7 @@ _STREAM_ROUTES: Final = tuple(
 _KEYSPACE_ROUTES: Final = ("GET /v1/keys", "GET /v1/usage", "GET /v1/dump", "POST /v1/restore", "DELETE /v1/keys")
 _MAINTENANCE_ROUTES: Final = ("GET /v1/snapshot", "POST /v1/compact", "GET /v1/odds", "GET /debug/trace")
 
+# The two numbers of each operation are its typical and its largest size.
 # One address may have 6,144 connections.
 OPERATIONS: Final = (
     Operation("http-watch-fanout", "http", (_WATCH_ROUTE,), 3_000, 6_000, _watch_fanout),

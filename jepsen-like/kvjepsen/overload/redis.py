@@ -35,7 +35,8 @@ _POP_ELEMENTS_MAX: Final = 100_000
 """A pop of more elements would exceed the bound on its reply."""
 _ELEMENTS_MAX: Final = 1_000_000
 _EXPIRY_LEAD: Final = 4
-"""Setting the deadlines takes at most so many times as long as writing the keys."""
+"""Setting the deadlines takes at most this many times as long as writing the keys."""
+_BACKLOG_ELEMENTS_PER_CLIENT: Final = 1_000
 
 
 def connect(target: Target) -> closing[RedisClient]:
@@ -71,9 +72,14 @@ async def pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any
     return replies
 
 
-# Operations that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{half}` for
-# half and `{part}` for a tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it
-# separates arguments. With the size 2, "HSET h m#,v" becomes "HSET h m0000000 v m0000001 v".
+# Operations that fill the database and send a list of commands. The commands are templates:
+#
+#     {all}, {half}   the size of the operation, and half of it
+#     {part}          a tenth of the size, but at least 1 and at most _POP_ELEMENTS_MAX
+#     {bound}         the member whose number is {part}
+#     a word with #   is repeated with a number for each element, up to _ARGUMENTS_MAX; `,` in it separates arguments
+#
+# With the size 2, "HSET h m#,v" becomes "HSET h m0000000 v m0000001 v".
 
 
 def _expand_template(template: str, size: int, numbers: range | None = None) -> Command:
@@ -256,7 +262,7 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
-    """Send a transaction with many commands, and a script that runs the same number of commands."""
+    """Send a transaction with many commands, and a script that runs a quarter as many."""
     async with empty_database(target) as client:
 
         async def run() -> None:
@@ -300,8 +306,9 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
 
             async def run() -> None:
                 pops = [pipeline(client, [(b"BLPOP", b"jobs", b"0")]) for client in clients]
-                popped, _ = await asyncio.gather(run_concurrently(pops), push())
-                expect_equal("distinct jobs", len({job for ((_, job),) in popped}), workers)
+                pipelines, _ = await asyncio.gather(run_concurrently(pops), push())
+                replies = [reply for (reply,) in pipelines]
+                expect_equal("distinct jobs", len({job for _queue, job in replies}), workers)
 
             yield run
 
@@ -325,7 +332,7 @@ async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]
 async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each send one short command that searches a long list. Some may be refused, but not all."""
     async with empty_database(target) as writer:
-        for commands in _fill_pipelines("RPUSH l m#", _ELEMENTS_MAX // 1_000 * clients):
+        for commands in _fill_pipelines("RPUSH l m#", _BACKLOG_ELEMENTS_PER_CLIENT * clients):
             await pipeline(writer, commands)
         with ExitStack() as stack:
             searchers = await connect_many(target, clients, stack)
@@ -399,26 +406,26 @@ class Subscriber:
 
         subscriber = cls(reader, writer)
         if access.token is not None:
-            await subscriber.send((b"AUTH", access.token.encode()), 1)
+            await subscriber.send((b"AUTH", access.token.encode()), replies=1)
         return subscriber
 
     async def send(self, command: Command, replies: int) -> None:
-        """Send a command, and read so many replies."""
+        """Send a command, and read the given number of replies."""
         self._writer.write(hiredis.pack_command(command))  # type: ignore[arg-type]
         await self.read(replies)
 
     async def skip(self, size: int) -> None:
-        """Read so many bytes without parsing them."""
+        """Read `size` bytes without parsing them."""
         while size:
             data = await self._reader.read(size)
             expect_equal("the subscriber is connected", bool(data), True)
             size -= len(data)
 
     async def read(self, replies: int) -> None:
-        """Read so many replies or messages. Raises WrongReply for an error."""
+        """Read the given number of replies or messages. Raises WrongReply for an error."""
         while replies:
             reply = self._parser.gets()
-            if reply is False:
+            if reply is False:  # the parser needs more data
                 data = await self._reader.read(1 << 20)
                 expect_equal("the subscriber is connected", bool(data), True)
                 self._parser.feed(data)
@@ -433,7 +440,7 @@ async def _prepare_publish(target: Target, count: int) -> AsyncIterator[Run]:
     """Publish one message of 100 kB to many subscribers."""
     with connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: Subscriber.open(target, stack))
-        await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))
+        await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), replies=1))
 
         async def run() -> None:
             await pipeline(publisher, [(b"PUBLISH", b"overload", bytes(100_000))])
@@ -456,10 +463,10 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
                 await pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
                 await subscriber.send((b"UNSUBSCRIBE",), count)
 
-                await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), 1)
+                await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), replies=1)
                 await pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
                 await subscriber.read(count)
-                await subscriber.send((b"PUNSUBSCRIBE",), 1)
+                await subscriber.send((b"PUNSUBSCRIBE",), replies=1)
 
         yield run
 
@@ -470,7 +477,7 @@ _SUBSCRIPTION_COMMANDS: Final = ("SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNS
 @asynccontextmanager
 async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run]:
     """A large removal, while values of 1 MB keep the leader's buffers for its peers full."""
-    async with _LARGE_REMOVAL.load(target, size) as remove, large_values(target, 60) as write:
+    async with _LARGE_REMOVAL.load(target, size) as remove, large_values(target, count=60) as write:
 
         async def remove_later() -> None:
             await asyncio.sleep(1.0)
@@ -482,6 +489,7 @@ async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run
         yield run
 
 
+# The two numbers of each operation are its typical and its largest size.
 # One address may have 3,072 connections.
 OPERATIONS: Final = (
     _HASH_OPERATION,

@@ -85,19 +85,24 @@ class _ActiveFaults:
     """The faults active in this process. `nodes` has the one node that the process has started."""
 
     def __init__(self) -> None:
-        self.slow_sync_ms = (0.0, 0.0)
-        self.full = False
         self.nodes: list[Node] = []
         self.pools: list[Pool] = []
+
+        # Set by the commands with these names.
+        self.slow_sync_ms = (0.0, 0.0)
+        self.full = False
         self.memory_low = False
         self.entries: tuple[list[str], int | None] | None = None
         self._clock = (0.0, 1.0, time.monotonic())  # the wall clock's offset in ms, its rate, and since when
-        self._data_bytes_max: int | None = None
+
+        # The original limits, which are restored when their fault ends.
+        self._data_bytes_max: int | None = None  # None until the first "data_room"
         self._descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
 
     def delay_sync(self) -> None:
-        if self.slow_sync_ms[1]:
-            time.sleep(random.uniform(*self.slow_sync_ms) / 1_000)
+        shortest_ms, longest_ms = self.slow_sync_ms
+        if longest_ms:
+            time.sleep(random.uniform(shortest_ms, longest_ms) / 1_000)
 
     def handle_command(self, _signal: int, _frame: object) -> None:
         with open(_COMMAND_FILE) as file:
@@ -141,6 +146,7 @@ class _ActiveFaults:
             return
         with open(_BOOT_CLOCKS) as file:
             wall_offset_ms, monotonic_offset_s = json.load(file)
+        # The wall clock's offset holds for this start only.
         write_atomically(_BOOT_CLOCKS, json.dumps([0, monotonic_offset_s]), durable=False)
         self._clock = (wall_offset_ms, 1.0, time.monotonic())
 
@@ -162,9 +168,8 @@ class _ActiveFaults:
 
         allowed_peers, index_max = self.entries
         log = leadership._context.journal.log
-        next_index = progress.next
-        stop = None if index_max is None else max(0, index_max + 1 - log[0].index)
-        entries = [(term, command) for command, _, term in log[next_index - log[0].index : stop]]
+        unsent = log[progress.next - log[0].index :]
+        entries = [(term, command) for command, index, term in unsent if index_max is None or index <= index_max]
         if peer not in allowed_peers or not entries:
             return False
         leadership._send_append(peer, progress, entries, sum(len(command) for _, command in entries))
@@ -173,7 +178,8 @@ class _ActiveFaults:
     def _limit_descriptors(self, spare: int | None) -> None:
         soft, hard = self._descriptors
         if spare is not None:
-            soft = min(soft, max(int(name) for name in os.listdir("/dev/fd")) + 1 + spare)
+            first_unused = max(int(name) for name in os.listdir("/dev/fd")) + 1
+            soft = min(soft, first_unused + spare)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
     def _limit_data(self, room: int | None) -> None:
@@ -187,8 +193,10 @@ class _ActiveFaults:
         records = self.nodes[-1].machine._contents.records
         record = records.get(key)
         assert record is not None, "there is no such key to alter"
-        value, *others = record_of(record)
-        records.put(key, (bytes([value[0] ^ 1]) + value[1:], *others, metadata(record)[-1]))
+        value, *other_fields = record_of(record)
+        *_, old_hash = metadata(record)
+        flipped_value = bytes([value[0] ^ 1]) + value[1:]
+        records.put(key, (flipped_value, *other_fields, old_hash))
 
 
 def _inject_worker_fault(worker: Worker, action: str) -> None:
@@ -203,7 +211,8 @@ def _inject_worker_fault(worker: Worker, action: str) -> None:
             link._transport.pause_reading()
             # An attribute of the instance hides the method, so nothing is sent until "heal" removes it.
             vars(link)["flush"] = lambda: None
-        elif vars(link).pop("flush", None):
+        elif action == "heal" and "flush" in vars(link):
+            del vars(link)["flush"]
             link._transport.resume_reading()
             link.flush()
 
@@ -231,7 +240,7 @@ def main() -> None:
         faults.pools.append(pool)
         real_start_pool(pool)
 
-    def start(node: Node, *arguments: Any) -> None:
+    def start_node(node: Node, *arguments: Any) -> None:
         faults.nodes.append(node)
         real_start(node, *arguments)
 
@@ -247,19 +256,19 @@ def main() -> None:
     def free_bytes(disk: OsDisk, directory: str) -> int:
         return 0 if faults.full else real_free_bytes(disk, directory)
 
-    def _send_entries(leadership: Leadership, peer: str, progress: Any, heartbeat: bool) -> bool:
+    def send_entries(leadership: Leadership, peer: str, progress: Any, heartbeat: bool) -> bool:
         return faults.send_entries(leadership, peer, progress, heartbeat)
 
-    for owner, replacement in (
-        (Leadership, _send_entries),
-        (MemoryGuard, current_limits),
-        (Node, start),
-        (OsFile, sync),
-        (OsFile, allocate),
-        (OsDisk, free_bytes),
+    for owner, name, replacement in (
+        (Leadership, "_send_entries", send_entries),
+        (MemoryGuard, "current_limits", current_limits),
+        (Node, "start", start_node),
+        (Pool, "start", start_pool),
+        (OsFile, "sync", sync),
+        (OsFile, "allocate", allocate),
+        (OsDisk, "free_bytes", free_bytes),
     ):
-        setattr(owner, replacement.__name__, replacement)
-    Pool.start = start_pool  # type: ignore[assignment, method-assign]
+        setattr(owner, name, replacement)
 
     signal.signal(signal.SIGUSR1, faults.handle_command)
     runpy.run_module(KV, run_name="__main__")

@@ -171,7 +171,10 @@ def draw_fault_strip(
         if lane >= _LANES_MAX or len(shapes) >= limits.REPORT_ROWS_MAX:
             hidden += 1
             continue
-        lane_ends[lane : lane + 1] = [ends]
+        if lane < len(lane_ends):
+            lane_ends[lane] = ends
+        else:
+            lane_ends.append(ends)
         shapes.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
 
     bottom = top + LANE_HEIGHT * len(lane_ends)
@@ -201,13 +204,16 @@ def _fault_x_range(run: Run, fault: FaultRecord, x: Callable[[int], float]) -> t
 
 
 def _merge_extents(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
-    merged: list[tuple[float, float]] = []
+    """Merge the ranges (left, right) that overlap, or are at most half a pixel apart."""
+    lefts: list[float] = []
+    rights: list[float] = []
     for left, right in sorted(extents):
-        if merged and left <= merged[-1][1] + 0.5:
-            merged[-1] = (merged[-1][0], max(right, merged[-1][1]))
+        if rights and left <= rights[-1] + 0.5:
+            rights[-1] = max(right, rights[-1])
         else:
-            merged.append((left, right))
-    return merged
+            lefts.append(left)
+            rights.append(right)
+    return list(zip(lefts, rights, strict=True))
 
 
 def _fault_label(fault: FaultRecord) -> str:
@@ -237,6 +243,7 @@ OUTCOMES: Final[dict[Outcome, str]] = {
 _LATENCY_TOP: Final = 8.0
 _PLOT_HEIGHT: Final = 250.0
 _LATENCY_AXIS_TICKS_MS: Final = (0.01, 0.1, 1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0)
+# A dot, a cross and a triangle.
 _OUTCOME_MARK_PATHS: Final[dict[Outcome, str]] = {"ok": "h0", "fail": "m-3 -3l6 6m-6 0l6 -6", "info": "m0 -4l4 7h-8z"}
 # Marks nearer to each other than this look like one.
 _MERGE_DISTANCE: Final = 1.5
@@ -340,9 +347,9 @@ def _outcome_marks(outcome: Outcome, points: Sequence[Point]) -> Html:
 
 
 def _latency_caption(shown: int, answered: int, final_reads: int, unanswered: int) -> Html:
-    operations_text = plural(answered, "answered operation") + (
-        f" ({final_reads:,} of them final reads)" if final_reads else ""
-    )
+    operations_text = plural(answered, "answered operation")
+    if final_reads:
+        operations_text += f" ({final_reads:,} of them final reads)"
     drawn_text = (
         f"All {operations_text} are drawn."
         if shown == answered
@@ -417,4 +424,4 @@ def _stacked_area(
     buckets = list(zip(edges[:-1], edges[1:], below, above, strict=True))
     upper_edge = "".join(f"L{left:.1f} {scale.y(top):.1f}H{right:.1f}" for left, right, _, top in buckets)
     lower_edge = "".join(f"L{right:.1f} {scale.y(bottom):.1f}H{left:.1f}" for left, right, bottom, _ in buckets[::-1])
-    return tag("path", d=Html(f"M{upper_edge[1:]}{lower_edge}Z"), class_=f"area {outcome}")
+    return tag("path", d=Html(f"M{upper_edge.removeprefix('L')}{lower_edge}Z"), class_=f"area {outcome}")

@@ -78,8 +78,10 @@ class CompressedTimeAxis:
     def x(self, t_ns: int) -> float:
         """Return the x coordinate of a time, interpolating between the given moments and clamping at the edges."""
         index = bisect.bisect_left(self._moments, t_ns)
-        if index == 0 or index == len(self._moments):
-            return self._xs[min(index, len(self._moments) - 1)]
+        if index == 0:
+            return self._xs[0]
+        if index == len(self._moments):
+            return self._xs[-1]
 
         before = self._moments[index - 1]
         after = self._moments[index]
@@ -110,7 +112,8 @@ def _time_span(operations: Iterable[Operation]) -> tuple[int, int]:
 
 def _overlaps(op: Operation, low: int, high: int) -> bool:
     began = op.t_ns or 0
-    return began <= high and (op.answered_ns if op.answered_ns is not None else began) >= low
+    ended = began if op.answered_ns is None else op.answered_ns
+    return began <= high and ended >= low
 
 
 def _distance(op: Operation, anchors: Sequence[int]) -> int:
@@ -208,7 +211,7 @@ def _clients(operations: Iterable[Operation], witness: set[int]) -> list[int | s
 def _client_lane(
     client: int | str, operations: Sequence[Operation], scale: CompressedTimeAxis, top: float, witness: set[int]
 ) -> tuple[Html, float]:
-    """Draw one client's operations, using extra rows where labels would overlap."""
+    """Draw one client's operations, with extra rows where labels would overlap. Return the markup and its bottom y."""
     row_ends: list[float] = []
     line = tag("path", d=Html(f"M4 {top:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid")
     shapes = [line, tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + 14, class_="label end")]
@@ -216,7 +219,10 @@ def _client_lane(
         layout = _lay_out_bar(op, scale)
         # Use the first row that is free by then, or add one.
         row = next((row for row, until in enumerate(row_ends) if until + 6 <= layout.begins), len(row_ends))
-        row_ends[row : row + 1] = [layout.ends]
+        if row < len(row_ends):
+            row_ends[row] = layout.ends
+        else:
+            row_ends.append(layout.ends)
         shapes.append(_operation_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
     return join(*shapes), top + 4 + _ROW_HEIGHT * len(row_ends)
 
@@ -394,14 +400,14 @@ def _state_of_role(role: object) -> str:
 
 def _leader_segments(run: Run, observations: Iterable[Observation]) -> list[Segment]:
     """Return the leader over time: the node with the highest term among those that report being leader."""
-    leading: dict[str, int] = {}
+    leading: dict[str, int] = {}  # the term of each node that reports being leader
     changes: list[tuple[int, str]] = []
     for observation in observations:
         role = observation.view.get("role", "")
         term = observation.view.get("term")
         if role == "leader" and isinstance(term, int):
             leading[observation.node] = term
-        elif role != "":
+        elif role != "":  # another role, or None for a node that is down
             leading.pop(observation.node, None)
         changes.append((observation.t_ns or 0, max(leading, key=lambda node: leading[node], default="")))
     return _to_segments(changes, run.end_ns)
@@ -467,9 +473,7 @@ def _label_if_fits(text: str, left: float, right: float, y: float) -> Html | Non
 
 
 def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: float) -> Html:
-    """Draw one node's lane of the timeline. One SVG path per state keeps the page small, however often the state
-    changes.
-    """
+    """Draw one node's lane. One SVG path per state keeps the page small, however often the state changes."""
     y = top + _BAR_HEIGHT / 2
     paths: dict[str, list[str]] = defaultdict(list)
     drawn_until: dict[str, float] = {}

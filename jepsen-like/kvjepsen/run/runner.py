@@ -97,7 +97,9 @@ class _RunRecord:
     phases: list[Phase] = field(default_factory=list)
     faults: list[InjectedFault] = field(default_factory=list)
     last_write: bool = False
+    """Whether the write of the final phase succeeded."""
     problem: str | None = None
+    """The error that aborted the run."""
 
 
 @dataclass(frozen=True)
@@ -205,7 +207,8 @@ def _node_program(mutant: str | None, kv: Path | None) -> str:
     if kv is not None:
         return str(kv.absolute())
     if mutant is not None:
-        return MUTANTS[mutant][1].program
+        _, spec = MUTANTS[mutant]
+        return spec.program
     return fault_agent.PROGRAM
 
 
@@ -450,7 +453,7 @@ class _PhaseRunner:
             on_fault=self._record_fault,
             failed_operations=lambda: self._workload_context.failed_operations,
         )
-        self._record.faults = self._nemesis.injected
+        self._record.faults = self._nemesis.injected  # the same list, which the nemesis goes on filling
         with setting_up("the faults"):
             self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
         self._workload_context.receiver = context.receiver
@@ -519,7 +522,7 @@ class _PhaseRunner:
 
         self._record.phases.append(Phase(name, from_ns, time.monotonic_ns()))
         for task in done:
-            task.result()
+            task.result()  # raises its error
 
     def _record_fault(self, fault: InjectedFault) -> None:
         ended = bool(fault.to_ns)

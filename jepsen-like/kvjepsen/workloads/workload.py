@@ -88,8 +88,9 @@ class WorkloadContext:
         self.receiver: Receiver | None = None
         self.seed = seed
         self.stop = stop
-        self.counts: Counter[str] = Counter()
-        self.last_revision = 0
+
+        self.counts: Counter[str] = Counter()  # of operations, by outcome
+        self.last_revision = 0  # the highest that a write has returned
         self._processes = 0
 
     @property
@@ -108,6 +109,10 @@ class Worker:
 
     It uses HTTP unless `redis` or `etcd` is set. After each operation, `succeeded` says whether the request succeeded.
     """
+
+    succeeded: bool
+    last_invocation: Line
+    """The invocation of the last `write`, which a receipt may complete later."""
 
     def __init__(
         self,
@@ -316,10 +321,12 @@ class Workload(ABC):
         async with AsyncExitStack() as stack:
             access = self.context.access
             client = await stack.enter_async_context(access.client([self.context.nodes[node]]))
-            redis = (
-                await stack.enter_async_context(access.redis(self.context.redis[node])) if protocol == REDIS else None
-            )
-            etcd = await stack.enter_async_context(access.etcd(self.context.etcd[node])) if protocol == ETCD else None
+            redis = None
+            etcd = None
+            if protocol == REDIS:
+                redis = await stack.enter_async_context(access.redis(self.context.redis[node]))
+            elif protocol == ETCD:
+                etcd = await stack.enter_async_context(access.etcd(self.context.etcd[node]))
             worker = Worker(self.context, f"{self.name}-{number}", node, client, rng, redis, etcd)
 
             while not self.context.stop.is_set():
@@ -332,9 +339,7 @@ class Workload(ABC):
             self._receipts.append((worker.last_invocation, result.receipt))
 
     async def prepare_final_reads(self) -> None:
-        """After all faults are healed, finish pending work. By default, record each ONE write's outcome from its
-        receipt.
-        """
+        """Finish pending work after all faults are healed. By default, record the outcomes of the writes at ONE."""
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for invocation, receipt in self._receipts:
                 outcome = await client.wait_receipt(receipt, FINAL_S_MAX)
@@ -374,7 +379,7 @@ class Workload(ABC):
                 await self._final_reads_over_redis(node, "one")
 
     async def _final_reads_over_http(self, node: str, level: LevelName, keys: Sequence[str]) -> None:
-        unread_keys = iter(keys)
+        unread_keys = iter(keys)  # shared by the readers, so each key is read once
         min_revision = self.context.last_revision if level == "one" else None
         async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
@@ -404,9 +409,7 @@ class Workload(ABC):
         raise NotImplementedError
 
     def redis_keys(self) -> Iterable[str]:
-        """Return the keys for the final reads over the Redis protocol. By default these are all
-        keys of the workload.
-        """
+        """Return the keys for the final reads over the Redis protocol; by default, all of them."""
         return self.keys()
 
     @abstractmethod
@@ -430,8 +433,8 @@ class KeyPool:
         self._prefix = prefix
         self._ops_per_key = ops_per_key
         self._keys: list[str] = []
-        self._used = [0] * slots
-        self._open = [self._new_key() for _ in range(slots)]
+        self._used = [0] * slots  # the number of operations on each slot's key
+        self._open = [self._new_key() for _ in range(slots)]  # each slot's key
 
     def _new_key(self) -> str:
         self._keys.append(f"{self._prefix}/{len(self._keys)}")
