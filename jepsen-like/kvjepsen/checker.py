@@ -112,11 +112,13 @@ def check(
 
     first_witness = None
     if failed_by_search:
-        key = min(failed_by_search, key=lambda key: failed_by_search[key][1].reached)
+        stuck_at = {key: result.reached for key, (_, result) in failed_by_search.items()}
+        key = min(stuck_at, key=lambda key: stuck_at[key])
         calls, by_search = failed_by_search[key]
         first_witness = Witness(key, tuple(call.i for call in find_witness(calls, by_search.reached, clock=clock)))
     elif failed_by_revisions:
-        first_witness = Witness(*next(iter(failed_by_revisions.items())))
+        key = next(iter(failed_by_revisions))
+        first_witness = Witness(key, failed_by_revisions[key])
 
     invalid_keys = (*failed_by_search, *failed_by_revisions)
     if invalid_keys:

@@ -53,11 +53,14 @@ class Failover:
         self.gaps_s: dict[LeaderFailure, list[float]] = {"kill": [], "pause": []}
         self.client_gaps_s: dict[LeaderFailure, list[float]] = {"kill": [], "pause": []}
         self.acknowledged = 0
+
         self._cluster = cluster
         self._writers = writers
         self._attempt_s = attempt_s
         self._progress = progress
         self._key_prefix = f"bench/{secrets.token_hex(4)}/"
+
+        # Resolved in each round with the time at which a write that began after `_leader_stopped_s` first succeeds.
         self._first_acknowledgement: asyncio.Future[float] | None = None
         self._leader_stopped_s = 0.0
         self._client = _OrdinaryClient()
@@ -121,7 +124,8 @@ class Failover:
 
         self._client.start_measurement()
         fault_s = time.monotonic()
-        await in_thread(self._cluster.kill if fault == "kill" else self._cluster.pause, leader)
+        stop_node = self._cluster.kill if fault == "kill" else self._cluster.pause
+        await in_thread(stop_node, leader)
         # A write that began before this point may still have been served by the old leader.
         self._leader_stopped_s = time.monotonic()
         self._first_acknowledgement = asyncio.get_running_loop().create_future()
@@ -181,7 +185,7 @@ class _OrdinaryClient:
     """A client with default settings. It writes sequentially, and tracks the longest time between acknowledgements."""
 
     def __init__(self) -> None:
-        self._acknowledged = time.monotonic()
+        self._last_acknowledged_s = time.monotonic()
         self._longest_s = 0.0
         self._gap_future: asyncio.Future[float] | None = None
         self._leader_stopped_s = math.inf
@@ -212,8 +216,8 @@ class _OrdinaryClient:
                 continue
 
             now = time.monotonic()
-            self._longest_s = max(self._longest_s, now - self._acknowledged)
-            self._acknowledged = now
+            self._longest_s = max(self._longest_s, now - self._last_acknowledged_s)
+            self._last_acknowledged_s = now
             if self._gap_future is not None and not self._gap_future.done() and begun > self._leader_stopped_s:
                 self._gap_future.set_result(self._longest_s)
 

@@ -79,7 +79,7 @@ def _read_lines(path: Path) -> Iterator[tuple[int, bytes]]:
 
 def _decompress(file: BinaryIO) -> BinaryIO:
     magic = file.read(4)
-    file.seek(len(magic) - len(without_mark(magic)))
+    file.seek(len(magic) - len(without_mark(magic)))  # rewind, but skip a byte order mark
     if magic[:2] == _GZIP_MAGIC:
         return cast(BinaryIO, gzip.GzipFile(fileobj=file))
     if magic == _LZ4_MAGIC:
@@ -106,7 +106,7 @@ def _parse_jepsen(raw: bytes, number: int) -> Line | None:
         raise ValueError("not a line of Jepsen's: INFO jepsen.util - PROCESS :TYPE :F VALUE")
 
     process, event, f, rest = match.groups()
-    if process.startswith(":"):
+    if process.startswith(":"):  # such as :nemesis
         return Line(number, 0, process[1:], "info", f, value=rest)
     value, error = _parse_clojure_value(rest.strip())
     if event == "fail" and f == "cas" and error is None:

@@ -14,7 +14,7 @@ from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import ABSENT, ANY_NODE, NEVER, UNMET, FaultEvent, History, Operation
 
 GIVES_UP_S_MIN: Final = 0.1
-"""With the timeouts of the workloads, no faster request can have given up on another node's write."""
+"""With the workloads' timeouts, a request that gives up waiting for another node's write takes at least this long."""
 
 _RECOVERY_NS: Final = 3_000_000_000  # for how long after its end a fault may keep a node from handing off its writes
 
@@ -36,7 +36,8 @@ def compare(operations: Iterable[Operation], findings: Findings) -> int:
     after_one = 0
 
     for op in operations:
-        if op.level != "one" and op.f != "write":
+        reveals_state = op.level != "one" and op.f != "write"
+        if reveals_state:
             after_one += last_write is not None and last_write.level == "one"
             if not _agrees(op, value):
                 response = op.error or (repr(op.shown) if op.f == "read" else "success")
@@ -44,7 +45,8 @@ def compare(operations: Iterable[Operation], findings: Findings) -> int:
                 findings.add("out of order", problem, last_write, op)
                 break
 
-        if op.f != "read" and op.error not in (ABSENT, UNMET):
+        changed_key = op.f != "read" and op.error not in (ABSENT, UNMET)
+        if changed_key:
             value = op.value[1] if op.f == "cas" else op.value
             last_write = op
     return after_one
@@ -53,8 +55,10 @@ def compare(operations: Iterable[Operation], findings: Findings) -> int:
 def _agrees(op: Operation, value: object) -> bool:
     if op.f == "read":
         return bool(op.shown == value)
-    found_absent = op.error == ABSENT if op.f == "delete" else op.error != UNMET
-    return found_absent == (value is None)
+    if op.f == "delete":
+        return (op.error == ABSENT) == (value is None)
+    created = op.error != UNMET
+    return created == (value is None)
 
 
 def check(history: History) -> Order:
@@ -87,7 +91,7 @@ def _excuse_for(op: Operation, earlier: list[Operation], history: History) -> Ex
     if op.error == "superseded" and any(fault.i < op.answered for fault in clock_faults):
         return Excuse.WRONG_CLOCKS
 
-    # The last request at another level has waited for the writes before it.
+    # The nodes that may still hold writes at ONE. The last request at another level has waited for all earlier ones.
     holders = {write.node for write in takewhile(lambda request: request.level == "one", reversed(earlier))}
     if not holders:
         return None
@@ -108,7 +112,7 @@ def _recent_faults(op: Operation, history: History) -> list[FaultEvent]:
         if not fault.f.endswith(" ends"):
             begun.append(fault)
         elif (fault.t_ns or 0) + _RECOVERY_NS < (op.t_ns or 0):
-            begun = [start for start in begun if f"{start.f} ends" != fault.f]
+            begun = [start for start in begun if f"{start.f} ends" != fault.f]  # it ended long before `op`
     return begun
 
 
@@ -148,10 +152,12 @@ def _leaders_during(fault: FaultEvent, op: Operation, history: History) -> set[s
 
 
 def _had_full_disks(op: Operation, history: History) -> bool:
+    """Whether full disks left no majority at some time during `op`."""
     faults = [fault for fault in history.faults if fault.f.startswith("disk-full")]
     blocking = [fault for fault in faults if _leaves_no_majority(_targets(fault), history)]
     begun = sum(fault.f == "disk-full" and fault.i < op.answered for fault in blocking)
-    return begun > sum(fault.f == "disk-full ends" and fault.i < op.i for fault in blocking)
+    ended = sum(fault.f == "disk-full ends" and fault.i < op.i for fault in blocking)
+    return begun > ended
 
 
 def _targets(fault: FaultEvent) -> list[str]:

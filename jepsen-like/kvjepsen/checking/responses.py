@@ -83,20 +83,24 @@ class ResponseChecker:
         if value is not None and query.get("text") == b"true":
             _, value = _key_and_value(json.loads(value))
 
-        if _shows_pending(query) and "ETag" not in exchange.headers and (key, value) in exchange.sent_at_one:
+        is_pending_write = (
+            _shows_pending(query) and "ETag" not in exchange.headers and (key, value) in exchange.sent_at_one
+        )
+        if is_pending_write:
             return None
         record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
         return _compare("a read", value, record and record.value)
 
     def _check_range(self, exchange: Exchange, query: _Query) -> str | None:
         page = json.loads(exchange.body)
-        last_key, revision = self._page_ends[query["cursor"]] if "cursor" in query else (None, None)
-        shows_pending = revision is None and _shows_pending(query)
-        revision = revision or int(query.get("revision") or page["revision"])
+        last_key, pinned_revision = self._page_ends[query["cursor"]] if "cursor" in query else (None, None)
+        shows_pending = pinned_revision is None and _shows_pending(query)
+        revision = pinned_revision or int(query.get("revision") or page["revision"])
 
         returned = [_key_and_value(record) for record in page["records"]]
         if page["cursor"]:
-            self._page_ends[page["cursor"].encode()] = returned[-1][0], None if shows_pending else revision
+            end_key, _ = returned[-1]
+            self._page_ends[page["cursor"].encode()] = (end_key, None if shows_pending else revision)
 
         values = {key: record.value for key, record in self._state_at(revision).items() if _selects(query, key)}
         pending = [(key, value) for key, value in exchange.sent_at_one if shows_pending and _selects(query, key)]
@@ -111,6 +115,7 @@ class ResponseChecker:
         return _compare("a range", returned, rows[: len(returned)] if page["cursor"] else rows)
 
     def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
+        # In etcd, a revision of 0 or less means the latest, and such a limit means none.
         revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
         state = self._state_at(revision - _ETCD_REVISION_OFFSET)
         start = b64decode(request["key"])
@@ -139,8 +144,13 @@ class ResponseChecker:
             return None
 
         last_event_id = exchange.sent_headers.get("Last-Event-ID")
-        start = int(last_event_id) + 1 if last_event_id else int(query.get("from", events[0][0]))
-        expected = [change for change in self._changes if change[0] >= start and _selects(query, change[1])]
+        first_revision, _, _ = events[0]
+        start = int(last_event_id) + 1 if last_event_id else int(query.get("from", first_revision))
+        expected = [
+            (revision, key, value)
+            for revision, key, value in self._changes
+            if revision >= start and _selects(query, key)
+        ]
         return _compare("a watch", events, expected[: len(events)])
 
     def _check_put(self, exchange: Exchange) -> str | None:
@@ -193,7 +203,7 @@ def _apply_pending(values: dict[bytes, bytes], writes: Iterable[Write], records:
         if value is None:
             if key not in returned:
                 values.pop(key, None)
-        elif (key, value) in pending or (key, None) in pending:  # a range of keys only has no values
+        elif (key, value) in pending or (key, None) in pending:  # with `keys_only`, records have no value
             values[key] = value
 
 

@@ -13,12 +13,9 @@ each key's last event.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
 
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
-
-_NOT_RECEIVED: Final = object()
 
 KeyChange = tuple[str, int | None]
 
@@ -35,11 +32,11 @@ class Watches(Result):
 
 @dataclass(slots=True)
 class _Watcher:
-    received: dict[int, list[KeyChange]] = field(default_factory=dict)
+    received: dict[int, list[KeyChange]] = field(default_factory=dict)  # by revision
     operation_by_revision: dict[int, Operation] = field(default_factory=dict)
-    gaps: list[tuple[int, int]] = field(default_factory=list)
-    last: tuple[int, str] = (0, "")
-    operation: Operation | None = None
+    gaps: list[tuple[int, int]] = field(default_factory=list)  # the first and last revision of each
+    last: tuple[int, str] = (0, "")  # the highest (revision, key) so far
+    operation: Operation | None = None  # the watcher's latest one, which findings cite
 
     def is_in_gap(self, revision: int) -> bool:
         """Whether the revision lies in a compaction gap that the watcher reported."""
@@ -89,7 +86,8 @@ def _collect_watchers(operations: Iterable[Operation], findings: Findings) -> di
 def _add_events(watcher: _Watcher, op: Operation, findings: Findings) -> None:
     for revision, key, n in op.shown:
         if (revision, key) <= watcher.last:
-            problem = f"{op.client} received {key} at {revision} after {watcher.last[1]} at {watcher.last[0]}"
+            last_revision, last_key = watcher.last
+            problem = f"{op.client} received {key} at {revision} after {last_key} at {last_revision}"
             findings.add("order", problem, op)
         watcher.last = max(watcher.last, (revision, key))
         watcher.received.setdefault(revision, []).append((key, n))
@@ -170,10 +168,7 @@ def _check_final(watchers: dict[str, _Watcher], reads: Sequence[Operation], find
             last_values.update(watcher.received[revision])
 
         for read in reads:
-            last_value = last_values.get(str(read.key), _NOT_RECEIVED)
-            if read.level != "quorum" or (last_value is _NOT_RECEIVED and read.shown is None):
-                continue
-            if last_value is _NOT_RECEIVED or last_value != read.shown:
-                received: Any = None if last_value is _NOT_RECEIVED else last_value
-                problem = f"{read.key} is {read.shown} in the end; {name} received {received} last"
+            last_value = last_values.get(str(read.key))  # None if the key was deleted, or had no event
+            if read.level == "quorum" and last_value != read.shown:
+                problem = f"{read.key} is {read.shown} in the end; {name} received {last_value} last"
                 findings.add("end", problem, read, watcher.operation)

@@ -48,11 +48,9 @@ def find_witness(
 
     def trial(candidate: Sequence[Call]) -> SearchResult[Call]:
         seconds_left = min(_TRIAL_S_MAX, deadline - clock())
-        return (
-            search(candidate, seconds_max=seconds_left, clock=clock)
-            if seconds_left > 0
-            else SearchResult(Verdict.UNKNOWN)
-        )
+        if seconds_left <= 0:
+            return SearchResult(Verdict.UNKNOWN)
+        return search(candidate, seconds_max=seconds_left, clock=clock)
 
     def fails(candidate: Sequence[Call]) -> bool:
         return trial(candidate).verdict is Verdict.INVALID
@@ -65,6 +63,7 @@ def find_witness(
     if fails(without_versions):
         failing = without_versions
         mutations = {call.i for call in failing if call.required and not call.is_read_only}
+        # Grow it from nothing, or else from all mutations. If neither succeeds, every call stays in it.
         needed = (
             _grow_witness(failing, reached, set(), trial) or _grow_witness(failing, reached, mutations, trial) or needed
         )
@@ -106,9 +105,9 @@ def _grow_witness(
 
         order = [originals[call.i] for call in outcome.linearization]
         rest = [call for call in calls if call.required and call not in order]
-        conflicting = _first_contradicted_call(order, needed, initial_state, step) or _first_uninsertable_call(
-            order, rest, initial_state, step
-        )
+        conflicting = _first_contradicted_call(order, needed, initial_state, step)
+        if conflicting is None:
+            conflicting = _first_uninsertable_call(order, rest, initial_state, step)
         if conflicting is None:
             return None
         needed.add(conflicting.i)
@@ -117,7 +116,7 @@ def _grow_witness(
 def _first_contradicted_call(order: list[Call], needed: set[int], initial_state: State, step: Step) -> Call | None:
     """Return a call outside `needed` whose place in `order` contradicts its recorded timing or result, or None."""
     state = initial_state
-    suspect = None
+    suspect = None  # the latest loosened call, which is blamed for an illegal step
     last_invocation = -1
     for call in order:
         if call.i not in needed and call.required:
@@ -133,7 +132,7 @@ def _first_contradicted_call(order: list[Call], needed: set[int], initial_state:
 
 def _first_uninsertable_call(order: list[Call], rest: Sequence[Call], initial_state: State, step: Step) -> Call | None:
     """Insert the calls of `rest` into `order` one by one, and return the first that fits nowhere."""
-    states = [initial_state]
+    states = [initial_state]  # states[n] is the state before order[n]
     for call in order:
         states.append(step(states[-1], call))
 

@@ -93,7 +93,7 @@ class Nemesis:
         while not stop.is_set():
             try:
                 await asyncio.wait_for(stop.wait(), rng.uniform(*quiet_s))
-            except TimeoutError:
+            except TimeoutError:  # the quiet period is over
                 remaining = remaining or rng.sample(names, len(names))
                 await self.inject(remaining.pop(), stop)
 
@@ -103,22 +103,23 @@ class Nemesis:
         Setting `stop` shortens the fault, but leaves it time to have an effect. Raises NotReady.
         """
         before = await self._cluster_state()
-        faults = [FAULTS[part] for part in split_pair(name)]
+        kinds = [FAULTS[part] for part in split_pair(name)]
         injections: list[Injection] = []
         records: list[InjectedFault] = []
         self._context.affected_nodes.clear()
 
         try:
             async with AsyncExitStack() as stack:
-                for fault in faults:
+                for fault in kinds:
                     injection = await stack.enter_async_context(fault.inject(self._context))
                     injections.append(injection)
                     self._context.affected_nodes.update(injection.nodes)
                     records.append(self._record_start(fault, injection, before.leader))
 
+                # In a pair, the first fault sets the duration.
                 duration_s = injections[0].duration_s
                 if duration_s is None:
-                    duration_s = self._context.rng.uniform(*faults[0].duration_s)
+                    duration_s = self._context.rng.uniform(*kinds[0].duration_s)
                 # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
                 short_s = min(duration_s, _DURATION_S_MIN)
                 await asyncio.sleep(short_s)
@@ -133,8 +134,8 @@ class Nemesis:
             self._context.affected_nodes.clear()
 
         after = await self._cluster_state()
-        for fault, injection, record in zip(faults, injections, records, strict=True):
-            scope = fault.effect_scope if len(faults) > 1 else EffectScope.ANY
+        for fault, injection, record in zip(kinds, injections, records, strict=True):
+            scope = fault.effect_scope if len(kinds) > 1 else EffectScope.ANY
             record.effects = [*injection.effects, *_observed_effects(before, after, scope)]
             self.counts[record.fault] += 1
             self._on_fault(record)

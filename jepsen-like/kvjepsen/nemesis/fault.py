@@ -123,7 +123,9 @@ class FaultContext:
 
     async def leader_or_minority(self) -> list[str]:
         """Return either the leader or a random minority, with equal probability."""
-        return [await self.leader_or_random_node()] if self.rng.random() < 0.5 else self.random_minority()
+        if self.rng.random() < 0.5:
+            return [await self.leader_or_random_node()]
+        return self.random_minority()
 
     @property
     def links(self) -> list[Pair]:

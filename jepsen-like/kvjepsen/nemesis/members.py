@@ -102,9 +102,9 @@ async def remove_member(context: FaultContext, target: str, *, force: bool) -> N
     await _request_until(
         context,
         target,
-        lambda client: client.remove_member(target, force=force, timeout_s=_RESPONSE_S_MAX),
-        lambda member: member is None,
-        "was not removed",
+        request=lambda client: client.remove_member(target, force=force, timeout_s=_RESPONSE_S_MAX),
+        condition=lambda member: member is None,
+        failure="was not removed",
     )
 
 
@@ -128,9 +128,9 @@ async def _add_learner(context: FaultContext, target: str) -> None:
     await _request_until(
         context,
         target,
-        lambda client: client.add_member(target, peer, timeout_s=_RESPONSE_S_MAX),
-        lambda member: member is not None,
-        "was not added",
+        request=lambda client: client.add_member(target, peer, timeout_s=_RESPONSE_S_MAX),
+        condition=lambda member: member is not None,
+        failure="was not added",
     )
 
 
@@ -138,9 +138,9 @@ async def _wait_until_voter(context: FaultContext, target: str) -> None:
     await _request_until(
         context,
         target,
-        None,
-        lambda member: member is not None and member["voter"] and member["reachable"],
-        "does not vote",
+        request=None,
+        condition=lambda member: member is not None and member["voter"] and member["reachable"],
+        failure="does not vote",
     )
 
 

@@ -56,9 +56,10 @@ class Overload(Fault):
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         operation, size = next(context.overloads)
         at_leader = operation.name in _FIRST_OPERATIONS or context.rng.random() < _LEADER_PROBABILITY
-        node = context.cluster.topology.node(
-            await context.leader_or_random_node() if at_leader else context.random_node()
-        )
+        if at_leader:
+            node = context.cluster.topology.node(await context.leader_or_random_node())
+        else:
+            node = context.cluster.topology.node(context.random_node())
         injection = Injection([node.name], f"{operation.name} {size:,}", duration_s=0.0)
         yield injection  # so that the history records the operation before it starts
 
@@ -100,7 +101,7 @@ def _peak_mib(pid: int) -> int:
     """The kernel's record of the highest resident memory of a process; 0 if it has ended."""
     with suppress(FileNotFoundError, ProcessLookupError):
         if peak := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
-            return int(peak[1]) >> 10
+            return int(peak[1]) // 1024  # from KiB
     return 0
 
 
@@ -130,7 +131,8 @@ async def _run_in_subprocess(job: Job) -> tuple[bool, str]:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    return process.returncode == 0, (output or errors).decode(errors="replace").strip().rpartition("\n")[2]
+    *_, last_line = (output or errors).decode(errors="replace").strip().split("\n")
+    return process.returncode == 0, last_line
 
 
 async def _keep_lease_alive(context: FaultContext, name: str) -> None:

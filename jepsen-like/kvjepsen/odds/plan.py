@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 from kvstore.availability import majority
 from kvstore.availability.zones import layout_name
 
-# Trials and their expected results. Pure.
+# -- Trials and their expected results
 #
 # A trial fails a subset of n nodes, with or without the leader, and attempts one write at each level. Its id identifies
 # it completely, so the results of several runs can be combined and no trial runs twice.
@@ -154,8 +154,9 @@ def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, see
     return plan
 
 
-# Plans in which each node fails and recovers after exponentially distributed times, and their outages. Pure.
+# -- Failures over time
 #
+# Each node fails and recovers after exponentially distributed times.
 # Such a plan starts in the steady state: each node is initially down with probability MTTR / (MTTF + MTTR), and since
 # the distribution is memoryless, the first interval is like any other. So the shares and frequencies in
 # `kvstore.availability` are the expected values for every plan, however short.

@@ -81,7 +81,7 @@ def render_svg(document: dict[str, Any]) -> str:
         tag("style", Html(STYLE)),
         tag("rect", width=width, height=height, fill="#fff"),
         *panels,
-        _legend(height - 8, is_drawn=any(cell["from"] == "drawn" for cell in cells)),
+        _legend(height - 8, has_random_trials=any(cell["from"] == "drawn" for cell in cells)),
         xmlns=Html("http://www.w3.org/2000/svg"),
         viewBox=f"0 0 {coordinate(width)} {coordinate(height)}",
         width=width,
@@ -96,8 +96,10 @@ def _title(layout: Layout) -> str:
     return f"{caption(layout)}: the documented formula is too high"
 
 
-def _legend(y: float, *, is_drawn: bool) -> Html:
-    kind, evidence = ("point", "observed, with 95 % intervals") if is_drawn else ("weighted", "trials, weighted")
+def _legend(y: float, *, has_random_trials: bool) -> Html:
+    kind, evidence = (
+        ("point", "observed, with 95 % intervals") if has_random_trials else ("weighted", "trials, weighted")
+    )
     marks = [
         (_legend_line("exact"), "exact: a majority is alive", 170.0),
         (_legend_line("documented"), "documented: no majority has failed", 210.0),

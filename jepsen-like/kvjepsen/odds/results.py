@@ -143,7 +143,7 @@ class TrialLog:
         complete_lines = data[: data.rfind(b"\n") + 1]
         if not complete_lines:
             first_line = json.dumps(header).encode() + b"\n"
-            if not first_line.startswith(data):  # no header that was cut short, so it is a file of the user's
+            if not first_line.startswith(data):  # not even the start of our header, so the file is the user's
                 require_absent(path.parent, TRIALS_FILE)
             require_absent(path.parent, *_REPORT_FILES)
             path.write_bytes(first_line)
@@ -180,6 +180,7 @@ class Results:
 
         # Not stored: they describe the machine during this run, and the next run tries again.
         self.setup_failures: list[str] = []
+
         self.observations: list[Observation] = []
         self.problems: list[str] = []
         self.failovers_s: list[float] = []

@@ -27,6 +27,7 @@ from kvjepsen.overload.operation import (
     run_in_batches,
 )
 from kvstore import limits
+from kvstore.client import AsyncClient
 from kvstore.etcd.proto import rpc_pb2
 from kvstore.model.primitives import prefix_end
 
@@ -42,6 +43,10 @@ async def _open_clients(target: Target) -> AsyncIterator[list["EtcdClient"]]:
     assert target.etcd is not None
     async with AsyncExitStack() as stack:
         yield [await stack.enter_async_context(target.access.etcd(target.etcd)) for _ in range(CLIENTS)]
+
+
+async def _current_etcd_revision(client: AsyncClient) -> int:
+    return await current_revision(client) + 1  # an empty etcd is at revision 1
 
 
 async def _call(client: "EtcdClient", method: str, request: Message) -> Any:
@@ -90,7 +95,7 @@ async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
 async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
     """Many watches, each of one key, resume at once from an old revision. 6,000 watches replay 50,000 changes."""
     async with client_with_keys(target) as writer, _open_clients(target) as clients:
-        start = await current_revision(writer) + 2  # etcd counts from 1
+        start = await _current_etcd_revision(writer) + 1
         changed = [number % watches for number in range(round(watches * _CHANGES_PER_WATCH))]
         await put_keys(writer, changed)
 
@@ -127,7 +132,7 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
 async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
     """Read key ranges at old revisions, after many keys have changed."""
     async with client_with_keys(target, CLIENTS) as writer, _open_clients(target) as clients:
-        past_revision = await current_revision(writer) + 1
+        past_revision = await _current_etcd_revision(writer)
         await put_keys(writer, range(count))
 
         async def run() -> None:
@@ -180,6 +185,7 @@ async def _prepare_leases(target: Target, count: int) -> AsyncIterator[Run]:
             await _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=large_lease_id))
 
         yield run
+        # `run` has revoked the first lease.
         await run_in_batches(
             count - 1, lambda n: _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=leases[n + 1].ID))
         )
@@ -192,13 +198,14 @@ async def _prepare_compaction(target: Target, count: int) -> AsyncIterator[Run]:
         await put_keys(writer, (number % 1_000 for number in range(count)))
 
         async def run() -> None:
-            await _call(clients[0], "Compact", rpc_pb2.CompactionRequest(revision=await current_revision(writer) + 1))
+            await _call(clients[0], "Compact", rpc_pb2.CompactionRequest(revision=await _current_etcd_revision(writer)))
 
         yield run
 
 
 _WATCHES_MAX: Final = limits.WATCHES_MAX - 192  # leave some watches for the run's workloads
 
+# The two numbers of each operation are its typical and its largest size.
 OPERATIONS: Final = (
     Operation("etcd-watch-fanout", "etcd", ("Watch",), 3_000, _WATCHES_MAX, _watch_fanout),
     Operation("etcd-watch-resume", "etcd", ("Watch",), 6_000, _WATCHES_MAX, _watch_resume),

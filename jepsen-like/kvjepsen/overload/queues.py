@@ -103,7 +103,7 @@ async def _message_burst(target: Target, count: int) -> AsyncIterator[Run]:
     burst_bytes = _BURST_MESSAGES * len(hiredis.pack_command((b"message", channel, message)))  # type: ignore[arg-type]
     with connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: Subscriber.open(target, stack))
-        await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", channel), 1))
+        await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", channel), replies=1))
 
         async def publish() -> None:
             for _ in range(_BURST_MESSAGES // _BURST_PIPELINE_COMMANDS):
@@ -158,6 +158,7 @@ async def _idle_connections(target: Target, count: int) -> AsyncIterator[Run]:
         yield run
 
 
+# The two numbers of each operation are its typical and its largest size.
 OPERATIONS: Final = (
     Operation("redis-new-connections", "redis", ("HGETALL",), 400, 1_500, _new_connections),
     Operation("redis-long-pipeline", "redis", ("GET",), 150_000, 190_000, _long_pipeline),

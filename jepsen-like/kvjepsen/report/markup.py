@@ -133,6 +133,7 @@ def statistic(number: Any) -> str:
     if isinstance(number, int):
         return f"{number:,}"
     if isinstance(number, float):
+        # Below 100: three significant digits, which Decimal writes without an exponent.
         return f"{number:,.0f}" if abs(number) >= 100 else f"{Decimal(f'{number:.3g}'):f}"
     return printable(str(number), _CELL_CHARS_MAX)
 

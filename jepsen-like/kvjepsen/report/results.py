@@ -119,7 +119,7 @@ class Results(msgspec.Struct):
     python: str = ""
     nodes: list[str] = []
     workloads: list[str] = []
-    protocols: list[str] = msgspec.field(name="doors", default_factory=list)
+    protocols: list[str] = msgspec.field(name="doors", default_factory=list)  # the file keeps the earlier name
     started: str = ""
     seconds: float = 0.0
     expected: RunVerdict | None = None

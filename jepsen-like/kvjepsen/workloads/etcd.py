@@ -56,7 +56,8 @@ class EtcdRegister:
 
         async def send() -> WriteResult:
             response = await _call(self._worker, "Put", put)
-            return _write_result(response.header.revision, response.prev_kv.version + 1 if put.prev_kv else None)
+            version = response.prev_kv.version + 1 if put.prev_kv else None
+            return _write_result(response.header.revision, version)
 
         await self._worker.write("write", key, value, send, level="quorum")
 
@@ -135,15 +136,14 @@ async def watch_changes(client: "EtcdClient", prefix: bytes, start: int) -> Asyn
     async for response in client.watch(WatchRequest(create_request=create)):
         if response.compact_revision:
             raise Compacted.at(response.compact_revision, "it is forgotten")
-        yield [
-            Change(
-                event.kv.mod_revision - 1,
-                event.kv.key,
-                None if event.type else Record(event.kv.value, 0, event.kv.mod_revision - 1, event.kv.version, 0, None),  # type: ignore[arg-type]
-                None,
-            )
-            for event in response.events
-        ]
+        yield [_to_change(event) for event in response.events]
+
+
+def _to_change(event: Any) -> Change:
+    revision = event.kv.mod_revision - 1
+    is_delete = bool(event.type)
+    record = None if is_delete else Record(event.kv.value, 0, revision, event.kv.version, 0, None)  # type: ignore[arg-type]
+    return Change(revision, event.kv.key, record, None)
 
 
 async def _call(worker: Worker, name: str, request: Any) -> Any:

@@ -59,7 +59,7 @@ class Streams(Workload):
         super().__init__(context, rate_hz)
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_STREAM)
         self._webhook_pool = KeyPool(f"{self.name}/sent", 1, _OPS_PER_WEBHOOK_STREAM)
-        self._with_group: set[str] = set()
+        self._with_group: set[str] = set()  # the streams whose consumer group or webhook is known to exist
 
     def keys(self) -> Iterable[str]:
         return [*self._key_pool.keys, *self._webhook_keys]
@@ -80,7 +80,8 @@ class Streams(Workload):
         if rng.random() < _PUBLISHED_SHARE:
             await self._publish(worker, key)
         elif await self._ensure_group(worker.client, key):
-            taken = await self._take(worker, key, _IDLE_S if rng.random() < 0.5 else None, WRITE_S_MAX)
+            idle_s = _IDLE_S if rng.random() < 0.5 else None  # half of the polls also take over unacknowledged events
+            taken = await self._take(worker, key, idle_s, WRITE_S_MAX)
             if taken and rng.random() >= _UNACKNOWLEDGED_SHARE:
                 await self._acknowledge(worker, key, taken, WRITE_S_MAX)
 
@@ -166,12 +167,13 @@ class Streams(Workload):
                 await worker.mutate("receive", key, None, partial(self._delivered, key), list)
 
     async def _consume_remaining_events(self, worker: Worker, key: str, until: float) -> None:
-        taken = None  # also after a failed poll; only an empty list shows that the stream is drained
-        while taken != [] and time.monotonic() < until:
+        while time.monotonic() < until:
             if not await self._ensure_group(worker.client, key):
                 await asyncio.sleep(_IDLE_S)
                 continue
-            taken = await self._take(worker, key, 0.0, FINAL_S_MAX)
+            taken = await self._take(worker, key, idle_s=0.0, timeout_s=FINAL_S_MAX)
+            if taken == []:
+                return  # the stream is drained; a failed poll returns None instead
             if taken:
                 await self._acknowledge(worker, key, taken, FINAL_S_MAX)
 
