@@ -124,7 +124,7 @@ def _check_reads(
 ) -> None:
     """Check that a linearizable read is at least as long as the list was known to be when the read began."""
     reads = [read for read in reads if read.linearizable]
-    length_with: dict[Any, int] = {}
+    length_with: dict[Any, int] = {}  # for each element, the length of the shortest prefix that has it
     for length, element in enumerate(order, start=1):
         length_with.setdefault(element, length)
 

@@ -126,4 +126,6 @@ def _balance_change(transfer: Operation, account: str) -> int:
     """Return the amount by which the transfer changes the account's balance."""
     arguments = transfer.value
     amount = int(arguments["amount"])
-    return amount * (int(account == arguments["to"]) - int(account == arguments["from"]))
+    received = amount if account == arguments["to"] else 0
+    paid = amount if account == arguments["from"] else 0
+    return received - paid

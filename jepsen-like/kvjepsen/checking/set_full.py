@@ -106,7 +106,7 @@ def _track_elements(operations: Sequence[Operation], findings: Findings) -> tupl
             known_at = op.ended if op.outcome == "ok" else NEVER
             tracked = elements.setdefault(comparable(op.value), _Element(op, known_at))
             if tracked.add is not None and tracked.add.outcome == "fail":
-                tracked.add = op
+                tracked.add = op  # a later add of the same element replaces one that was refused
             tracked.known_at = min(tracked.known_at, known_at)
 
     reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]

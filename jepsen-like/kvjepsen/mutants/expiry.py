@@ -39,7 +39,8 @@ def downtime_for_all_keys() -> Patch:
 
     def credited(self: Deadlines, deadline: int) -> int:
         downtime_ms = max((ended.downtime_ms for ended in self._ended.values()), default=0)
-        return min(original(self, deadline), deadline % (1 << 42) - downtime_ms)
+        deadline_ms = deadline % (1 << 42)  # the low bits hold the time
+        return min(original(self, deadline), deadline_ms - downtime_ms)
 
     return mock.patch.object(Deadlines, "_due_ms", credited)
 

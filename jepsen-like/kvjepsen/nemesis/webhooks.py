@@ -90,7 +90,8 @@ class WebhookFault(Fault):
             elif method == "stopped":
                 self._receiver.send_signal(signal.SIGSTOP)
             else:
-                context.rng.choice((self._link.reset, self._link.stall))()
+                cut_off = context.rng.choice((self._link.reset, self._link.stall))
+                cut_off()
             if not await self._receiver_responds():
                 injection.effects.append("the receiver did not answer")
             yield injection

@@ -60,7 +60,7 @@ async def _message(target: Target) -> None:
 
         async def subscribe() -> Subscriber:
             subscriber = await Subscriber.open(target, stack)
-            await subscriber.send((b"SUBSCRIBE", channel), 1)
+            await subscriber.send((b"SUBSCRIBE", channel), replies=1)
             return subscriber
 
         connecting: list[Coroutine[Any, Any, Any]] = [subscribe(), pipeline(publisher, [(b"PING",)])]

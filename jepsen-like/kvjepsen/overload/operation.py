@@ -145,4 +145,5 @@ async def client_with_keys(target: Target, count: int = 0) -> AsyncIterator[Asyn
 
 async def _delete_keys(client: AsyncClient) -> None:
     while records := (await client.range(prefix=PREFIX, limit=CHANGES_MAX)).records:
-        await client.delete_range(start=PREFIX, end=records[-1][0] + b"\0")
+        last_key, _ = records[-1]
+        await client.delete_range(start=PREFIX, end=last_key + b"\0")

@@ -109,6 +109,7 @@ class Bank(Workload):
 
     async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
         if min_revision is not None:
+            # This get only waits until the node has applied that revision.
             await worker.client.get(_PREFIX + b"0", level=level, min_revision=min_revision)
         await self._read_accounts(worker, "whole", level)
 

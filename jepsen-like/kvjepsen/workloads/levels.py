@@ -77,7 +77,8 @@ class Levels(Workload):
             )
             self.remember_receipt(worker, result)
             if result is not None and write_level != "quorum":
-                await self._read_on_other_nodes(worker, key, "one" if write_level == "all" else "all")
+                read_level: LevelName = "one" if write_level == "all" else "all"
+                await self._read_on_other_nodes(worker, key, read_level)
             return
 
         level = rng.choice(_LEVELS)
@@ -100,7 +101,8 @@ class Levels(Workload):
             reader = Worker(self.context, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
             await reader.get(key, level)
 
-        await asyncio.gather(*map(read_at, others if level == "one" else [worker.rng.choice(others)]))
+        nodes = others if level == "one" else [worker.rng.choice(others)]
+        await asyncio.gather(*map(read_at, nodes))
 
     @staticmethod
     def checks(history: History) -> list[Check]:

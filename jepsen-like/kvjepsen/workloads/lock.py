@@ -88,7 +88,7 @@ class Locks(Workload):
 
     async def _revoke_lease(self, worker: Worker, lock: AsyncLock) -> None:
         """Revoke the holder's lease and sleep briefly, as if the holder had been paused."""
-        lease = int(lock.key.rpartition(b"/")[2], 16)
+        lease = int(lock.key.rpartition(b"/")[2], 16)  # a holder's key ends with its lease, in hexadecimal
         try:
             await worker.client.revoke(lease, timeout_s=WRITE_S_MAX)
         except (KvError, LocalError):

@@ -123,7 +123,10 @@ SCRIPTS: Final = {
 def execute(db: Database, command: Command) -> Reply:
     """The reply to a command of the model, or to `EVAL name numkeys key... argument...` with a name in SCRIPTS."""
     try:
-        return SCRIPTS[command[1]].run(db, *command[3:]) if command[0] == "EVAL" else db.call(*command)
+        if command[0] == "EVAL":
+            _, name, _key_count, *arguments = command
+            return SCRIPTS[name].run(db, *arguments)
+        return db.call(*command)
     except CommandFailed as failure:
         return Error(*failure.args)
 

@@ -95,10 +95,11 @@ async def write_with_known_holders(cluster: RestartableCluster) -> list[Write]:
         await cluster.attempt(leader, f"uncommitted/{number}", b"", "quorum", _UNCOMMITTED_TIMEOUT_S)
     await cluster.fail(cluster.names, "kill")
 
-    size = len(cluster.names) // 2 + 1
-    voters = followers if len(followers) >= size else cluster.names
-    for first in range(len(voters) - size + 1):
-        write = await _write_on(cluster, voters[first : first + size], f"quorum/{first + 1}", "quorum")
+    # One write at QUORUM on each run of consecutive voters that is a majority, if possible without the first leader.
+    majority = len(cluster.names) // 2 + 1
+    voters = followers if len(followers) >= majority else cluster.names
+    for first in range(len(voters) - majority + 1):
+        write = await _write_on(cluster, voters[first : first + majority], f"quorum/{first + 1}", "quorum")
         # Each of these nodes has received all earlier entries too.
         writes = [earlier._replace(holders=earlier.holders | write.holders) for earlier in (*writes, write)]
 
