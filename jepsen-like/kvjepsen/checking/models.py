@@ -177,7 +177,7 @@ def _step_read(state: VersionedState, call: Call) -> State:
         return state if call.revision == state.revision else ILLEGAL
     if call.revision <= state.revision or call.revision in state.excluded_revisions:
         return ILLEGAL
-    return VersionedState(state.value, call.revision, exact=True, version=state.version)  # the read reveals it
+    return VersionedState(state.value, call.revision, exact=True, version=state.version)  # now the revision is known
 
 
 def _step_failed_condition(state: VersionedState, condition: int) -> State:

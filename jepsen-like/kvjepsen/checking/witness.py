@@ -63,7 +63,7 @@ def find_witness(
     if fails(without_versions):
         failing = without_versions
         mutations = {call.i for call in failing if call.required and not call.is_read_only}
-        # Grow it from nothing, or else from all mutations. If neither succeeds, every call stays in it.
+        # Grow the witness from nothing, or else from all mutations. Failing that, it keeps every required call.
         needed = (
             _grow_witness(failing, reached, set(), trial) or _grow_witness(failing, reached, mutations, trial) or needed
         )
