@@ -130,7 +130,7 @@ class AsyncClient(
         self._auto_batcher = AutoBatcher(self._batches)
         self._closings = Cleanups()
         self._counters: Counters | None = None
-        self._mirrors: dict[int, AsyncMirror[Any]] = {}
+        self._mirrors: dict[int, AsyncMirror[Any]] = {}  # by `id`, because a mapping is not hashable
 
     async def close(self) -> None:
         """Stops mirrors, ends the loops over watches and `follow`, and closes the session and every connection. Leases
@@ -140,6 +140,7 @@ class AsyncClient(
         await self._closings.run(self._close())
 
     async def _close(self) -> None:
+        # Contenders, mirrors and polls get new containers, because a closed client can be used again.
         try:
             contenders = self._contenders
             self._contenders = LocalContenders()

@@ -180,4 +180,4 @@ class Cache(AsyncMirror[Entry[Row]], Generic[Row]):
         return self._table._is_lock(key, record)
 
     def _warn(self, message: str) -> None:
-        """Its owner has `unreadable` and `age_s` to report in its own log."""
+        """Logs nothing: the program can report `unreadable` and `age_s` in its own log."""

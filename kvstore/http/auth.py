@@ -260,7 +260,8 @@ async def changed(
     """Changes users, roles or keys, and responds once this node has applied the change."""
     op = commands.ChangeAuth(action, arguments, await supported_token_of(services, request, timeout_s))
     written = await services.store.write_and_catch_up(op, timeout_s=timeout_s)
-    if new_password is not None and isinstance(op.token, bytes):
+    has_idempotency_key = isinstance(op.token, bytes)  # a session's sequence would be a tuple
+    if new_password is not None and has_idempotency_key:
         await _check_same_password(services, op, new_password, written.result)
     return structured_answer(services, request, 200, AuthChangedBody(written.result.revision))
 
@@ -329,7 +330,8 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         prefix = self._bytes_of("prefix")
         start = self._bytes_of("start")
         end = self._bytes_of("end")
-        if sum((key is not None, prefix is not None, start is not None or end is not None)) != 1:
+        has_range = start is not None or end is not None
+        if sum((key is not None, prefix is not None, has_range)) != 1:
             raise BadRequest("give a key, a prefix (empty for all keys), or start and end")
 
         span: tuple[bytes, bytes | None]
@@ -473,7 +475,8 @@ async def set_password(services: Services, request: Request, raw_key: str, query
 
     arguments: tuple[object, ...] = (name, record, until_ms)
     if await services.store.has_feature_level(STORED_PASSWORD_CHANGES, timeout_s=timeout_s - took_s):
-        arguments += (math.ceil(body.keep_old_seconds * 1000),)
+        grace_ms = math.ceil(body.keep_old_seconds * 1000)
+        arguments += (grace_ms,)
     return await changed(services, request, USER_ROTATE, arguments, timeout_s - took_s, new_password)
 
 

@@ -176,7 +176,9 @@ class LeaseCalls(Calls):
         """
         body = json.dumps({"ttl_seconds": lifetime(ttl, ttl_seconds)}).encode()
         request = Request("POST", "/v1/leases", "", JSON_BODY, body, write=True)
-        return parse_granted((await self._write(request, "quorum", None, timeout_s)).body)[0]
+        reply = await self._write(request, "quorum", None, timeout_s)
+        lease_id, _ = parse_granted(reply.body)
+        return lease_id
 
     async def revoke(self, lease_id: int | HasId, *, timeout_s: Duration | None = None) -> int:
         """Ends a lease now. Returns the number of keys deleted with it. Raises LeaseNotFound."""

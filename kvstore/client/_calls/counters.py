@@ -80,7 +80,9 @@ class Counters:
                 await self._commit(key, queue)
             except Exception as error:
                 # Calls that arrived during a failed write are not part of it, and get their own attempt.
-                _fail([call for call in queue if call.in_flight] or queue, error)
+                # If nothing was in flight, as after a failed read, all calls fail.
+                in_flight = [call for call in queue if call.in_flight]
+                _fail(in_flight or queue, error)
         self._queues.pop(key, None)
 
     async def _commit(self, key: bytes, queue: list[_Increment]) -> None:
@@ -106,9 +108,10 @@ class Counters:
             late_calls = [call for call in calls if call.deadline < next_attempt_ends]
             _fail(late_calls, Overloaded(f"'{printable(key)}' was changed by other clients until the deadline"))
 
-            # Rule 4.
+            # Back off after the first few conflicts, if there is ample time for it (rule 4).
             backoff_s = limits.CLIENT_COUNTER_BACKOFF_ROUNDS_MAX * round_trip_s
-            if conflicts <= limits.CLIENT_COUNTER_BACKOFFS_MAX and spare_s > 4 * backoff_s and not late_calls:
+            has_ample_time = spare_s > 4 * backoff_s and not late_calls
+            if conflicts <= limits.CLIENT_COUNTER_BACKOFFS_MAX and has_ample_time:
                 await self._pacing.sleep(self._pacing.uniform(0.0, backoff_s))
                 record = await self._read(key, calls)
 
@@ -136,7 +139,8 @@ class Counters:
         # After a success, the calls stay in flight until they have their results.
         _mark(calls, in_flight=result.succeeded)
         (step,) = result.results
-        return result.succeeded, step.record if isinstance(step, txn.GetDone) else None
+        current_record = step.record if isinstance(step, txn.GetDone) else None
+        return result.succeeded, current_record
 
     async def _read(self, key: bytes, calls: list[_Increment]) -> Record | None:
         try:

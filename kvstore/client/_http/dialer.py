@@ -70,7 +70,7 @@ class Dialer:
 
     async def _connect(self, addresses: list[Any], context: ssl.SSLContext | None, buffer: memoryview) -> Connection:
         loop = asyncio.get_running_loop()
-        authority = self._endpoint.partition("://")[2]
+        _, _, authority = self._endpoint.partition("://")
         connection_class = PlainConnection if context is None else Connection
         connection = connection_class(loop, self._endpoint, authority, context, buffer)
 
@@ -97,7 +97,8 @@ class Dialer:
         self._failed = [host for host in self._failed if host in by_host]
         hosts = [host for host in by_host if host not in self._failed] + self._failed
         if len(hosts) == 1:
-            hosts *= int(limits.CONNECT_S_MAX / _NEXT_S)  # a Service passes each try to any node, even a dead one
+            # Try it several times: a Kubernetes Service passes each try to any node, even a dead one.
+            hosts *= int(limits.CONNECT_S_MAX / _NEXT_S)
 
         try:
             sock = await start_connection([by_host[host] for host in hosts], happy_eyeballs_delay=_NEXT_S)

@@ -33,8 +33,8 @@ class Resolver:
         self._addresses: list[Any] = []
         self._expires_at = math.inf
         self._lookups = Tasks("client lookups")
-        self._waiters = 0
-        self._dialed_at = -math.inf
+        self._waiters = 0  # the dials that are waiting for a lookup
+        self._dialed_at = -math.inf  # when a dial last asked for the addresses
         self._started_at = -math.inf  # of the latest lookup
         self._answer_started_at = -math.inf  # of the latest lookup that the name server answered
         self._lookup_ended: asyncio.Future[Exception | None] | None = None  # its result is the error, if any
@@ -45,7 +45,7 @@ class Resolver:
         return asyncio.get_running_loop().time() >= self._expires_at
 
     async def resolve(self, *, allow_expired: bool = False) -> list[Any]:
-        """Raises what `getaddrinfo` raises."""
+        """The addresses for a dial (rules 1 to 3). Raises what `getaddrinfo` raises."""
         now = asyncio.get_running_loop().time()
         self._dialed_at = now
         lookup_ended = self._ensure_lookup(now)
@@ -58,6 +58,7 @@ class Resolver:
         finally:
             self._waiters -= 1
 
+        # Without a fallback the lookup has ended by now. Its result is its error, or None after a success.
         if self._addresses and (has_fallback or lookup_ended.result() is None):
             return self._addresses
         raise lookup_ended.result() or socket.gaierror(socket.EAI_NONAME, "the name has no address")
@@ -79,7 +80,7 @@ class Resolver:
             await self._lookups.stop()
 
     def _ensure_lookup(self, now: float) -> asyncio.Future[Exception | None]:
-        """Rule 1. Returns `_lookup_ended`."""
+        """Starts a lookup unless a recent one is in progress (rule 1). Returns `_lookup_ended`."""
         self.postpone_expiry(now)
         if self._lookup_ended is None or self._lookup_ended.done():
             self._lookup_ended = asyncio.get_running_loop().create_future()
@@ -122,7 +123,8 @@ async def _getaddrinfo(host: str, port: int) -> list[Any]:
     Other loops, such as uvloop, have their own resolver.
     """
     loop = asyncio.get_running_loop()
-    if getattr(loop.getaddrinfo, "__func__", None) is not asyncio.BaseEventLoop.getaddrinfo:
+    has_own_resolver = getattr(loop.getaddrinfo, "__func__", None) is not asyncio.BaseEventLoop.getaddrinfo
+    if has_own_resolver:
         return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
     lookup: Future[list[Any]] = Future()

@@ -32,7 +32,7 @@ class HedgedRequest:
     """`request` and its copies; see Hedge. `sender` returns the coroutine that sends one, or None to send none now."""
 
     copies = 0  # how many have been started
-    running: Tasks | None = None
+    running: Tasks | None = None  # the copies in progress; None until the first is due
 
     def __init__(self, request: Request, delay_s: float, sender: CopySender, budget: RetryBudget) -> None:
         self.request = request
@@ -48,7 +48,7 @@ class HedgedRequest:
 
     def send_copy(self, response: asyncio.Future[None]) -> None:
         """See Hedge."""
-        if self.running is None:  # few requests get this far, so the others do not pay for the rest
+        if self.running is None:  # created only now, because few requests ever get a copy
             self.running = Tasks("hedged request")
             self._original = response
             self._results: list[Reply | BaseException] = []
@@ -81,6 +81,7 @@ class HedgedRequest:
 
     def others_had_no_effect(self, best: Reply | BaseException) -> bool:
         """Whether all requests but the one whose result is `best` certainly had no effect."""
+        # There are `copies` others, counting the original. One without a result yet may still take effect.
         return sum(_had_no_effect(result) for result in self._results if result is not best) == self.copies
 
     def _on_copy_done(self, sent_at: float, copy: asyncio.Task[Reply]) -> None:
@@ -110,6 +111,7 @@ class LongPollHedge:
 
 
 def _wins(result: Reply | BaseException) -> bool:
+    """Whether a retry could not improve on `result` (rule 2)."""
     if isinstance(result, KvError):
         return not (result.retry_safe or result.outcome == "unknown" or isinstance(result, InternalError))
     return not isinstance(result, AttemptFailed)

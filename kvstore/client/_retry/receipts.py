@@ -100,7 +100,7 @@ class RepeatedWrites:
             # A cancelled wait has failed too: under a short `asyncio.timeout`, no wait would ever run to its end.
             if are_handed_off:
                 self._forget(awaited)
-            elif any(map(self._is_overdue, awaited.values())):  # that a recent write is pending shows no outage
+            elif any(map(self._is_overdue, awaited.values())):  # only an overdue write is a sign of an outage
                 self._forget_overdue()
 
     def _is_overdue(self, acknowledgement: _Acknowledgement) -> bool:
@@ -142,4 +142,8 @@ def _last_receipts(writes: dict[bytes, Reply | WriteResult]) -> list[str]:
 
     # An id is NODE.EPOCH.SEQUENCE, and a longer sequence is a higher one.
     receipts.sort(key=lambda receipt: (len(receipt), receipt))
-    return list({receipt.rpartition(".")[0]: receipt for receipt in receipts}.values())
+    last_receipts = {}
+    for receipt in receipts:
+        node_and_epoch, _, _ = receipt.rpartition(".")
+        last_receipts[node_and_epoch] = receipt
+    return list(last_receipts.values())
