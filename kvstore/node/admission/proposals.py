@@ -150,8 +150,8 @@ class Proposals:
         self._entries_in_flight = 0
         """The number of entries whose outcome is not known yet."""
         self._last_checked: tuple[bytes, Command] | None = None
-
         """The entry that the gate has checked last, and its decoded form."""
+
         self.open = 0
         self.open_bytes = 0
 
@@ -268,6 +268,7 @@ class Proposals:
                 changes = 1  # the usual request needs no estimate
             else:
                 changes = sum(map(self.estimate_changes, pending.ops))
+                # It waits for room in the log, and behind the expensive requests that wait already.
                 if may_wait and is_expensive(changes, pending.count) and (backlog.waiting or not backlog.has_room):
                     backlog.hold(pending, changes)
                     continue
@@ -311,7 +312,7 @@ class Proposals:
         began = self._monotonic()
         stamp = self._next_stamp()
         clock = self._expiry_clock(ops)
-        if AwaitedProposal in map(type, requests):
+        if AwaitedProposal in map(type, requests):  # only these can have tickets
             ops += _tickets_of(requests)
 
         try:

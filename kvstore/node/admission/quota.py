@@ -73,13 +73,16 @@ class _ReserveSpace:
     """
 
     def __init__(self, size: int, bytes_max: int) -> None:
-        self._lock_bytes = 0  # admitted
-        self._consumer_bytes = 0  # admitted
+        self._bytes_max = max(int(bytes_max * RESERVE_SHARE), RESERVE_BYTES_MIN)  # of each of the two reserves
+        self._record_bytes_max = 0  # the consumers' reserve, as extended for job records (Q4)
+
+        # The bytes that were admitted.
+        self._lock_bytes = 0
+        self._consumer_bytes = 0
+        self._new_record_bytes = 0  # job records since `observe`, which `_growth` does not show yet
+
         self._lowest = size  # the smallest size of the data since the limit was reached
-        self._growth = 0
-        self._new_record_bytes = 0  # admitted since `observe`
-        self._bytes_max = max(int(bytes_max * RESERVE_SHARE), RESERVE_BYTES_MIN)
-        self._record_bytes_max = 0
+        self._growth = 0  # above `_lowest`
 
     def observe(self, size: int, handout_bytes: int) -> None:
         """Take in the current `size` of the data, and that of the hand-outs (Q4)."""
@@ -149,7 +152,8 @@ class Quota:
             }
             handouts = machine.collections.handout_bytes
             for scope, reserve in self._reserves.items():
-                reserve.observe(reached[scope][0], sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
+                scope_size, _ = reached[scope]
+                reserve.observe(scope_size, sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
             self._protected = protected_prefixes(machine)
         return bool(reached)
 
@@ -165,8 +169,8 @@ class Quota:
         if not scopes or not additions:
             return None
 
-        # An exemption counts only if every addition has it.
-        exemptions = ~_Exemption.NONE
+        # An exemption counts only if every addition has it. A protected key counts as a lock (Q2).
+        exemptions = ~_Exemption.NONE  # all of them
         for name, own_exemptions, _ in additions:
             exemptions &= (own_exemptions | _Exemption.LOCK) if name.startswith(self._protected) else own_exemptions
         size = op_bytes(op) + sum(addition.overhead_bytes for addition in additions)
@@ -191,8 +195,11 @@ class Quota:
                 yield _Addition(_target(step), _Exemption.DELIVERY, _COLLECTION_BYTES)
             elif _role(step) is not QuotaRole.EXEMPT and not STEPS[type(step)].frees_room(step):
                 exemptions = _Exemption.LOCK if _is_redis_lock(step, batch.guards) else _Exemption.NONE
-                if _role(step) is QuotaRole.BOOKKEEPING and (has_pop or self._may_record_job(_target(step))):
-                    exemptions |= _Exemption.DELIVERY if has_pop else _Exemption.JOB_RECORD
+                if _role(step) is QuotaRole.BOOKKEEPING:
+                    if has_pop:
+                        exemptions |= _Exemption.DELIVERY
+                    elif self._may_record_job(_target(step)):
+                        exemptions |= _Exemption.JOB_RECORD
                 yield _Addition(_target(step), exemptions, self._overhead_bytes(step))
 
     def _overhead_bytes(self, step: steps.Step) -> int:
@@ -207,7 +214,8 @@ class Quota:
 
     def _additions(self, op: PlainOp) -> Iterator[_Addition]:
         """The writes of `op`, which is not an atomic batch, that may add data."""
-        for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
+        parts = transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,)
+        for part in parts:
             if isinstance(part, commands.PutLeased | txn_steps.Put):
                 keeps_client_lease = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
                 is_lock = (part.lease > 0 or keeps_client_lease) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX

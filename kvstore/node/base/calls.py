@@ -111,12 +111,14 @@ class Calls:
         self._send = send
         self._traces = traces
         self._slow = slow or SlowRequests()
+
         self._next_id = first_id
         self._open: dict[int, tuple[str, asyncio.Future[list[Any]], bool]] = {}
         """The calls that await a response, by id: (peer, future, `while_leading`)."""
         self._routes: dict[str, _Route] = {}
         self._tasks = Tasks("peer calls", loop)
         self._awaiting_connection: dict[asyncio.Future[None], str] = {}
+        """For each response that could not be sent: a future for the next connection, and the peer."""
 
     @property
     def incoming_call_count(self) -> int:

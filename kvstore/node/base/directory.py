@@ -168,7 +168,8 @@ def open_directory(
     machine = _load_state(directory, journal, snapshots, initial)
     snapshot = snapshots.latest()
     stored = identity, initial
-    if snapshot is None and (journal.term, journal.last_index) == (0, 1):
+    is_before_first_election = snapshot is None and (journal.term, journal.last_index) == (0, 1)
+    if is_before_first_election:
         identity, initial = _adopt_current_settings(identity, initial, bootstrap, rng)
 
     # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
@@ -207,8 +208,9 @@ def first_configuration(bootstrap: Bootstrap) -> Configuration:
     Its members have no data directory identities yet; the first leader records those (rule M5).
     """
     joins = bootstrap.joins is not None
+    learner = bootstrap.name if joins else None
     members = [
-        Member(name, peer, "", not joins or name != bootstrap.name, "") for name, peer in bootstrap.members.items()
+        Member(name, peer, http="", voter=name != learner, identity="") for name, peer in bootstrap.members.items()
     ]
     return Configuration(0 if joins else 1, tuple(sorted(members)))
 
@@ -237,7 +239,7 @@ def _load_identity(
                 "Restore it from a backup; the data cannot be used without it.",
             )
         cluster_id = bootstrap.joins or cluster_id_of(bootstrap, rng)
-        identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 1)
+        identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", incarnation=1)
         initial = first_configuration(bootstrap)
         journal_exists = False
 
@@ -254,7 +256,8 @@ def _adopt_current_settings(
     start may have been wrong. For a single or a joining node, nothing changes.
     """
     wanted = first_configuration(bootstrap)
-    if initial.index != 1 or wanted.index != 1 or len(wanted.members) < 2:
+    is_founder = initial.index == 1 and wanted.index == 1  # neither has it joined a cluster, nor was it restored
+    if not is_founder or len(wanted.members) < 2:
         return identity, initial
     return identity._replace(cluster_id=cluster_id_of(bootstrap, rng)), wanted
 

@@ -118,7 +118,7 @@ class LogClock:
         """A clock step that is not proposed yet. Its result is the new log time, or None if its entry fails."""
 
         self._offset_ms = 0.0  # log time minus the monotonic clock
-        self._applied_time = self._state.machine.last_stamp_time
+        self._applied_time = self._state.machine.last_stamp_time  # (milliseconds, counter)
         self._inherited_index = 0  # the last stamped entry that was not applied when this node became the leader
         self.holding = False
         self.set(self._applied_time[0])

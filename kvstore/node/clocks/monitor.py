@@ -78,10 +78,11 @@ class ClockMonitor:
 
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("clock monitor", context.loop, essential=True)
-        self._task: asyncio.Task[None] | None = None
-        self._led_term: int | None = None
+        self._task: asyncio.Task[None] | None = None  # the comparison in progress
+        self._led_term: int | None = None  # None on a follower
         self._ahead_at_index: int | None = None
         """The last index of the log when the hybrid clock was found to be far ahead."""
+
         self.offsets_ms: dict[str, float] = {}
         self._agreeing: set[str] = set()
         """The voters whose clocks are certainly within the drift of this leader's."""

@@ -142,7 +142,7 @@ def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for name in sorted({b"arq:queue" + key.removesuffix(b":health-check") for key in keys.suffixes(b"arq:queue")}):
         jobs = keys.get(name, SortedSet)
         running = len(jobs.scores.keys() & in_progress.keys())
-        scheduled = len(jobs.ranks(keys.now_ms, 1, float("inf"), 0))
+        scheduled = len(jobs.ranks(low=keys.now_ms, low_open=True, high=float("inf"), high_open=False))
         yield QueueSizes(name, max(len(jobs) - running - scheduled, 0), running, scheduled)
 
 
@@ -156,7 +156,7 @@ def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
 
 def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
     """The queues of Celery, found through their Kombu bindings. Running jobs are counted in the hash `unacked`."""
-    routes: dict[tuple[bytes, bytes], bytes] = {}
+    routes: dict[tuple[bytes, bytes], bytes] = {}  # (exchange, routing key) -> queue
     for exchange in keys.suffixes(b"_kombu.binding."):
         if exchange.endswith((b".pidbox", b"celeryev")):  # control messages and events, not jobs
             continue
@@ -164,15 +164,16 @@ def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
             keys.limiter.truncated = True
             break
         for binding in keys.members(b"_kombu.binding." + exchange):
-            routing_key = binding.partition(_KOMBU_SEPARATOR)[0]
-            queue = binding.rpartition(_KOMBU_SEPARATOR)[2]
+            routing_key, _, _ = binding.partition(_KOMBU_SEPARATOR)
+            _, _, queue = binding.rpartition(_KOMBU_SEPARATOR)
             routes[exchange, routing_key] = queue
-            routes[b"", queue] = queue
+            routes[b"", queue] = queue  # the default exchange routes by the queue's name
 
     unacked = keys.get(b"unacked", Hash).fields
     countable = len(unacked) <= limits.JOB_KEYS_EXAMINED_MAX
     running = Counter(routes.get(_kombu_route(message)) for message in unacked.values() if countable)
     for name in sorted(set(routes.values())):
+        # Each priority above 0 has a list of its own.
         waiting = keys.length(name, *(b"%b%b%d" % (name, _KOMBU_SEPARATOR, priority) for priority in _KOMBU_PRIORITIES))
         yield QueueSizes(name, waiting, running[name] if countable else None)
 
@@ -183,7 +184,8 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
     Both are empty if `message` has another format.
     """
     try:
-        tail = message[-_KOMBU_ROUTE_BYTES_MAX:].rpartition(b"},")[2]
+        # The message may be large, so only what follows its closing brace is decoded.
+        _, _, tail = message[-_KOMBU_ROUTE_BYTES_MAX:].rpartition(b"},")
         exchange, routing_key = msgspec.json.decode(b"[" + tail, type=tuple[str, str])
     except (msgspec.DecodeError, UnicodeError):
         return b"", b""
@@ -193,6 +195,7 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
 def _dramatiq_queues(keys: _Database) -> Iterator[QueueSizes]:
     """The queues of Dramatiq. It keeps unacknowledged messages in a hash, and the ids of waiting ones in a list."""
     hashes = (key.removesuffix(b".msgs") for key in keys.suffixes(b"dramatiq:") if key.endswith(b".msgs"))
+    # Each queue has two companions: ".DQ" for delayed messages, and ".XQ" for dead ones.
     for name in sorted({key.removesuffix(b".DQ").removesuffix(b".XQ") for key in hashes}):
         parts = (b"", b".msgs", b".DQ.msgs", b".XQ.msgs")
         waiting, unfinished, scheduled, failed = (keys.length(b"dramatiq:" + name + part) for part in parts)

@@ -8,6 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
@@ -34,6 +35,7 @@ from kvstore.state.machine import Machine, MachineOwner
 T = TypeVar("T")
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
+_UNUSED_ID: Final = b""  # a consumer waits for events after its group's position, and not after an id of its own
 
 
 def check_group_names(machine: Machine, op: Op) -> BadRequest | None:
@@ -116,8 +118,15 @@ class StreamWaits:
         self.waits += 1
 
         try:
-            with nullcontext() if level is Level.ONE else self._on_unavailable(partial(fail_wait, woken)):
-                await (woken if math.isinf(timeout_s) else self._deadlines.wait(woken, self._loop.time() + timeout_s))
+            # At level ONE, a reader keeps waiting on a node that cannot serve.
+            failing_if_unavailable = (
+                nullcontext() if level is Level.ONE else self._on_unavailable(partial(fail_wait, woken))
+            )
+            with failing_if_unavailable:
+                if math.isinf(timeout_s):
+                    await woken
+                else:
+                    await self._deadlines.wait(woken, self._loop.time() + timeout_s)
         except Expired:
             return False
         finally:
@@ -173,7 +182,7 @@ class StreamWaits:
             return
 
         woken = next((waiter for waiter in waiters if not waiter.done()), None)
-        if woken is not None and self._has_undelivered_events(name, group, b""):
+        if woken is not None and self._has_undelivered_events(name, group, _UNUSED_ID):
             woken.set_result(None)
             # It may have disconnected, or its request may fail.
             self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_next_consumer, key)
@@ -219,39 +228,75 @@ async def deliver_next_events(
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + (wait_s or 0.0)
+    read = _GroupRead(store, names, group, consumer, count, no_ack, timeout_s)
 
-    def undelivered_bytes(stream: Stream | None) -> int | None:
-        """How many bytes the next events of the group have; None if there is no such group."""
-        consumers = None if stream is None else stream.groups.get(group)
-        return None if stream is None or consumers is None else stream.bytes_of_events_after(consumers.last_id, count)
+    level = Level.ONE  # at which `sizes` was read
+    sizes = await read.next_sizes(level)
+    while not (by_stream := await read.deliver(sizes)):
+        left_s = deadline - loop.time()
+        if level is Level.QUORUM and left_s <= 0:
+            break  # only a linearizable read may conclude that there is nothing
+        if wait_s is None:
+            level, sizes = await read.wait(0.0)
+        else:
+            level, sizes = await interruptible(read.wait(left_s))
+    return by_stream
 
-    async def next_sizes(level: Level) -> dict[bytes, int]:
+
+@dataclass(slots=True)
+class _GroupRead:
+    """The arguments and the steps of one call of `deliver_next_events`."""
+
+    store: DataStore
+    names: Sequence[bytes]
+    group: bytes
+    consumer: bytes
+    count: int
+    no_ack: bool
+    timeout_s: float
+
+    async def next_sizes(self, level: Level) -> dict[bytes, int]:
         """The streams that have events for the group, with the bytes to deliver from each."""
         sizes: dict[bytes, int] = {}
-        for name in names:
-            query = queries.stream(name, undelivered_bytes, as_consumer=True)
-            size = await view_applied(store, query, timeout_s) if level is Level.ONE else None
-            if size is None:  # the group may have been created just now
-                size = await store.view(query, timeout_s=timeout_s)
-                level = Level.ONE  # the state is now fresh enough for the other streams too
+        is_fresh_enough = level is Level.ONE
+        for name in self.names:
+            query = queries.stream(name, self._undelivered_bytes, as_consumer=True)
+            size = None
+            if is_fresh_enough:
+                size = await view_applied(self.store, query, self.timeout_s)
+            if size is None:  # at level ONE too, because the group may have been created just now
+                size = await self.store.view(query, timeout_s=self.timeout_s)
+                is_fresh_enough = True  # one quorum read serves the other streams too
+
             if size is None:
-                raise _group_not_found(name, group)
+                raise _group_not_found(name, self.group)
             if size:
                 sizes[name] = min(size, limits.EVENTS_BYTES_AT_ONCE_MAX)
         return sizes
 
-    async def wait(left_s: float) -> tuple[Level, dict[bytes, int]]:
-        """Wait for events. Returns the level at which `next_sizes` was then read, and its result."""
-        woken = left_s > 0 and await store.wait_for_events(dict.fromkeys(names, b""), group=group, timeout_s=left_s)
-        level = Level.ONE if woken else Level.QUORUM
-        return level, await next_sizes(level)
+    def _undelivered_bytes(self, stream: Stream | None) -> int | None:
+        """How many bytes the next events of the group have; None if there is no such group."""
+        if stream is None or self.group not in stream.groups:
+            return None
+        return stream.bytes_of_events_after(stream.groups[self.group].last_id, self.count)
 
-    async def deliver(sizes: dict[bytes, int]) -> dict[bytes, Delivered]:
+    async def wait(self, left_s: float) -> tuple[Level, dict[bytes, int]]:
+        """Wait for events. Returns the level at which `next_sizes` was then read, and its result."""
+        woken = False
+        if left_s > 0:
+            after = dict.fromkeys(self.names, _UNUSED_ID)
+            woken = await self.store.wait_for_events(after, group=self.group, timeout_s=left_s)
+        level = Level.ONE if woken else Level.QUORUM
+        return level, await self.next_sizes(level)
+
+    async def deliver(self, sizes: dict[bytes, int]) -> dict[bytes, Delivered]:
+        """Commit a delivery from each stream in `sizes`. Another consumer may have taken its events meanwhile."""
         by_stream: dict[bytes, Delivered] = {}
         for name, size in sizes.items():
-            op = consume(name, stream_actions.ReadNew(group, consumer, count, size, int(no_ack)))
+            op = consume(name, stream_actions.ReadNew(self.group, self.consumer, self.count, size, int(self.no_ack)))
             try:
-                delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
+                written = await self.store.write(op, timeout_s=self.timeout_s)
+                delivered = unpack_delivered(written.result.detail)
             except KvError as error:
                 if by_stream and error.outcome == "not_applied":
                     break  # the error would hide the events of the earlier streams
@@ -259,15 +304,6 @@ async def deliver_next_events(
             if delivered.events:
                 by_stream[name] = delivered
         return by_stream
-
-    level = Level.ONE
-    sizes = await next_sizes(Level.ONE)
-    while not (by_stream := await deliver(sizes)):
-        left_s = deadline - loop.time()
-        if level is Level.QUORUM and left_s <= 0:
-            break  # only a linearizable read may conclude that there is nothing
-        level, sizes = await (wait(0.0) if wait_s is None else interruptible(wait(left_s)))
-    return by_stream
 
 
 def _group_not_found(stream: bytes, group: bytes) -> StreamNotFound:
@@ -310,8 +346,9 @@ async def claim_idle_events(
     cursor = FIRST_ID
     delivered = Delivered(())
     while not delivered.events:
-        op = consume(name, stream_actions.ClaimIdle(group, consumer, idle_ms, cursor, count, 0, bytes_max))
-        delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
+        claim = stream_actions.ClaimIdle(group, consumer, idle_ms, cursor, count, ids_only=0, bytes_max=bytes_max)
+        written = await store.write(consume(name, claim), timeout_s=timeout_s)
+        delivered = unpack_delivered(written.result.detail)
         cursor = delivered.next_id
         if cursor == FIRST_ID:
             break  # the whole pending list has been scanned

@@ -36,13 +36,18 @@ _FLUSH_S_MAX: Final = 60.0
 _POLL_S: Final = 0.002
 
 
+def _is_own(source: Source) -> bool:
+    """Whether `source` is a process of this node. Those have numbers, and other members have names."""
+    return isinstance(source, int)
+
+
 class _Outbox:
     """The names whose numbers must be reported to one member, oldest first."""
 
     def __init__(self) -> None:
-        self.names: OrderedDict[tuple[bytes, bool], None] = OrderedDict()
+        self.names: OrderedDict[tuple[bytes, bool], None] = OrderedDict()  # (name, whether it is a pattern)
         self.taken_total = 0
-        self.is_new = True
+        self.is_new = True  # until its first report, which replaces all that the member has
         self.sender: asyncio.Task[None] | None = None
 
     def add(self, rows: Iterable[Row]) -> None:
@@ -65,15 +70,18 @@ class SubscriberReports:
         self._context = context
         self._loop = context.loop
         self._counts = counts
-        self._changed: list[Row] = []
+
+        self._changed: list[Row] = []  # not in the outboxes yet
         self._scheduled: dict[float, asyncio.TimerHandle] = {}
         """The pending calls of `_queue_changes`, by their delay."""
         self._outboxes: dict[str, _Outbox] = {}
+
         self._reported_at: dict[str, float] = {}
         """The members whose changes this node accepts, with the time of their last report."""
-        self._truncated: set[str] = set()
+        self._truncated: set[str] = set()  # the members whose tables were logged as too large
         self._silent: set[str] = set()
         """The members that `refresh` does not wait for, because they have not answered an earlier call."""
+
         self._tasks = Tasks("subscriber reports", context.loop)
         self._timer: asyncio.TimerHandle | None = None
 
@@ -109,24 +117,31 @@ class SubscriberReports:
     # -- sending
 
     def _own_tables(self) -> list[Table]:
-        return [table for source, table in self._counts.tables.items() if isinstance(source, int)]
+        return [table for source, table in self._counts.tables.items() if _is_own(source)]
 
     def _on_update(self, source: Source, rows: Sequence[Row] | None) -> None:
+        """Called before `rows` change the table of `source`. If `rows` is None, the whole table will be dropped."""
         if rows and self._timer is None:
             self._timer = self._loop.call_later(SUBSCRIBERS_REPORT_S, self._tick)
-        if isinstance(source, str):
-            return  # the table of another member
+        if not _is_own(source):
+            return
 
         # A connection that closes ends thousands of subscriptions in one turn, so they are only noted here.
-        self._changed += self._counts.tables.get(source, Table()).rows() if rows is None else rows
+        if rows is None:
+            self._changed += self._counts.tables.get(source, Table()).rows()
+        else:
+            self._changed += rows
+
         # A channel without subscribers can wait for the next report: Celery opens and leaves one for each job.
-        delay_s = 0.0 if rows and any(count for _, _, count in rows) else SUBSCRIBERS_REMOVAL_DELAY_S
+        has_subscribers = rows is not None and any(count for _, _, count in rows)
+        delay_s = 0.0 if has_subscribers else SUBSCRIBERS_REMOVAL_DELAY_S
         if delay_s not in self._scheduled:
             self._scheduled[delay_s] = self._loop.call_later(delay_s, self._queue_changes)
 
     def _cancel_scheduled(self) -> None:
         while self._scheduled:
-            self._scheduled.popitem()[1].cancel()
+            _, timer = self._scheduled.popitem()
+            timer.cancel()
 
     def _queue_changes(self) -> None:
         self._cancel_scheduled()
@@ -140,7 +155,8 @@ class SubscriberReports:
     def _report_soon(self, member: str) -> _Outbox:
         outbox = self._outboxes.get(member)
         if outbox is None:
-            outbox = self._outboxes[member] = _Outbox()
+            outbox = _Outbox()
+            self._outboxes[member] = outbox
             for table in self._own_tables():
                 outbox.add(table.rows())
         if outbox.sender is None:
@@ -148,17 +164,22 @@ class SubscriberReports:
         return outbox
 
     async def _send(self, member: str, outbox: _Outbox) -> None:
-        try:
-            while await self._send_report(member, outbox):
-                if not outbox.names:
-                    outbox.sender = None
-                    return
-        except CALL_ERRORS:
-            del self._outboxes[member]  # the next tick starts over
-        else:
-            # The member has dropped the earlier reports, so it needs all numbers again.
-            del self._outboxes[member]
-            self._report_soon(member)
+        """Send reports until `outbox` is empty. At least one is sent, as a sign of life (RS2)."""
+        while True:
+            try:
+                accepted = await self._send_report(member, outbox)
+            except CALL_ERRORS:
+                del self._outboxes[member]  # the next tick starts over
+                return
+
+            if not accepted:
+                # The member has dropped the earlier reports, so it needs all numbers again.
+                del self._outboxes[member]
+                self._report_soon(member)
+                return
+            if not outbox.names:
+                outbox.sender = None
+                return
 
     async def _send_report(self, member: str, outbox: _Outbox) -> bool:
         """Returns False if the member has dropped the earlier reports."""
@@ -166,7 +187,10 @@ class SubscriberReports:
             raise NotSent(member)
 
         tables = self._own_tables()
-        rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
+        rows = []
+        for name, is_pattern in outbox.take():
+            count = sum(table.get(name, is_pattern) for table in tables)
+            rows.append((name, is_pattern, count))
         is_first = outbox.is_new
         outbox.is_new = False
 
@@ -205,7 +229,7 @@ class SubscriberReports:
         table = self._counts.tables.get(member)
         if table is not None and table.memory_bytes > SUBSCRIBERS_TABLE_BYTES_MAX:
             # The table must not grow, so only the names that it has are updated.
-            rows = [row for row in rows if table.get(*row[:2])]
+            rows = [(name, is_pattern, count) for name, is_pattern, count in rows if table.get(name, is_pattern)]
             if member not in self._truncated:
                 self._truncated.add(member)
                 log.warning("too_many_channels_to_count", member=member)

@@ -67,9 +67,9 @@ class Health:
         self._staleness_s_max = settings.election_s_max
 
         self._started_s: float | None = None
-        self._serving = False
-        self._has_served = False
-        self._failed_checks = 0
+        self._serving = False  # set by progress, and cleared when the node is stuck
+        self._has_served = False  # at any time since its start
+        self._failed_checks = 0  # since the last progress
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("readiness probe", context.loop)
 

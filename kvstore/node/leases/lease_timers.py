@@ -48,18 +48,18 @@ class LeaseTimers:
 
         self._expires_at: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []  # (time of the next check, lease)
-        self._next_id = state.machine.leases.next_id
-        self._credits = state.machine.deadlines.credits
+        self._next_id = state.machine.leases.next_id  # as of the last `on_granted`
+        self._credits = state.machine.deadlines.credits  # how many subtracted downtimes the timers reflect
 
         # The long turns of followers: when the earliest began, and when one was last seen.
         self._unread_since = -math.inf
         self._last_busy_at = -math.inf
 
-        self._stalled_s = 0.0
+        self._stalled_s = 0.0  # loop time minus lease time
         self._timer: asyncio.TimerHandle | None = None
         self._armed_at = 0.0  # when the timer was set, in loop time
         self._timer_at = 0.0  # when it is due
-        self._paused = False
+        self._paused = False  # from a call of `on_due` until `resume`
 
         self.without_checkpoint: list[int] = []
         """Long leases that lacked a checkpoint when their timers started."""
@@ -165,12 +165,13 @@ class LeaseTimers:
         now = self._now()
         wait_s = LEASE_CHECK_S
         if self._heap and not self._paused:
-            wait_s = min(max(self._heap[0][0] - now, 0.0), wait_s)
+            next_check, _ = self._heap[0]
+            wait_s = min(max(next_check - now, 0.0), wait_s)
 
         armed_at = self._loop.time()
         if self._timer is not None:
             if self._timer_at <= armed_at + wait_s + 0.001:
-                return
+                return  # the running timer is early enough, to within a millisecond
             self._timer.cancel()
         self._armed_at = armed_at
         self._timer_at = armed_at + wait_s
@@ -181,6 +182,7 @@ class LeaseTimers:
         self._timer = None
 
         if self._credits != self._state.machine.deadlines.credits and self._loading.done():
+            # A downtime was subtracted from the checkpoints, so leases may be due earlier.
             self._credits = self._state.machine.deadlines.credits
             self._rebuild_heap()
 

@@ -70,10 +70,10 @@ class LeaseKeeper:
         self._catch_up = catch_up
 
         # Used on the leader only.
-        self._timers: LeaseTimers | None = None
+        self._timers: LeaseTimers | None = None  # each leadership has its own, once it has caught up
         self._tasks = Tasks("leases", context.loop, essential=True)
-        self._expiring: dict[int, asyncio.Future[Any]] = {}
-        self._renewing: Counter[int] = Counter()
+        self._expiring: dict[int, asyncio.Future[Any]] = {}  # by lease: the proposal that expires it (LK3)
+        self._renewing: Counter[int] = Counter()  # by lease: the keepalives in progress (LK6)
         self.expired_total = 0
 
         context.calls.serve(peer_api.KEEP_ALIVE, self._serve_keep_alive_call)
@@ -288,7 +288,7 @@ class LeaseKeeper:
             batch = waiting[-LEASES_CHECKPOINTED_AT_ONCE_MAX:]
             del waiting[-len(batch) :]
             remaining = [
-                (lease, int(timers.remaining_s(lease) * 1000) + 1)
+                (lease, int(timers.remaining_s(lease) * 1000) + 1)  # rounded up, so that no lease ends early
                 for lease in batch
                 if lease in machine.leases and machine.deadlines.leases.get(lease) is None
             ]
@@ -318,7 +318,8 @@ class LeaseKeeper:
                 self.expired_total += len(leases)
                 log.info("leases_expired", count=len(leases))
 
-            if timers is not None and timers is self._timers:
+            is_same_leadership = timers is self._timers
+            if timers is not None and is_same_leadership:
                 if not expired:
                     for lease in leases:  # try again later: a lease that lives longer does no harm
                         timers.renew(lease, limits.EXPIRY_RETRY_S)

@@ -54,7 +54,7 @@ _SCAN_DELAY_ITERATIONS_MAX: Final = 512
 
 _Range = tuple[bytes, bytes | None]
 
-_revision_of: Final = itemgetter(0)
+_revision_of: Final = itemgetter(0)  # of a `RawChange` or an `Event`
 
 
 class WatchTarget(NamedTuple):
@@ -226,7 +226,8 @@ class Watch:
     def close(self) -> None:
         """Close the watch, and drop its queue. Idempotent."""
         _, delivered = self.queue_length_and_revision
-        if self._take_queue() and self.ended is not None:  # that end assumed that the queue would be delivered
+        dropped = self._take_queue()
+        if dropped and self.ended is not None:  # that end assumed that the queue would be delivered
             self.ended = WatchEnd("closed", delivered + 1)
         self.end(WatchEnd("closed", delivered + 1))
 
@@ -297,7 +298,8 @@ class Watch:
         room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
         room_bytes = self._watches.queue_bytes_max() - self._queue_bytes
         if room > 0 and room_bytes > 0:
-            end = min(first + room, bisect_left(offsets, offsets[first] + room_bytes), len(events))
+            end_by_bytes = bisect_left(offsets, offsets[first] + room_bytes)
+            end = min(first + room, end_by_bytes, len(events))
             # A revision is never split, even if it exceeds the room.
             end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision_of)
             self._queue += events[first:end]
@@ -387,7 +389,7 @@ class _WatchIndex:
         lengths = self._prefix_lengths
         async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_COST_ITEM):
             for position in part:
-                key = changes[position][1]
+                _, key, _, _, _ = changes[position]
                 if (target := (key, False)) in targets:
                     matched[target].append(position)
                 for length in lengths:
@@ -417,7 +419,8 @@ class _LazyEvents(dict[int, Event]):
         return [self[position] for position in positions]
 
     def key_at(self, position: int) -> bytes:
-        return self._changes[position][1]
+        _, key, _, _, _ = self._changes[position]
+        return key
 
     def positions_in_range(self, by_key: list[int], within: _Range) -> list[int]:
         """The indexes of the changes whose keys are in the range `within`, in ascending order.
@@ -456,6 +459,7 @@ class Watches:
         self._all: WeakKeyDictionary[Watch, None] = WeakKeyDictionary()
         self._tasks = Tasks("watches", self._loop, essential=True)
 
+        # The synced watches. An applied change is first captured in the backlog, and then dispatched from there.
         self._synced = _WatchIndex()
         self.dispatched = 0
         """Changes up to this revision have been offered to the synced watches."""
@@ -465,9 +469,10 @@ class Watches:
         """Changes up to this revision are in the backlog, where compaction cannot remove them."""
         self._backlog: list[RawChange] = []
 
+        # The unsynced watches, which read the history.
         self._unsynced = _WatchIndex()
         self._scanned = limits.REVISION_MAX
-        """The revision that the current pass over the history has reached."""
+        """The revision that the current pass over the history has reached; REVISION_MAX while there is no pass."""
         self._scanning: dict[Watch, None] = {}
         """The unsynced watches that take part in its present step."""
 

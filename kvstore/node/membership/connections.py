@@ -258,9 +258,9 @@ class Connections:
         with suppress(ValueError):
             address = parse_address(peer.address)
             previous = self._advertised.get(peer.name)
-            moved = previous is not None and (
-                previous.moved or (previous.identity, previous.address) != (peer.identity, address)
-            )
+            has_changed = previous is not None and (previous.identity, previous.address) != (peer.identity, address)
+            has_moved_before = previous is not None and previous.moved
+            moved = has_changed or has_moved_before
             position = peer.identity_position or NO_POSITION
             self._advertised[peer.name] = AdvertisedAddress(peer.identity, address, moved, position)
 
@@ -280,6 +280,7 @@ class Connections:
             self._advertised.pop(former, None)
             transport.drop_peer(former)
 
+        # A connected node with the name of a new learner may be its removed predecessor.
         added = {member.name for member in configuration.members if member.is_unregistered_learner}
         transport.disconnect_if(lambda peer: peer.name in added and not self._is_reached(peer))
 
@@ -327,9 +328,9 @@ def addresses_to_dial(
             addresses.insert(0 if claimed.moved else len(addresses), claimed.address)
         if not fixed and reported and member.name in reported:
             addresses.append(reported[member.name])
-        candidates[member.name] = [address for address in dict.fromkeys(addresses) if not address.is_wildcard] or [
-            replicated
-        ]
+
+        dialable = [address for address in dict.fromkeys(addresses) if not address.is_wildcard]
+        candidates[member.name] = dialable or [replicated]
     return candidates
 
 

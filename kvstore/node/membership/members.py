@@ -138,10 +138,11 @@ class Membership:
             await self._commit_change(lambda current: _with_learner(current, name, detail), deadline)
             return True, 0
 
+        # What remains is a removal.
         self._require_still_member(name, request.identity)
         member = self._member(name)
         failed = await self._check_remaining_voters(name, {}, deadline, test_disks=True)
-        self._require_still_member(name, member.identity)
+        self._require_still_member(name, member.identity)  # again, after the wait
         if name == self._engine.name:
             await self._hand_over(self._voters_without(name), failed, deadline)
             return False, None
@@ -273,7 +274,8 @@ class Membership:
         if name is not None and name not in self._engine.configuration.voters:
             raise MembershipRefused(f"{name} is not a voter")
         candidates = [name] if name else self._voters_without(self._engine.name)
-        await self._hand_over(candidates, await self._preflight.check(candidates, 1, deadline), deadline)
+        failed = await self._preflight.check(candidates, 1, deadline)  # one healthy successor is enough
+        await self._hand_over(candidates, failed, deadline)
 
     async def _hand_over(self, candidates: list[str], failed: Mapping[str, str], deadline: float) -> None:
         """Transfer leadership to the best of the `candidates` that have not `failed` their check."""
@@ -336,7 +338,7 @@ class Membership:
         for member in present.members:
             if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
                 identities[member.name] = peer.identity
-                if peer.found:
+                if peer.found:  # it was reached at the address that it advertises
                     addresses[member.name] = peer.address
 
         # One change at a time: identities first, then addresses, then promotions.

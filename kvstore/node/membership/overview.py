@@ -123,6 +123,7 @@ class Overview:
     async def _query_member_status(
         self, name: str, poll: _StatusPoll, timeout_s: float = STATUS_TIMEOUT_S
     ) -> MemberStatus | None:
+        """The status of `name`, or None if the call fails. What else the call shows is added to `poll`."""
         if name == self._engine.name:
             poll.backlogs.update(self._engine.backlogs())
             poll.health[name] = self._local_health()

@@ -118,6 +118,8 @@ class Reads:
             pending.on_error(self._overloaded_error(level))
             return
         self.open += 1
+
+        # Level ALL needs a survey of the voters. Level ONE gets here only if this node must catch up first.
         if level is not Level.QUORUM:
             pending.deadline_bucket = None
             if level is Level.ALL:
@@ -227,6 +229,7 @@ class Reads:
             self._tasks.start(self._survey(self._next_survey))
 
     async def _survey(self, reads: list[Pending]) -> None:
+        """Compare the keys of `reads` on all voters at once. A read that this does not confirm is verified alone."""
         self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
         try:
             keys = list(dict.fromkeys([read.key for read in reads]))
@@ -235,6 +238,7 @@ class Reads:
             log.exception("read_failed")
             unconfirmed = None
 
+        # If `unconfirmed` is None, the survey has shown nothing: not even that this node's state is fresh.
         can_read = self._can_read_at_level_one and self._status.refusal(Level.ONE, read=True) is None
         for pending in reads:
             if can_read and unconfirmed is not None and pending.key not in unconfirmed:

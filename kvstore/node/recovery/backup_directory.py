@@ -171,7 +171,9 @@ class BackupDirectory:
         backups = self._oldest_first()
         first_of_day: dict[str, BackupFile] = {}
         for backup in backups:
-            first_of_day.setdefault(backup.moment.partition("T")[0], backup)
+            day, _, _ = backup.moment.partition("T")
+            first_of_day.setdefault(day, backup)
+
         days = self._schedule.keep_daily
         # One more for the current day, so that the oldest is a full `days` old.
         daily = set([*first_of_day.values()][-days - 1 :] if days else ())
@@ -190,6 +192,7 @@ class BackupDirectory:
         if node is None or missing <= 0:
             return []
 
+        # If the node's whole reserve cannot be freed, a part of it may be (rule 2).
         free = node.free_bytes()
         smaller_gaps = [reserve - free for reserve in node.partial_reserves()]
         for gap in (missing, *smaller_gaps):
@@ -255,7 +258,8 @@ class BackupDirectory:
         if not backups:
             return []
 
-        protected = {backups[-1], next(filter(self._is_intact, reversed(backups)), None)}
+        newest_intact = next(filter(self._is_intact, reversed(backups)), None)
+        protected = {backups[-1], newest_intact}
         if self._last_written is None:
             protected.add(max(backups))  # the clock may be wrong now, and not when that one was written
         return [backup for backup in candidates if backup not in protected]

@@ -145,6 +145,7 @@ def _replay(
 ) -> RecoveredState:
     snapshot_index = machine.applied_index
     for index in range(snapshot_index + 1, log.chosen.last.index + 1):
+        # An entry that no survivor can supply becomes a no-op. `log.losses` reports it.
         _apply(machine, log.entries.get(index) or LogEntry(NOOP, index, machine.applied_term), skipped)
     revision = machine.revision
 
@@ -254,9 +255,13 @@ def _is_identified(survivor: Survivor, survivors: Sequence[Survivor], foundings:
 
     # Backups must not vouch for each other against the directories.
     references = [other for other in survivors if not other.is_backup and not other.is_empty]
-    references = references or [next(other for other in survivors if other.is_backup)]
-    if any(other is survivor or (foundings[survivor.path] and foundings[other.path]) for other in references):
+    if not references:
+        first_backup = next(other for other in survivors if other.is_backup)
+        references = [first_backup]
+    if any(other is survivor for other in references):
         return True
+    if foundings[survivor.path] and any(foundings[other.path] for other in references):
+        return True  # both foundings are known, so they are the same
 
     # The cluster began before feature level 9, or the directories have lost their snapshots.
     return any(_member_identities(survivor) & _member_identities(other) for other in references)

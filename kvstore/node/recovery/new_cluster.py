@@ -155,7 +155,7 @@ def restore(
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
-    identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 0)
+    identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", incarnation=0)
     _write_directory(disk, directory, machine, identity, first_configuration(bootstrap), vault)
     return identity
 
@@ -217,18 +217,19 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
 
 
 def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
+    # Each of these optional fields is a list of counters. Only the number of keys is needed.
     collections = header.get("collections", (0, 0, 0))[2]
     streams = header.get("streams", (0,))[0]
     return BackupSummary(
-        info,
-        header["revision"],
-        header["compaction_revision"],
-        header["records"] + collections + streams,
-        header["leases"],
-        header["digest"],
-        header["last_stamp"][0],
-        collections,
-        streams,
+        snapshot=info,
+        revision=header["revision"],
+        compacted=header["compaction_revision"],
+        keys=header["records"] + collections + streams,
+        leases=header["leases"],
+        digest=header["digest"],
+        stamp_ms=header["last_stamp"][0],
+        collections=collections,
+        streams=streams,
     )
 
 

@@ -87,10 +87,12 @@ class Compaction:
         self._node = node
 
         self._tasks = Tasks("compaction", loop, essential=True)
-        self._task: asyncio.Task[None] | None = None
-        self._waiting: list[asyncio.Future[None]] = []
-        self._abandoned = False
-        self._last_snapshot_index = info.index if (info := snapshots.latest()) is not None else 1
+        self._task: asyncio.Task[None] | None = None  # takes the snapshot in progress
+        self._waiting: list[asyncio.Future[None]] = []  # for the end of that task
+        self._abandoned = False  # tells that task to give up
+        newest = snapshots.latest()
+        self._last_snapshot_index = 1 if newest is None else newest.index
+        """The log's growth counts from here. A failed attempt moves it too. A new log begins at index 1."""
 
         self.pinned_state_bytes = 0
         """The size of the state that is being written, or 0. Data that is deleted meanwhile stays in memory."""
@@ -281,7 +283,8 @@ class Compaction:
         with closing(await self._offload(writer.read_back)) as frames:
             while batch := await self._offload(partial(take_frames, frames, self.pacing.bytes_to_read_back())):
                 # This work has its own bound. In the queue of `util.slices`, many clients could starve it.
-                for count, _ in enumerate(chain.from_iterable(map(verifier.add_in_slices, batch)), 1):
+                verified_slices = chain.from_iterable(map(verifier.add_in_slices, batch))
+                for count, _ in enumerate(verified_slices, start=1):
                     if count % READ_BACK_TURN_SLICES_MAX == 0:
                         await asyncio.sleep(0)
                 self.pacing.advance(batch)

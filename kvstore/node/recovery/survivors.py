@@ -168,6 +168,7 @@ def last_write_ms(disk: Disk, survivor: Survivor, vault: Vault) -> int:
 
 
 def _salvage_identity(disk: Disk, path: str, damage: list[str]) -> tuple[Identity, Configuration, bool]:
+    """Like `read_identity`. If the file is lost, the identity is unknown, and the node is assumed to have run."""
     try:
         with suppress_read_error(path, damage):
             return read_identity(disk, path)
@@ -203,6 +204,7 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
     for index, entry in _entries_newest_first(survivors, chosen.last, after=base.snapshot_end.index):
         if entry is not None:
             entries[index] = entry
+        # Without a snapshot, the log must begin at its very start: not after a compaction or a restore.
         elif base.snapshot is None and index <= max(chosen.log.compacted_index, chosen.initial.index):
             raise Unrecoverable(_lost_snapshot_message(chosen))
         else:
@@ -263,7 +265,9 @@ def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries
 
     Where it is compacted, there is nothing to compare. That part is committed, so no other entry was acknowledged.
     """
-    merged = chosen.log.entries | entries if _reaches(chosen.log, chosen.snapshot_end) else entries
+    merged = entries
+    if _reaches(chosen.log, chosen.snapshot_end):  # otherwise a received snapshot was about to replace that log
+        merged = chosen.log.entries | entries
     last_index = chosen.last.index
 
     for survivor in survivors:
@@ -313,7 +317,10 @@ def _find_entry(survivors: Sequence[Survivor], index: int, following: EntryId) -
         entry = log.entries.get(index)
         if entry is None:
             continue
-        if index <= log.commit_index or following.term in (entry.term, log.term_at(following.index)):
+
+        is_committed = index <= log.commit_index
+        is_from_same_leader = entry.term == following.term
+        if is_committed or is_from_same_leader or log.term_at(following.index) == following.term:
             return entry
     return None
 
