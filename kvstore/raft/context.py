@@ -85,7 +85,7 @@ class Context:
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
 
         self.syncs = SyncLatency()
-        self.held: list[HeldMessage] = []
+        self.held: list[HeldMessage] = []  # see `send_after_sync`
         self._partial_reply: HeldMessage | None = None  # the last reply that acknowledged less than was received
 
     @property

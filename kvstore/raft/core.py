@@ -71,7 +71,7 @@ class _Peer(Node):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self._hash = int.from_bytes(name.encode(), "big") % ((1 << 61) - 1)
+        self._hash = int.from_bytes(name.encode(), "big") % ((1 << 61) - 1)  # the modulus of CPython's own hashes
 
     def __hash__(self) -> int:
         return self._hash
@@ -243,7 +243,7 @@ class Core(SyncObj):
         self.now_s = 0.0
         self._store = store
         self._rng = rng
-        self._elected = False
+        self._elected = False  # the library has won an election; `_call_library` makes it the leader afterwards
         self._election_s = (election_s_min, election_s_max)
         self._peers: dict[str, _Peer] = {}
         self._outbox = _Outbox()

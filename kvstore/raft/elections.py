@@ -51,11 +51,13 @@ class FirstElection:
         self._record_join = record_join
         self._incomplete = incomplete
 
+        # A founder's new directory has only the initial no-op and the first configuration, both at index 1.
         is_empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if is_empty else set()
+        """The founders that have not reported an empty log yet."""
         self._founds = is_empty
         self._may_have_logs: set[str] = set()  # members that were reachable, and have not reported an empty log
-        self._skips_unreachable_from_s = math.inf
+        self._skips_unreachable_from_s = math.inf  # never, unless `incomplete`
 
     def start(self) -> None:
         """Begin the time in which the other members can connect."""
@@ -134,18 +136,18 @@ class Elections:
         self._context = context
         self._first_election = first_election
 
-        self.leader_message_s = float("-inf")
+        self.leader_message_s = float("-inf")  # when the leader's last message arrived
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
         self._has_leader_disconnected = False  # since its last message
         self._incarnations: dict[str, int] = {}  # from each peer's last handshake
 
-        self._pre_votes: set[str] = set()
-        self._pre_term = 0
-        self._pre_vote_won = False
+        self._pre_votes: set[str] = set()  # empty unless a pre-vote is running
+        self._pre_term = 0  # the term that the last pre-vote was about
+        self._pre_vote_won = False  # until `run_pre_vote_if_due` has seen it
         self._deferred = False  # to a voter with a higher priority, since the last message of a leader
 
-        self._transfer_term = 0
-        self._votes: set[str] = set()
+        self._transfer_term = 0  # the term of the last election that a leader asked this node for
+        self._votes: set[str] = set()  # the other voters that have granted their vote in `_votes_term`
         self._votes_term = 0
 
     # -- campaigning

@@ -91,7 +91,7 @@ class Follower:
         # The last term whose leader has proved its log, and the last whose leader has sent a snapshot (`log_verified`).
         self._verified_term = self._replaced_term = -1
         self._keepalive_from_s = float("-inf")  # when the next keepalive may be answered
-        self._commit_to_sync = 0
+        self._commit_to_sync = 0  # the commit index that level ALL needs on disk
         self.staleness = StalenessTracker()
 
     @property

@@ -47,7 +47,7 @@ _logger = structlog.get_logger()
 # While entries follow each other within this time, a new commit index waits that long to travel with the next one.
 # Otherwise it is sent at once, as it is to a follower that waits for a read index or a forwarded write.
 COMMIT_DELAY_S_MAX = 0.01
-_NEVER = float("inf")
+_NEVER = float("inf")  # as a deadline; `-_NEVER` is a time before any other
 _MAJORITY_AGE_S_MAX = 1e6
 
 _get_match_index = attrgetter("match")
@@ -82,20 +82,21 @@ class Leadership:
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
 
         self.reads = ReadRounds(context)
-        self._round_to_all_at = -_NEVER
+        self._round_to_all_at = -_NEVER  # from then on, the next round goes to all voters
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
 
         self.thrifty = ThriftyReplication(context)
-        self._seq = 0
+        self._seq = 0  # of the last append or snapshot chunk, to any follower
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
 
+        # `replicate` decides from these when to send a new commit index.
         self._sent_commit = 0
         self._last_index = context.journal.last_index
         self._appended_s = -_NEVER
         self._append_gap_s = _NEVER  # the time between the last two steps that appended entries
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
 
-        self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
+        self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # sent in appends; see `kvstore.raft.staleness`
         self._frees_room = False  # sent as `Append.reserve`
         self._keepalive_received_s = -_NEVER
         self.cannot_commit = False  # why this leadership ends (R16)
@@ -477,7 +478,7 @@ class Leadership:
         sent = False
         if (
             progress.snapshot is not None
-            or progress.next <= self._context.journal.log.first_index
+            or progress.next <= self._context.journal.log.first_index  # the entries that it needs are compacted
             or (not progress.room and self._snapshot_may_make_room(progress))
         ):
             self._send_snapshot(peer, progress)
@@ -512,7 +513,7 @@ class Leadership:
         if peer is not None and not deferred:
             self._send_commit_notice(peer)
         elif deferred or self._context.core.commit_index > self._sent_commit:
-            self.send_commit_at = 0.0
+            self.send_commit_at = 0.0  # due at once
             return True
         return False
 

@@ -250,7 +250,7 @@ class _WriteRounds:
         self._results: dict[int, SubmitResult] = {}  # the latest of each operation
         self._acks = NO_ACKS
         self._next_round = list(range(len(ops)))
-        self._unscoped: set[int] = set()
+        self._unscoped: set[int] = set()  # those that fall back to the names that all users share
         self._caught_up = False
 
     async def run(self) -> tuple[list[SubmitResult], Acks]:

@@ -123,7 +123,10 @@ class Dialer(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Registry:
-    """The state shared by a node's links. `ready` and `incoming` hold one link per peer, after its handshake."""
+    """The state shared by a node's links. `ready` and `incoming` hold one link per peer, after its handshake.
+
+    `PeerTransport.__init__` describes the callbacks.
+    """
 
     hello: framing.Hello
     events: TransportEvents
@@ -139,12 +142,13 @@ class Registry:
     unlisted_at: Callable[[Peer], int]
     tls: PeerTls | None = None
     other_clusters: OtherClusters | None = None
+
     stats: TransportStats = field(default_factory=TransportStats)
-    known: set[str] = field(default_factory=set)
+    known: set[str] = field(default_factory=set)  # the names of this node's peers
     ready: dict[str, "Outgoing"] = field(default_factory=dict)
     incoming: dict[str, "Incoming"] = field(default_factory=dict)
     links: dict["Link", None] = field(default_factory=dict)  # all that have a socket, oldest first
-    confirmed_address: str = ""
+    confirmed_address: str = ""  # this node's advertised address, once a peer has reached it there
     closing: bool = False
 
     def greeting(self) -> framing.Hello:
@@ -198,7 +202,8 @@ class Registry:
         """Make `link` the incoming link of `peer`, aborting any earlier one. Returns why it is refused, or None."""
         former = self.incoming.get(peer.name)
         if former is not None and not former.ended:
-            if former.peer is not None and former.peer.identity != peer.identity and not self.supersedes(peer):
+            is_other_directory = former.peer is not None and former.peer.identity != peer.identity
+            if is_other_directory and not self.supersedes(peer):
                 return f"{peer.name} is connected with another identity"
             former.abort()
         self.incoming[peer.name] = link
@@ -459,7 +464,7 @@ class Incoming(Link):
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
 
-            if type(message) is messages.Pause:
+            if type(message) is messages.Pause:  # only release 0.11 sends it
                 self._end_pause()
                 self._deliver_during_pause(message, limits.PEER_PAUSE_S_MAX)
             else:
@@ -569,10 +574,10 @@ class Outgoing(Link):
             return
 
         if peer.address == str(Address(*self._dialer.address)):
-            peer = peer._replace(found=True)
+            peer = peer._replace(found=True)  # at the address that it advertises
         self.complete_handshake(peer)
         if remote := self.transport.get_extra_info("peername"):
-            self.remote = remote[:2]
+            self.remote = remote[:2]  # host and port; IPv6 has two more fields
         self.registry.ready[self.name] = self
         self._dialer.connected(peer)
 
@@ -586,6 +591,7 @@ class Outgoing(Link):
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
         self._not_ready()
+        # The connection may have ended before the handshake because the peer has rejected this node's certificate.
         if (
             self.peer is None
             and self.registry.tls is not None

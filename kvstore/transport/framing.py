@@ -137,6 +137,7 @@ def encode_message(message: Message) -> bytes:
     size = len(payload)
     if size > limits.FRAME_COMPRESS_BYTES_MIN:
         return encode_frame(payload)
+    # `encode_frame` without compression, inlined for speed. The length includes the byte of the flags, which are 0.
     return _pack_head(size + 1, _extend_crc32c(_FLAG_CRCS[0], payload), 0) + payload
 
 

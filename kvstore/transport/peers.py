@@ -351,9 +351,9 @@ class _Dialer:
 
         self._link: Outgoing | None = None
         self._task: asyncio.Task[None] | None = None
-        self._pause_s = limits.PEER_REDIAL_S_MIN
+        self._pause_s = limits.PEER_REDIAL_S_MIN  # the backoff: the longest that the next pause lasts
         self._pause_over: asyncio.Event | None = None  # during a pause
-        self._connected_at: float | None = None
+        self._connected_at: float | None = None  # the loop time of the last completed handshake
 
     def start(self) -> None:
         """Start dialing."""
