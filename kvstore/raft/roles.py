@@ -43,7 +43,7 @@ class Roles:
         self.leader_changes_total = 0
         self._last_leader_term = 0
         self._reported = RoleState(FOLLOWER, term=0, leader=None)
-        self._reads_of_earlier_terms = (0, 0)
+        self._reads_of_earlier_terms = (0, 0)  # `reads_served` at the end of the last leadership
 
     @property
     def leader(self) -> str | None:

@@ -108,7 +108,7 @@ class _Batch:
 
     async def read(self, level: Level, positions: list[int]) -> None:
         if level is Level.ALL:
-            queue = iter(positions)
+            queue = iter(positions)  # shared by the workers
 
             async def worker() -> None:
                 for position in queue:
@@ -145,7 +145,7 @@ class _Batch:
 
     def _fail(self, positions: list[int], error: KvError) -> None:
         error = copy.copy(error)  # writes may have got the same instance
-        error.outcome = None
+        error.outcome = None  # a read has none
         self.results.update(dict.fromkeys(positions, error))
 
     def _result(self, record: Record | None, level: Level, leader: str | None) -> BatchResult:

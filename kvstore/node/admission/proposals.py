@@ -268,7 +268,7 @@ class Proposals:
                 changes = 1  # the usual request needs no estimate
             else:
                 changes = sum(map(self.estimate_changes, pending.ops))
-                # It waits for room in the log, and behind the expensive requests that wait already.
+                # An expensive request waits for room in the log, and behind those that wait already.
                 if may_wait and is_expensive(changes, pending.count) and (backlog.waiting or not backlog.has_room):
                     backlog.hold(pending, changes)
                     continue

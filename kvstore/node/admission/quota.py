@@ -152,8 +152,7 @@ class Quota:
             }
             handouts = machine.collections.handout_bytes
             for scope, reserve in self._reserves.items():
-                scope_size, _ = reached[scope]
-                reserve.observe(scope_size, sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
+                reserve.observe(reached[scope][0], sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
             self._protected = protected_prefixes(machine)
         return bool(reached)
 

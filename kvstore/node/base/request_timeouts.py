@@ -35,7 +35,7 @@ class RequestTimeouts:
 
         Returns the time bucket that holds it. The caller cancels the deadline by removing `waiting` from that bucket.
         """
-        number = int(deadline / self._bucket_s) + 1
+        number = int(deadline / self._bucket_s) + 1  # rounded up, so that nothing times out early
         bucket = self._buckets.get(number)
         if bucket is None:
             bucket = self._buckets[number] = {}
@@ -101,8 +101,8 @@ class AppliedWaits:
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int, Any]] = []
         """A heap of (position, sequence number, future)."""
-        self._count = 0
-        self._forgotten = 0
+        self._count = 0  # the last sequence number; these break ties, because futures cannot be compared
+        self._forgotten = 0  # the calls of `forget` since the heap was last cleaned
 
     def add(self, position: int, future: Any) -> None:
         """Register `future` (a future or a `Pending`) to be completed when the index or revision reaches `position`."""
@@ -137,13 +137,15 @@ class AppliedWaits:
         """
         self._forgotten += 1
         if 2 * self._forgotten > len(self.waiting):
-            self.waiting = [entry for entry in self.waiting if not entry[2].done()]
+            self.waiting = [
+                (position, number, future) for position, number, future in self.waiting if not future.done()
+            ]
             heapq.heapify(self.waiting)
             self._forgotten = 0
 
     def reached(self, position: int) -> None:
         """Complete every waiter whose index or revision is at most `position`."""
         while self.waiting and self.waiting[0][0] <= position:
-            future = heapq.heappop(self.waiting)[2]
+            _, _, future = heapq.heappop(self.waiting)
             if not future.done():
                 future.set_result(None)

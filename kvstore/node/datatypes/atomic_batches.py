@@ -42,8 +42,8 @@ class _Session:
 
     def __init__(self, number: int, now_s: float) -> None:
         self.number = number
-        self.used_s = now_s
-        self.last = 0
+        self.used_s = now_s  # the loop time of its last write
+        self.last = 0  # the sequence number of that write
         self.in_flight: dict[int, None] = {}
 
     @property
@@ -108,7 +108,8 @@ class AtomicBatchWriter:
     async def _write_with_retries(
         self, build: Callable[[], Op], level: Level, deadline: float
     ) -> tuple[StepResult, ...] | None:
-        unknown_error: KvError | None = None
+        """Write `build()` until it succeeds, cannot safely be repeated, or `deadline` is near."""
+        unknown_error: KvError | None = None  # of the last attempt that may have been applied
         while True:
             op = build()
             try:
@@ -121,6 +122,8 @@ class AtomicBatchWriter:
                     may_retry = commands.is_repeatable(op) and not isinstance(error, IdempotencyExpired)
                 else:
                     may_retry = isinstance(error, _TRANSIENT_ERRORS)
+
+                # Of the errors that are retried, only a full session has nothing to do with a failover.
                 has_failed_over = unknown_error is not None or not isinstance(error, SessionFull)
                 if not may_retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= deadline:
                     if unknown_error is not None and error.outcome == "not_applied":
@@ -147,12 +150,11 @@ class AtomicBatchWriter:
             try:
                 await self._write_with_retries(lambda: empty, Level.QUORUM, deadline)
             except IdempotencyConflict:
-                return await self._write_with_retries(
-                    lambda: op, level, deadline
-                )  # this only fetches its stored result
+                # The batch was first, so repeating it only fetches its stored result.
+                return await self._write_with_retries(lambda: op, level, deadline)
         except KvError:
             raise unknown_error from None
-        raise write_failures.error(write_failures.NOT_REPEATED)
+        raise write_failures.error(write_failures.NOT_REPEATED)  # the empty batch was first
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
         """The session for the next batch.

@@ -57,7 +57,8 @@ class DumpCopyCache(MutableMapping[_CopyId, Copy]):
         self._copies: dict[_CopyId, tuple[Copy, asyncio.TimerHandle]] = {}
 
     def __getitem__(self, name: _CopyId) -> Copy:
-        return self._copies[name][0]
+        copy, _ = self._copies[name]
+        return copy
 
     def __setitem__(self, name: _CopyId, copy: Copy) -> None:
         self.pop(name, None)
@@ -66,7 +67,8 @@ class DumpCopyCache(MutableMapping[_CopyId, Copy]):
         self._copies[name] = copy, asyncio.get_running_loop().call_later(DUMP_COPY_KEPT_S, self.pop, name)
 
     def __delitem__(self, name: _CopyId) -> None:
-        self._copies.pop(name)[1].cancel()
+        _, expiry_timer = self._copies.pop(name)
+        expiry_timer.cancel()
 
     def __iter__(self) -> Iterator[_CopyId]:
         return iter(self._copies)
@@ -91,7 +93,9 @@ class _MachineWithPendingWrites:
         return self._pending.get(key) if key in self._pending else self._machine.get(key)
 
     def remaining_ms(self, name: bytes, now_ms: int | None, *, stream: bool) -> int | None:
-        return None if name in self._pending and not stream else self._machine.remaining_ms(name, now_ms, stream=stream)
+        if name in self._pending and not stream:
+            return None  # a write at level ONE has no time to live
+        return self._machine.remaining_ms(name, now_ms, stream=stream)
 
 
 def _state_with_pending_writes(state: State) -> Machine:

@@ -48,6 +48,7 @@ class Waiters:
         self._loop = loop
         self._queues: dict[bytes, dict[_Waiter, None]] = {}
         self.blocked = 0
+        # `filled` is None after a snapshot, which may have filled any queue.
         store.on_collections_changed(lambda filled, _: self._wake(list(self._queues) if filled is None else filled))
 
     async def block(

@@ -172,8 +172,9 @@ class CommitWatchdog:
 
         if writable is None:
             # A follower of 0.11 or earlier cannot say. If this node's disk has failed, assume that it is the only one.
-            has_failed = self._has_disk_failed()
-            writable = [name for name in lead.peers if has_failed and lead.progress[name].room]
+            if not self._has_disk_failed():
+                return
+            writable = [name for name in lead.peers if lead.progress[name].room]
 
         if follower in writable and follower not in engine.backlogs() and self._is_better_majority(writable):
             log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=follower)

@@ -77,8 +77,8 @@ class DivergenceCheck:
         self._retirement = retirement
         self._on_diverged = on_diverged
 
-        self._unstored_marker: str | None = None
-        self._is_replaying = False
+        self._unstored_marker: str | None = None  # the name of the fence's file, until that is durable
+        self._is_replaying = False  # it has started fenced, and consensus stops once its log is applied
         for name in self._disk.list(self._directory):
             if name.startswith(DIVERGED_MARKER_PREFIX):
                 context.fence.on_diverged(self._reason(name.removeprefix(DIVERGED_MARKER_PREFIX)))

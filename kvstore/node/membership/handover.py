@@ -62,12 +62,13 @@ class Handover:
 
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("handover", loop)
-        self._connected_s: dict[str, float] = {}
-        self._extra_reach: dict[str, int] = {}
-        self._candidate_since_s: dict[str, float] = {}
-        self._attempted_s = float("-inf")
+        self._connected_s: dict[str, float] = {}  # the time of each peer's last handshake
+        self._extra_reach: dict[str, int] = {}  # see `_Rank`; measured only while a voter is silent
+        self._candidate_since_s: dict[str, float] = {}  # since when each has been healthy and has outranked this node
+
+        self._attempted_s = float("-inf")  # the last handover
         self._pause_s = 0.0  # after the last attempt
-        self._probed_s = float("-inf")
+        self._probed_s = float("-inf")  # the last no-op that tested a slow disk
 
     def start(self) -> None:
         """Schedule the next check."""

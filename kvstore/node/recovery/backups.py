@@ -58,7 +58,7 @@ class Backup:
 class Backups:
     """Opens backups for reading, and limits how many are open at a time.
 
-    `catch_up` and `wait_for_replay` are the methods of `kvstore.node.reads.reads.Reads`.
+    `catch_up` is a method of `QuorumReads`, and `wait_for_replay` one of `Reads`.
     """
 
     def __init__(
@@ -125,6 +125,10 @@ class Backups:
     async def _wait_for_snapshot(
         self, resume: int | None, timeout_s: float, pending_at: float
     ) -> tuple[SnapshotInfo, File]:
+        """Wait for an intact snapshot, until it has made no progress for `timeout_s`.
+
+        From the loop time `pending_at` on, progress raises BackupPending. The client then passes its index as `resume`.
+        """
         now = self._context.loop.time
         index = min(resume, self.next_index) if resume else self.next_index
         # If each resumed request began the verification again, a long one might never be seen to end.

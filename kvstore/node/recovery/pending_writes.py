@@ -54,7 +54,8 @@ def handoff_commands(writes: Sequence[PendingWrite], machine: Machine, wall_ms: 
         remaining = iter(run)
         while batch := list(islice(remaining, limits.ENTRY_OPS_MAX)):
             current_epoch, _ = machine.hint_progress(node)
-            origin = Origin(node, epoch, 0 if epoch == current_epoch else current_epoch, batch[0].sequence, wall_ms)
+            previous_epoch = 0 if epoch == current_epoch else current_epoch
+            origin = Origin(node, epoch, previous_epoch, batch[0].sequence, wall_ms)
             stamp = Stamp(min(batch[0].op.ms, wall_ms), 0, node, 0)
             yield commands.encode_hints([write.op for write in batch], stamp, origin)
 
@@ -136,7 +137,9 @@ def _without_gaps(writes: Sequence[PendingWrite], epoch: int, mark: int) -> list
     in_place: list[PendingWrite] = []
     moved: list[PendingWrite] = []
     for write in writes:
-        if _number(write) == (epoch, mark + 1) or (write.epoch > epoch and write.sequence == 1):
+        is_next = _number(write) == (epoch, mark + 1)
+        begins_later_epoch = write.epoch > epoch and write.sequence == 1
+        if is_next or begins_later_epoch:
             in_place.append(write)
             epoch, mark = _number(write)
         else:
