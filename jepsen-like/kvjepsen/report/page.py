@@ -353,7 +353,8 @@ def _one_outcome(op: Operation) -> str:
         return "committed"
     if op.outcome == "fail":
         return "superseded" if op.error == "superseded" else "refused"
-    return "silent" if op.answered_ns is None or op.error is not None else "open"
+    is_acknowledged = op.answered_ns is not None and op.error in (None, "pending")
+    return "open" if is_acknowledged else "silent"
 
 
 def _counts_table(check: Check) -> Html:

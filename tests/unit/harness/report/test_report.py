@@ -13,6 +13,7 @@ from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, statistic, tag
+from kvjepsen.report.page import _count_one_outcomes
 from kvjepsen.report.plots import Point, _downsample
 from kvjepsen.report.results import BadResults, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
@@ -375,3 +376,13 @@ def test_faults_that_never_ran_are_named_above_the_timeline(tmp_path: Path) -> N
 def test_statistics_have_no_exponent():
     numbers = (1_700.4, 999.6, 99.99, 12.34, 0.000012, 0.0)
     assert list(map(statistic, numbers)) == ["1,700", "1,000", "100", "12.3", "0.000012", "0"]
+
+
+def test_a_write_at_one_whose_receipt_was_not_read_counts_as_acknowledged(tmp_path):
+    path = tmp_path / "history.jsonl"
+    with path.open("wb") as sink:
+        recorder = Recorder(sink)
+        for process, error in enumerate(["pending", "ConnectionLost"]):
+            recorder.info(recorder.invoke(process, "write", key="k", value=process, level="one"), error)
+
+    assert _count_one_outcomes(read_history(path)) == {"open": 1, "silent": 1}
