@@ -48,7 +48,7 @@ class Parts:
 
     def __init__(self, hold: Callable[[int], None] = lambda _: None) -> None:
         self._hold = hold
-        self._parts: deque[tuple[Callable[[], bytes], int, int]] = deque()
+        self._parts: deque[tuple[Callable[[], bytes], int, int]] = deque()  # the arguments of `add_deferred`
         self.size = 0
         """The bytes of all parts, once they are serialized."""
         self.held_bytes = 0
@@ -98,7 +98,6 @@ class Call:
 
     `token` is what the client sent as `authorization` or, by gRPC, `token`. `certificate` is that of its connection, as
     `getpeercert()` gives it. `deadline` is a time of the event loop; a call without one gets the usual time.
-    `has_leader`: the call is refused, and a stream ends, with "no leader" if the node cannot serve.
     """
 
     address: str
@@ -106,6 +105,7 @@ class Call:
     certificate: Mapping[str, Any] | None = None
     deadline: float | None = None
     has_leader: bool = False
+    """etcd's `hasleader`: the client *requires* a leader. If the node cannot serve, the call ends with "no leader"."""
     caller: Caller | None = None
     """The authenticated caller."""
     disconnected: Callable[[], bool] | None = None
@@ -179,7 +179,11 @@ def retry_without_leader(
 
 
 class Service:
-    """The base of all services. `node` is the store without permission checks."""
+    """The base of all services.
+
+    `layer` is the service layer that all protocols share, `gate` its authenticator, and `node` the store without
+    permission checks.
+    """
 
     def __init__(self, layer: service.Service, members: Members) -> None:
         self.layer = layer
@@ -187,7 +191,7 @@ class Service:
         self.gate = layer.authenticator
         self.members = members
         self.tasks = Tasks("etcd calls")
-        self._header_bytes = (-1, -1, b"")  # the last result of `header_bytes`, after its revision and term
+        self._header_bytes = (-1, -1, b"")  # the cache of `header_bytes`: revision, term, result
         self.stopping = False
         """Whether this node is stopping, so that clients should move to another."""
 
@@ -250,6 +254,11 @@ class Service:
                 self.gate.caller(authorization_of(token))
             await asyncio.sleep(self.gate.renewal_interval_s)
 
+    def can_serve(self) -> bool:
+        """Whether this node is ready for requests."""
+        reason_not_ready = self.node.ready()
+        return reason_not_ready is None
+
     async def wait_for_leader(self, call: Call) -> None:
         """Returns once this node has a leader and can serve. Clients give up on "no leader", so a short election is
         waited out. Raises EtcdError.
@@ -258,7 +267,7 @@ class Service:
         until = now() + limits.ETCD_WITHOUT_LEADER_S_MAX
         if call.deadline is not None:
             until = min(until, call.deadline)
-        while self.members.consensus.leader is None or self.node.ready() is not None:
+        while self.members.consensus.leader is None or not self.can_serve():
             if now() >= until:
                 raise EtcdError(*NO_LEADER)
             await asyncio.sleep(_LEADER_POLL_S)
@@ -335,12 +344,12 @@ class Service:
             raise EtcdError(*TIMED_OUT) from None
 
     def header(self, revision: int | None = None) -> ResponseHeader:
-        """The header of an answer that is of this revision, or of now."""
+        """The header of an answer at the store's `revision`, by default the applied one."""
         members = self.members
         return ResponseHeader(
             cluster_id=members.cluster_id,
             member_id=members.member_id,
-            revision=(self.revision() if revision is None else revision) + 1,
+            revision=(self.revision() if revision is None else revision) + 1,  # an empty etcd is at 1, the store at 0
             raft_term=members.term,
         )
 

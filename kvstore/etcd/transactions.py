@@ -212,7 +212,7 @@ class _Branch:
         otherwise = _Branch(request.failure, before, nested=True)
 
         has_reads = bool(then.reads or otherwise.reads)
-        has_writes = not has_reads or bool(then.writes or otherwise.writes)
+        has_writes = not has_reads or bool(then.writes or otherwise.writes)  # an empty one still has to compare
         # It is split into a reading and a writing half. Both compare the same state, so both take the same branch.
         if has_reads:
             self.reads.append(txn_steps.Nested(compared, tuple(then.reads), tuple(otherwise.reads)))
@@ -224,7 +224,7 @@ class _Branch:
 
 def check_put(request: PutRequest) -> None:
     """Validate a put. Raises EtcdError, TooLarge."""
-    span(request.key, b"")
+    span(request.key, b"")  # checks the key
     if request.ignore_value and request.value:
         raise EtcdError(*VALUE_PROVIDED)
     if request.ignore_lease and request.lease:

@@ -83,9 +83,11 @@ class Watches(Service):
         reader = self.tasks.start(stream.read(requests))
         try:
             with self.node.on_unavailable(stream.on_unavailable):
-                while not isinstance(response := await stream.responses.get(), EtcdError):
+                while True:
+                    response = await stream.responses.get()
+                    if isinstance(response, EtcdError):
+                        raise response
                     yield response
-            raise response
         finally:
             self._streams.discard(stream)
             reader.cancel()
@@ -99,7 +101,7 @@ class _Stream:
     def __init__(self, service: Service, call: Call, *, was_admitted: bool) -> None:
         self.service = service
         self.call = call
-        self._was_admitted = was_admitted
+        self._was_admitted = was_admitted  # its credentials were valid at first, so they can lapse (rule 7)
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
         self.responses: asyncio.Queue[_Response | EtcdError] = asyncio.Queue(limits.ETCD_WATCH_RESPONSES_MAX)
@@ -169,6 +171,7 @@ class _Stream:
     async def _create(self, request: WatchCreateRequest) -> None:
         if request.watch_id in self._watches and request.watch_id:
             return await self._refused("etcdserver: mvcc: duplicate watch ID provided on the WatchStream")
+        # An empty `range_end` means one key, and "\0" all keys from there on.
         if request.range_end not in (b"", b"\0") and request.range_end <= (request.key or b"\0"):
             return await self._refused("mvcc: watcher range is empty")
 
@@ -188,9 +191,8 @@ class _Stream:
         except (EtcdError, KvError) as error:
             failed = of_error(error)
             stream_error = of_stream_error(failed) if self._was_admitted else failed
-            if (
-                stream_error.code == Code.UNAVAILABLE
-            ):  # a watch that is refused is given up, one whose stream ends is not
+            # A client gives up a watch that is refused, but resumes one whose stream ends.
+            if stream_error.code == Code.UNAVAILABLE:
                 return await self.put(stream_error)
             return await self._refused(failed.status)
         finally:
@@ -220,7 +222,7 @@ class _Stream:
     async def _report_progress(self) -> None:
         """Responds to a pending progress request if all watches have reached its revision."""
         revision = self._progress
-        if revision is not None and not self._behind and self.service.node.ready() is None:
+        if revision is not None and not self._behind and self.service.can_serve():
             self._progress = None
             await self.put(WatchResponse(header=self.service.header(revision), watch_id=_NO_WATCH_ID))
 
@@ -273,7 +275,7 @@ class _Watch:
         self._id_field = WatchResponse(watch_id=watch_id).SerializeToString()
 
         self._store: Store = self._service.store(self._service.lasting(stream.call))
-        self._source: Watch
+        self._source: Watch  # the store's watch, set by `_open`
         self.task: asyncio.Task[None] | None = None
         self._first: list[Event] = []  # the changes of the last compacted revision (rule 3)
         self.revision = 0
@@ -281,9 +283,9 @@ class _Watch:
 
     async def begin(self) -> None:
         """Open the watch at its start revision, or after the current one. Raises EtcdError, KvError."""
-        start = self._request.start_revision - 1
-        if start < 0:
-            if self._service.node.ready() is not None:
+        start = self._request.start_revision - 1  # as the store counts
+        if start < 0:  # the request has none: from now on
+            if not self._service.can_serve():
                 # It may be replaying its log, and would report old changes as new. A watch needs no leader.
                 with suppress(Unavailable):
                     await self._service.fresh_revision(Level.ONE, limits.TIMEOUT_MS_MAX / 1000)
@@ -291,6 +293,7 @@ class _Watch:
         await self._open(max(start, 1))
 
     async def _open(self, start: int) -> None:
+        """Set `_source` to a watch from the store's revision `start`, or to one that only reports the compaction."""
         self._service.check_authenticated(self._store)
         try:
             self._source = await self._watch(start)
@@ -400,7 +403,7 @@ class _Watch:
             elif (refused := getattr(self._source, "refused", None)) is not None:
                 raise refused if isinstance(refused, KvError) else EtcdError(*PERMISSION_DENIED)
             else:
-                await self._open(outcome.revision)
+                await self._open(outcome.revision)  # continue from the history (rule 2)
 
     def _wait_s(self) -> float:
         """How long to wait for changes. No event marks the expiry of a token, so the wait ends with it."""
@@ -413,12 +416,13 @@ class _Watch:
     async def _notify_progress(self, revision: int) -> None:
         node = self._service.node
         # As in etcd, a watch that starts in the future gets no progress until the store has reached its start.
-        if node.ready() is None and revision <= node.machine.revision:
+        if self._service.can_serve() and revision <= node.machine.revision:
             await self._stream.put(WatchResponse(header=self._service.header(revision), watch_id=self._watch_id))
 
     async def _send(self, events: Sequence[Event]) -> bool:
-        """Queues the events that pass the filters, in responses of about the size that they may have, without splitting
-        a revision unmarked. Returns whether there were any.
+        """Queues the events that pass the filters, and returns whether there were any.
+
+        A full response ends between two revisions, or within one if the client accepts fragments.
         """
         prev_kv = self._request.prev_kv
         part: list[Event] = []
@@ -426,7 +430,8 @@ class _Watch:
         for count, event in enumerate(events, 1):
             if not count % limits.SLICE_SMALL_ITEMS_MAX:  # fewer are covered by the charge for waking this task
                 await slices.take(limits.SLICE_SMALL_ITEMS_MAX)
-            if not (self._sends_deletes if event.record is None else self._sends_puts):
+            is_wanted = self._sends_deletes if event.record is None else self._sends_puts
+            if not is_wanted:
                 continue
 
             if size >= limits.ETCD_WATCH_RESPONSE_BYTES:
@@ -448,6 +453,7 @@ class _Watch:
 
 
 def _bytes_sent(event: Event, *, prev_kv: bool) -> int:
+    """The bytes of keys and values in a response. `event.size` includes the previous value, but the key only once."""
     if event.previous is None:
         return event.size
     return event.size + len(event.key) if prev_kv else event.size - len(event.previous.value)

@@ -4,9 +4,9 @@ Nothing is retried, whatever its outcome, so what is counted or recorded is what
 at a time. It is opened on demand, and dropped as soon as replies can no longer be matched to commands: after a timeout,
 a loss, or unexpected bytes.
 
-An answer is a reply (bytes, int, None, or a list of them), or an error in its place, as the class that the
-HTTP API has for it (`error_replies.parse_error`), so that its outcome says whether the command took effect. Of
-what was sent and not answered that is `unknown`; where no connection could be opened nothing was sent.
+An *answer* is a reply (bytes, int, None, or a list of them) or an error. Errors have the classes of the HTTP API
+(`error_replies.parse_error`), whose `outcome` says whether the command took effect. A write that was sent but not
+answered has the outcome `unknown`. After CannotConnect, nothing was sent.
 """
 
 import asyncio
@@ -118,10 +118,14 @@ class _Connection(asyncio.Protocol):
         self._reply_bytes_max = reply_bytes_max
         self.lost = False
         self._reader = hiredis.Reader(replyError=_Refusal)
+
+        # The current request.
         self._answers: list[Any] = []
         self._expected_count = 0
-        self._reply_bytes = 0
+        self._reply_bytes = 0  # received since the last complete reply
         self._waiter: asyncio.Future[None] | None = None
+
+        # How the connection was lost.
         self._timed_out = False
         self._why = ""
 
@@ -139,7 +143,7 @@ class _Connection(asyncio.Protocol):
         try:
             await self._waiter
         except asyncio.CancelledError:
-            self.end("the caller was cancelled")  # the answers would be taken for those of the next
+            self.end("the caller was cancelled")  # the next request would get the answers to this one
             raise
         finally:
             timer.cancel()
@@ -175,7 +179,7 @@ class _Connection(asyncio.Protocol):
     # -- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its type
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it
 
     def data_received(self, data: bytes) -> None:
         if self.lost:

@@ -18,7 +18,7 @@ _Section = dict[str, object]
 
 async def info(client: Client, arguments: list[bytes]) -> Reply:
     """INFO [section...]"""
-    requested = {upper(argument).lower() for argument in arguments[1:]}
+    requested = {upper(argument).lower() for argument in arguments[1:]}  # `upper` also decodes
     wants_all = not requested or not requested.isdisjoint(("default", "all", "everything"))
     available = _SENTINEL_SECTIONS if client.session.on_sentinel_port else SECTIONS
 
@@ -64,7 +64,8 @@ def _resident() -> _Section:
     """The resident memory of this process. Only Linux reports it."""
     try:
         with open("/proc/self/statm") as statm:
-            return _sizes("used_memory_rss", int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
+            resident_pages = int(statm.read().split()[1])
+            return _sizes("used_memory_rss", resident_pages * os.sysconf("SC_PAGE_SIZE"))
     except OSError:
         return {}
 
@@ -73,7 +74,9 @@ def eviction_policy(client: Client) -> str:
     """The policy of the selected database, by its name in Redis. Job libraries warn unless it is `noeviction`."""
     settings = client.services.store.machine.settings
     database = client.session.database
-    policy = settings.get(eviction_setting_name(database), 0) if settings.get(database_bytes_max(database)) else 0
+    if not settings.get(database_bytes_max(database)):
+        return "noeviction"
+    policy = settings.get(eviction_setting_name(database), 0)
     return {EVICT_VOLATILE: "volatile-lru", EVICT_ANY: "allkeys-lru"}.get(policy, "noeviction")
 
 

@@ -89,8 +89,8 @@ class Input:
         self.queue: deque[Item | EndOfInput] = deque()
         self._unparsed: deque[bytes] = deque()
         self._unparsed_bytes = 0
-        self._parse_scheduled = False
-        self._refused: RefusedPipeline | None = None
+        self._parse_scheduled = False  # `_parse_piece` is due or running
+        self._refused: RefusedPipeline | None = None  # once set, further commands are only counted, to be refused
 
         self._transport = transport
         self._output = output
@@ -100,15 +100,16 @@ class Input:
         self._on_peer_closed = on_peer_closed
 
         self._close_check: asyncio.TimerHandle | None = None
-        self._account = budget.account("requests", self._evict)
-        self._requests = Requests(self._admit_argument)
+        self._account = budget.account("requests", self._evict)  # while it is closed, input is discarded
+        self._requests = Requests(self._admit_argument)  # the parser; `waiting` is the size of an incomplete command
         self.queued_bytes = 0
         """The size of the commands since the queue was last drained."""
+
         self._blocked_since_s: float | None = None  # since when a large argument waits for memory
         self._next_part_due_s = -math.inf  # until then, further input counts as part of the same pipeline
         self._output_paused_at_s = math.inf
-        self._paused = False
-        self._eof = False
+        self._paused = False  # the socket is not being read
+        self._eof = False  # the client has closed its side
 
     @property
     def is_empty(self) -> bool:
@@ -132,7 +133,7 @@ class Input:
             if self._blocked_since_s is not None:
                 self._retry_later()
             self._on_commands()
-            if self.queue or self._unparsed or not commands:
+            if self.queue or self._unparsed or not commands:  # some of the input still takes memory
                 self._update()
             return
 
@@ -274,7 +275,7 @@ class Input:
         if self._unparsed:
             size += self._unparsed_bytes + _PIECE_OVERHEAD_BYTES * len(self._unparsed)
             self._output.touch()
-        self._account.is_idle = size == self._session.subscribed_memory
+        self._account.is_idle = size == self._session.subscribed_memory  # it holds nothing but subscriptions
         self._account.set(size if size > _SMALL_BYTES else 0)
         self._pause_or_resume()
 

@@ -44,13 +44,19 @@ _REPORT_CHANGES: Final = frozenset(
 
 
 def _may_follow_write(error: Error, command: Command) -> bool:
+    """Whether `command` may have written although it has failed with `error`."""
     if command.group == "scripting":
-        return error.cause is None  # a script that fails keeps its earlier writes
+        # A script that fails keeps its earlier writes. Only the node's own refusals, which have a cause, rule them out.
+        return error.cause is None
     return code_of(error) in (UNKNOWN_OUTCOME, LEVEL_NOT_MET)
 
 
 class RetryPolicy:
-    """Tracks the current pipeline of one connection. `clock` returns the loop's time."""
+    """Tracks the current pipeline of one connection. `clock` returns the loop's time.
+
+    The calls for one command, in order: `on_command`; the other `on_` methods while it runs; `reply_for` if it has
+    failed; `record`. Between two pipelines comes `begin_pipeline`.
+    """
 
     __slots__ = (
         "_clock",
@@ -69,12 +75,18 @@ class RetryPolicy:
     def __init__(self, session: Session, clock: Callable[[], float]) -> None:
         self._session = session
         self._clock = clock
-        self._refused_at_s = 0.0
+
+        # Of the running command, until `record`.
         self._has_submitted = False
-        self._uses_collections = False  # or channels; of the current command, transaction or script
-        self._is_destructive = False
         self._script: ScriptEffects | None = None
-        self._watch: WatchedTransaction | None = None
+
+        # Of the running command, or of its whole transaction (rule 3).
+        self._uses_collections = False  # or channels
+        self._is_destructive = False
+        self._watch: WatchedTransaction | None = None  # from WATCH on
+
+        # Of the pipeline.
+        self._refused_at_s = 0.0  # when `refusal` was set
         self.has_read = False
         """Whether the pipeline has a command that returns data."""
         self.has_written = False
@@ -138,6 +150,7 @@ class RetryPolicy:
             self.has_written = self._may_have_written(command, reply)
         self._has_submitted = False
 
+        # What a script has read counts as read by its pipeline, and by the watched transaction around it.
         if self._script is not None:
             if self._script.has_read:
                 self.has_read = True
@@ -148,10 +161,11 @@ class RetryPolicy:
 
     def _may_have_written(self, command: Command, reply: Reply) -> bool:
         if command.name in ("EVAL", "EVALSHA", "EXEC") and not self._has_submitted:
-            return False  # their replies do not show that
+            return False  # their replies would not show that nothing was written
         if type(reply) is Error:
             return _may_follow_write(reply, command)
-        if command.name in _REPORT_CHANGES and self._session.write_level is not Level.ONE:  # there, a reply is a guess
+        # At level ONE, the reply is only a guess at what the write will change.
+        if command.name in _REPORT_CHANGES and self._session.write_level is not Level.ONE:
             return reply not in (None, NIL_ARRAY, 0, [])
         return True
 

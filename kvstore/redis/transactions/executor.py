@@ -129,6 +129,7 @@ class _Attempts:
         self.aborted: dict[int, Reply] = {}
         """The errors of scripts that were stopped, by their position in `calls`. They are not run again."""
         self.claim: int | None = None
+        """The id of their claim, once they have lost often enough to open one."""
         self.caught_up = False
         """Whether this node has applied every write that was acknowledged before the calls arrived."""
 
@@ -146,7 +147,7 @@ class Executor:
         self._claims = Claims(store, loop, self.atomic_batches)
         self.cache_reads = CacheReads(store, loop)
         self.key_locks = KeyLocks(loop)
-        self._waiting: dict[tuple[bytes, Level], deque[_Queued]] = {}
+        self._waiting: dict[tuple[bytes, Level], deque[_Queued]] = {}  # each has a task in `_commit_groups`
         self._tasks = Tasks("Redis transactions", loop)
 
     async def execute(self, command: CommandTraits, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
@@ -189,6 +190,7 @@ class Executor:
         deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         unread_keys = iter(dict.fromkeys(keys))
 
+        # Several of these run at once, and share the iterator.
         async def compare_with_voters() -> None:
             for key in unread_keys:
                 await self._store.view(queries.get(key), level=level, timeout_s=deadline - self._loop.time())
@@ -247,7 +249,8 @@ class Executor:
         future: asyncio.Future[Reply] = self._loop.create_future()
         queue = self._waiting.get((key, level))
         if queue is None:
-            queue = self._waiting[key, level] = deque()
+            queue = deque()
+            self._waiting[key, level] = queue
             self._tasks.start(self._commit_groups(key, level, queue))
         queue.append(_Queued(call, future, CLIENT_HAS_LEFT.get()))
         return await future
@@ -363,8 +366,8 @@ class Executor:
 
     async def _attempt(self, attempts: _Attempts) -> list[Reply]:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
-        is_authorized = all(call.check is not None for call in attempts.calls)
-        auth_revision = self._service.auth_revision if is_authorized else 0
+        checks_permissions = all(call.check is not None for call in attempts.calls)
+        auth_revision = self._service.auth_revision if checks_permissions else 0
         view, replies = await self._compute_with_ttls(attempts)
 
         # Guards detect a stale state only if they cover what was read, and only if something is written (rule 3).
@@ -374,7 +377,7 @@ class Executor:
         if not view.changes:
             await self.wait_until_fresh(attempts.level, view.footprint)
             view, replies = await self._recompute(attempts, view)
-        if not view.changes:
+        if not view.changes:  # not on the fresh state either
             if self._is_current(view):
                 return replies
             raise Outdated(view.guards())
@@ -455,12 +458,13 @@ class Executor:
                     await slices.take(limits.SLICE_ITEMS_MAX)
 
             reply = aborted[position] if position in aborted else view.run(call)
-            if type(reply) is CoroutineType:
+            if type(reply) is CoroutineType:  # a script, or another long command
                 try:
                     reply = await reply
                 except QueueTimeout as timeout:
-                    if calls[0].context.deadline is calls[-1].context.deadline:
-                        raise  # the calls are one transaction, which is refused as a whole
+                    is_one_transaction = calls[0].context.deadline is calls[-1].context.deadline
+                    if is_one_transaction:
+                        raise  # it is refused as a whole
                     reply = timeout.reply
                     aborted[position] = reply
                 except ScriptAborted as error:

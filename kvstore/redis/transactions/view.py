@@ -10,6 +10,14 @@ A command is a function on a View. It can change keys in two ways:
 Later commands see what earlier ones did, so several can be written together: a transaction, a script, or the commands
 of several clients on one key. A command that reads a name after a step has touched it reads a draft
 (`kvstore.state.views.draft`).
+
+So the changes of a name are in one of two places: in `View.writes` until a step touches the name, and in `View.steps`
+from then on. For example, in one transaction:
+
+    SET a 1       `writes` has a
+    GET a         is answered from `writes`
+    EXPIRE a 9    needs a step, so the SET moves from `writes` to `steps`, ahead of it
+    TTL a         applies both steps to the draft, and reads that; a *guard* now makes the write depend on a
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -176,44 +184,49 @@ class View:
         self.known_ttls = remaining_ms
 
         # What the commands have used of their limits.
-        self._room = limits.REDIS_REPLY_BYTES_MAX  # the bytes that are left for replies
-        self._pending_bytes = 0  # of `writes`, and of the first `_measured` steps
-        self._measured = 0
+        self._reply_room = limits.REDIS_REPLY_BYTES_MAX  # the bytes that are left for replies
+        self._pending_bytes = 0  # of `writes`, and of the first `_measured_steps` steps
+        self._measured_steps = 0  # how many of `steps` are counted in `_pending_bytes`
         self._budget = work.Budget()  # of reads and drafts; the state machine checks that of the steps
-        self._read_work = 0  # of the current command
+        self._read_work = 0  # of the current command; `check_work` moves it to `_budget` and `_total_work`
         self._total_work = 0
 
         # What they have read.
-        self._records: dict[bytes, Record | None] = {}
+        self._records: dict[bytes, Record | None] = {}  # the first result of `read` for each name
         self._guards: dict[bytes | tuple[bytes, bytes], Guard] = {}  # by name; by (name, mark) for pending events
-        self._unguarded: list[bytes] = []
+        self._unguarded: list[bytes] = []  # the names in `_records` that are not in `_guards` yet
 
-        # Their steps are tried on a draft only once a command reads the result.
+        # Their steps. A step is *drafted*, that is, applied to the draft, only once a command reads its effect.
         self._draft: Draft | None = None
         self._drafted: dict[int, StepResult] = {}  # by the position of the step
-        # For each name that steps have touched, the positions of those that the draft lacks.
-        self._undrafted: dict[bytes, list[int]] = {}
-        self._entangled = False  # steps on different names depend on each other, so all are drafted together
+        self._touched: dict[bytes, list[int]] = {}
+        """Every name that a step has touched, with the positions of its steps that are not drafted yet, if any."""
+        self._must_draft_all = False
+        """Whether undrafted steps on different names depend on each other, as after a rename."""
         self._has_unknown_ids = False  # of new events, which get them from log time
-        self._last_pop: int | None = None
-        self._put_by_steps: set[bytes] = set()
-        self._checked_index = machine.applied_index
+        self._last_pop: int | None = None  # its position in `steps`
+        self._put_by_steps: set[bytes] = set()  # the names in which a step may have stored a string
+        self._checked_index = machine.applied_index  # as of the last `_check_guards`
         self._merged = MergedSteps()
 
+        # What the cluster's feature level allows.
         self._put_step: type[steps.Put | steps.Replace] = (
             steps.Replace if machine.feature_level >= PUTS_OF_ANY_TYPE else steps.Put
         )
         self.upgraded = machine.feature_level >= COLLECTIONS
-        """Whether the cluster is known to accept atomic batches."""
+        """Whether the cluster is known to have reached feature level 7, and so accepts atomic batches."""
         self.has_counters = machine.feature_level >= COUNTERS
         """Whether it accepts the step `StringIncrement`."""
+
         self.context = Context()
         """The context of the current command."""
+
+        # The outcome of the commands, which the executor reads.
         self.steps: list[Step] = []
         self.writes: dict[bytes, Put | None] = {}
         """The changed strings that no step has touched; None for a deleted one."""
         self.acknowledged: dict[tuple[bytes, bytes], dict[EventId, None]] = {}
-        """Before the upgrade: the acknowledged events, by (stream, group)."""
+        """Below feature level 7: the acknowledged events, by (stream, group)."""
         self.suspended = False
         """Whether a script or another long command has run, during which the applied state can change."""
         self.ranges: list[KeyRange] = []
@@ -226,8 +239,8 @@ class View:
     def run(self, call: Call) -> Reply:
         """The reply of a command, or its error. Raises CommandError once the commands are too much for one write."""
         self.check_work()
-        self._pending_bytes += sum(map(_step_bytes, self.steps[self._measured :]))
-        self._measured = len(self.steps)
+        self._pending_bytes += sum(map(_step_bytes, self.steps[self._measured_steps :]))
+        self._measured_steps = len(self.steps)
         if self._pending_bytes > limits.REDIS_PENDING_BYTES_MAX:
             raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
 
@@ -262,8 +275,10 @@ class View:
 
     def cost(self) -> tuple[int, int]:
         """The items and bytes (`kvstore.util.slices`) of the reads so far, without the first key."""
-        items = (self._total_work + self._read_work) // work.CHANGE_COST + max(len(self._records) - 1, 0)
-        return items, limits.REDIS_REPLY_BYTES_MAX - self._room
+        work_items = (self._total_work + self._read_work) // work.CHANGE_COST
+        further_keys = max(len(self._records) - 1, 0)
+        reply_bytes = limits.REDIS_REPLY_BYTES_MAX - self._reply_room
+        return work_items + further_keys, reply_bytes
 
     # -- what is to be written
 
@@ -275,7 +290,7 @@ class View:
     @property
     def changed_names(self) -> list[bytes]:
         """The names that the commands change."""
-        return [*self.writes, *self._undrafted]
+        return [*self.writes, *self._touched]
 
     @property
     def new_ttls_ms(self) -> dict[bytes, int]:
@@ -326,8 +341,9 @@ class View:
         if name in self.writes:
             if self.writes[name] is not None:
                 return STRING
+            # The string is deleted, but a stream can share its name.
             return None if self._machine.streams.get(name) is None else EVENTS
-        if name in self._undrafted:
+        if name in self._touched:
             return self._drafted_state(name).kind_of(name)
         if self._record(name) is not None:
             return STRING
@@ -343,8 +359,10 @@ class View:
         start = max(prefix, start or b"")
         changed, lookahead = tee(self.read_range(prefix, start))
         next_changed = next(lookahead, None)
-        # `groupby` drops duplicates. Only a changed name may be absent, so only those are looked up.
-        for name, _ in groupby(merge(changed, self._machine.names(start, prefix_end(prefix)))):
+        stored = self._machine.names(start, prefix_end(prefix))
+
+        # Only a changed name may be absent, so only those are looked up. `lookahead` finds them without listing all.
+        for name in _sorted_union(changed, stored):
             if name == next_changed:
                 next_changed = next(lookahead, None)
                 if not self.has(name):
@@ -361,11 +379,11 @@ class View:
         self.ranges.append((start, end))
         changed = sorted(name for name in self.changed_names if name >= start and name.startswith(prefix))
         pending = () if self._pending_keys is None else self._pending_keys(start, end)
-        return (name for name, _ in groupby(merge(changed, pending)))
+        return _sorted_union(changed, pending)
 
     def seems_absent(self, name: bytes) -> bool:
         """Whether `name` is absent as far as this node knows, without making the write depend on it."""
-        return name not in self.writes and name not in self._undrafted and self._machine.kind_of(name) is None
+        return name not in self.writes and name not in self._touched and self._machine.kind_of(name) is None
 
     def holds_string_only(self, name: bytes) -> bool:
         """Whether `name` holds a string and no stream. Steps on streams check that only from feature level 9 on."""
@@ -390,10 +408,13 @@ class View:
 
     def _value(self, key: bytes) -> bytes | None:
         string: Put | Record | None
-        if key in self._undrafted:
+        if key in self._touched:
             string = self._drafted_state(key).get(key)
+        elif key in self.writes:
+            string = self.writes[key]
         else:
-            string = self.writes[key] if key in self.writes else self._record(key)
+            string = self._record(key)
+
         if string is not None:
             return string.value
         if self.has(key):
@@ -415,7 +436,7 @@ class View:
         stream = self._state_of(name).streams.get(name)
         if stream is None and kind is not None:
             raise wrong_type()
-        if stream is not None and name in self._undrafted and self._has_unknown_ids:
+        if stream is not None and name in self._touched and self._has_unknown_ids:
             raise CommandError("a transaction cannot read a stream after XADD with the id *")
         return stream
 
@@ -423,7 +444,7 @@ class View:
         """Like `stream`, with its consumer groups. No guard covers those; see `maybe_stale`."""
         self.maybe_stale = True
         stream = self.stream(name)
-        if stream is None or name not in self._undrafted:
+        if stream is None or name not in self._touched:
             return stream
 
         # The view's own draft omits groups, which are expensive to copy. So the steps are tried on another.
@@ -448,7 +469,8 @@ class View:
     def was_pending(self, name: bytes, group: bytes, event: EventId) -> bool:
         """Whether `event` was pending before all steps. The write depends on that, but not on the whole stream."""
         guard = steps.pending_guard(name, group, event, is_pending=self._machine.streams.is_pending(name, group, event))
-        return bool(self._guards.setdefault((name, guard.mark), guard).version)
+        first_guard = self._guards.setdefault((name, guard.mark), guard)  # a repeated question gets the same answer
+        return bool(first_guard.version)  # a pending guard keeps `is_pending` in that field
 
     def counted(self, elements: Iterable[bytes]) -> list[bytes]:
         """`elements`, counted against the bound on a reply. Raises CommandError."""
@@ -477,6 +499,7 @@ class View:
         put = self.writes.get(name)
         if put is not None and put.ttl != KEEP_LEASE:
             return put.ttl
+
         is_string = self.kind(name) == STRING
         state = self._state_of(name)
         if is_string:
@@ -486,6 +509,8 @@ class View:
             lease = record.lease
         else:
             lease = state.collections.lease_of(name)
+
+        # A time to live is either a deadline, which this node can read, or a lease, which only the leader can.
         remaining_ms = state.remaining_ms(name, self._clock_ms, stream=not is_string)
         return lease if remaining_ms is None else NewTtl(remaining_ms)
 
@@ -496,8 +521,8 @@ class View:
         return self._records[key]
 
     def _take_room(self, size: int) -> None:
-        self._room -= size
-        if self._room < 0:
+        self._reply_room -= size
+        if self._reply_room < 0:
             raise reply_too_large()
 
     # -- changes
@@ -513,12 +538,15 @@ class View:
         """Set a string, whatever the name holds. Raises CommandError if the value is too large."""
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
-        if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
+
+        # `writes` cannot follow a step on the key, nor replace another type. That takes a step.
+        if key in self._touched or self._machine.kind_of(key) not in (None, STRING):
             if self.kind(key) == EVENTS and self._put_step is steps.Put:
-                self.delete(key)
+                self.delete(key)  # unlike Replace, the Put of older clusters would leave the stream
             self._add(self._as_step(key, Put(value, ttl, is_edit)))
             return
 
+        # This put takes the place of an earlier change, so the time to live to keep is the one which that left.
         if ttl == KEEP_LEASE and key in self.writes:
             earlier_put = self.writes[key]
             ttl = NO_LEASE if earlier_put is None else earlier_put.ttl
@@ -527,7 +555,7 @@ class View:
 
     def delete(self, name: bytes) -> None:
         """Delete a name of any type."""
-        if name not in self._undrafted and self.kind(name) == STRING:
+        if name not in self._touched and self.kind(name) == STRING:
             self._write(name, None)
         else:
             self._add(steps.Delete((name,)))
@@ -545,6 +573,7 @@ class View:
 
     def defer(self, added: Sequence[Step], shape: Callable[..., Reply] = _unchanged) -> Deferred:
         """Add steps. The reply is what `shape` makes of their values."""
+        # Converting adds steps too. It comes first, so that the positions of `added` are consecutive.
         for step in added:
             self._convert_writes(step)
         first = len(self.steps)
@@ -584,18 +613,20 @@ class View:
                 self._add(self._as_step(name, self.writes.pop(name)))
 
     def _add(self, step: Step) -> None:
+        """Append `step`, and note what a later read needs to know about it."""
         self._convert_writes(step)
         for name in _names_of(step):
-            self._undrafted.setdefault(name, []).append(len(self.steps))
+            self._touched.setdefault(name, []).append(len(self.steps))
         if type(step) in _STEPS_THAT_PUT:
             self._put_by_steps.update(step.names[-1:])  # of a rename, the target
-        self._has_unknown_ids |= (
-            type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add and not step.action.id
-        )
+        if type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add and not step.action.id:
+            self._has_unknown_ids = True
 
-        self._entangled |= len(step.names) > 1
+        if len(step.names) > 1:
+            self._must_draft_all = True
         if type(step) is steps.Pop:  # pops share the bound on results, so the draft has to apply them in order
-            self._entangled |= self._last_pop is not None and self._last_pop not in self._drafted
+            if self._last_pop is not None and self._last_pop not in self._drafted:
+                self._must_draft_all = True
             self._last_pop = len(self.steps)
         self.steps.append(step)
 
@@ -607,33 +638,44 @@ class View:
             return reply
         for position in reply.positions:
             step = self.steps[position]
-            if not _names_of(step):
+            if not _names_of(step):  # a Publish, which changes no key
                 self._drafted[position] = (steps.NO_ERROR, 0)
             else:
-                self._drafted_state(next(iter(step.names)))
+                self._drafted_state(next(iter(step.names)))  # puts the step's result into `_drafted`
         resolved = reply.resolve(self._drafted)
 
         last = len(self.steps) - 1
-        if reply.positions == range(last, last + 1):  # the command has added one step, which may join an earlier one
-            error_code, _ = self._drafted[last]
-            if not error_code and self._merged.absorb(self.steps):
-                del self._drafted[last]
-                self._pending_bytes += _step_bytes(self.steps.pop())
+        if reply.positions == range(last, last + 1):  # the command has added exactly one step
+            self._merge_last_step()
         return resolved
 
+    def _merge_last_step(self) -> None:
+        """Move the elements of the last step, which is drafted, into an earlier step if possible (`MergedSteps`)."""
+        last = len(self.steps) - 1
+        error_code, _ = self._drafted[last]
+        if error_code:
+            return
+
+        was_merged = self._merged.absorb(self.steps)
+        if was_merged:
+            del self._drafted[last]
+            step = self.steps.pop()
+            self._pending_bytes += _step_bytes(step)  # its elements are still written, but `run` will not see them
+
     def _state_of(self, name: bytes) -> Machine:
-        return self._drafted_state(name) if name in self._undrafted else self._machine
+        return self._drafted_state(name) if name in self._touched else self._machine
 
     def _drafted_state(self, name: bytes) -> Machine:
         """The draft, after all steps that `name` depends on."""
         if self._draft is None:
             self._draft = Draft(self._clock_ms)
-        if self._checked_index != self._machine.applied_index:
+        if self._checked_index != self._machine.applied_index:  # the log has advanced while a script ran
             self._check_guards(self._draft)
 
-        due_names = list(self._undrafted) if self._entangled else [name]
-        self._entangled = False
-        for position in sorted({position for due_name in due_names for position in self._undrafted[due_name]}):
+        due_names = list(self._touched) if self._must_draft_all else [name]
+        self._must_draft_all = False
+        due_positions = {position for due_name in due_names for position in self._touched[due_name]}
+        for position in sorted(due_positions):
             step = self.steps[position]
             for step_name in step.names:
                 self.rely(step_name)
@@ -642,19 +684,24 @@ class View:
                 self._spend(self._draft.work(step))
             self._drafted[position] = self._draft.apply(step)
         for due_name in due_names:
-            self._undrafted[due_name].clear()
+            self._touched[due_name].clear()
         return self._draft.machine
 
     def _check_guards(self, draft: Draft) -> None:
-        """Raises Outdated if a name that `draft` overlays has changed.
+        """Raises Outdated if a large collection has changed that `draft` reads in place instead of copying it.
 
-        The first few other guards are checked too, to give up a lost script early.
+        The first few other guards are checked too, to stop a script early whose write would fail anyway.
         """
         self._checked_index = self._machine.applied_index
         guards = self.guards()
-        checked = chain(islice(guards, _EARLY_GUARDS_MAX), map(self._guards.__getitem__, draft.overlaid))
+        checked = chain(islice(guards, _EARLY_GUARDS_MAX), (self._guards[name] for name in draft.overlaid))
         if not all(map(self._machine.holds, checked)):
             raise Outdated(guards)
+
+
+def _sorted_union(first: Iterable[bytes], second: Iterable[bytes]) -> Iterator[bytes]:
+    """The names of two ascending sequences, ascending and without duplicates."""
+    return (name for name, _ in groupby(merge(first, second)))
 
 
 def _names_of(step: Step) -> tuple[bytes, ...]:
@@ -667,6 +714,7 @@ def _value_bytes(put: Put | None) -> int:
 
 
 def _step_bytes(step: Step) -> int:
+    """The approximate size of `step`: that of the byte strings in its fields, and in those of its action."""
     fields = astuple(step)
     if type(step) is steps.ChangeStream or type(step) is steps.Consume:
         fields += astuple(step.action)
