@@ -153,7 +153,7 @@ class Locks(KeyValues, Leases):
 
             async with aclosing(changes):
                 async for event in changes:
-                    revision = event.revision + 1
+                    revision = event.revision + 1  # in etcd's numbering
                     if leader is None or event.record is None or event.record.version == 1:
                         break  # a key was created or deleted, so another one may lead
                     yield revision, key_value(event.key, event.record)
@@ -173,6 +173,7 @@ class Locks(KeyValues, Leases):
         prefix = name + b"/"
         key = prefix + b"%x" % lease
 
+        # The write is a task of its own, so that even a cancelled call learns which key it has to delete.
         has_failed = False
         step = call.step(disconnected=lambda: has_failed or call.cancelled)
         enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
@@ -198,8 +199,10 @@ class Locks(KeyValues, Leases):
         condition = MUST_BE_ABSENT
         while True:
             _check_not_abandoned(call)
-            if (revision := await self._write(put, value, condition, call)) is not None:
+            revision = await self._write(put, value, condition, call)
+            if revision is not None:
                 break
+            # The key is not as expected. Try again, on the condition that it stays as it is now.
             existing = (await store.view(queries.get(put.key), timeout_s=call.left_s)).record
             value = existing.value if existing is not None and keep_value else put.value
             condition = MUST_BE_ABSENT if existing is None else existing.mod_revision
@@ -272,7 +275,7 @@ class Locks(KeyValues, Leases):
                 while True:
                     self.check_authenticated(store)
                     events = await watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
-                    if not isinstance(events, list):
+                    if not isinstance(events, list):  # the watch has ended
                         break
                     for event in events:
                         yield event
@@ -281,7 +284,8 @@ class Locks(KeyValues, Leases):
 
         if self.stopping:
             raise EtcdError(*STOPPED)
-        if store.ready() is not None:
+        unready_reason = store.ready()
+        if unready_reason is not None:
             raise unavailable_error(call)
 
     async def _dequeue(self, prefix: bytes, enqueuing: asyncio.Future[KeyValue], own_lease: int, call: Call) -> None:
@@ -300,11 +304,11 @@ class Locks(KeyValues, Leases):
         """Leave the queue after a failed call, unless another call may rely on the same key (rules 1 and 2 above)."""
         unchanged = Compare(key=own_key.key, target=Compare.MOD, mod_revision=own_key.mod_revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=own_key.key))
-        if own_key.create_revision == own_key.mod_revision:
+        if own_key.create_revision == own_key.mod_revision:  # this call has created it
             await self._clean_up(Plan(TxnRequest(compare=[unchanged], success=[delete])).transaction, call)
             return
 
-        # The older key may leave first, and then the next one has to serve.
+        # Rule 2. If the older key leaves first, nothing is deleted, and the loop looks for another one.
         while older := await self.retry_until_leader(call, partial(self._older_key, prefix, own_key, call)):
             request = _if_created_at(older.key, older.create_revision, delete)
             request.compare.append(unchanged)

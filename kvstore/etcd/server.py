@@ -52,11 +52,13 @@ _HAS_LEADER: Final = "Grpc-Metadata-Hasleader"
 
 
 class _Route(NamedTuple):
+    """What the cross-origin check needs to know about a path."""
+
     read: bool
     permission: Permission
 
 
-_ROUTES: Final = {"GET": _Route(True, OPEN), "POST": _Route(False, KNOWN)}
+_ROUTES: Final = {"GET": _Route(read=True, permission=OPEN), "POST": _Route(read=False, permission=KNOWN)}
 
 
 class EtcdServer:
@@ -152,9 +154,8 @@ class EtcdServer:
         request_id = self._begin(request)
         path, query = parse.split_target(request.raw_path)
         transport = request.transport
-        call = _call(
-            request, client_address(transport), None if transport is None else transport.get_extra_info("peercert")
-        )
+        certificate = None if transport is None else transport.get_extra_info("peercert")
+        call = _call(request, client_address(transport), certificate)
         call.disconnected = partial(is_disconnected, transport)
         CLIENT_HAS_LEFT.set(call.disconnected)
 
@@ -240,10 +241,12 @@ class EtcdServer:
 
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)
+        # An answer has its headers as lines of HTTP/1.
         lines = (Answer.CACHING + answer.headers + self._cross_origin.shared(request)).splitlines()
         fields = [(name.lower(), value) for name, _, value in (line.partition(b": ") for line in lines)]
         head = encoded([(b":status", b"%d" % answer.status), (b"x-request-id", request_id.encode()), *fields])
 
+        # The head goes out with the first piece that is sent.
         if reply.parts is not None:
             async with aclosing(reply.parts) as parts:
                 async for part in parts:

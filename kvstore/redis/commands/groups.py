@@ -192,13 +192,15 @@ async def _raise_no_group(client: Client, options: ReadOptions) -> NoReturn:
 
 def _xack(arguments: list[bytes]) -> ChangeStream:
     """XACK key group id..."""
-    return commands.stream(arguments[1], stream_actions.Ack(arguments[2], ids_of(arguments[3:])))
+    _, key, group, *ids = arguments
+    return commands.stream(key, stream_actions.Ack(group, ids_of(ids)))
 
 
 def _queued_xack(view: View, arguments: list[bytes]) -> Reply:
     if view.upgraded:
         return as_step(view, _xack(arguments), lambda result: result.amount)
-    return view.acknowledge(arguments[1], arguments[2], ids_of(arguments[3:]))
+    _, key, group, *ids = arguments
+    return view.acknowledge(key, group, ids_of(ids))  # below feature level 7, there are no steps
 
 
 class ScriptAcks:
@@ -489,6 +491,7 @@ def _no_key() -> CommandError:
 
 
 def _parse_position(action: str, arguments: list[bytes]) -> stream_actions.Change:
+    """XGROUP CREATE and SETID, which both set the position of a group in its stream."""
     group, start, *rest = arguments[3:]
     create_stream = 0
     entries_read = UNKNOWN

@@ -28,9 +28,11 @@ from kvstore.util.install_hints import install_command
 LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
 
 Script = Idiom | bytes
+"""A recognized idiom, or the text of a Lua script."""
 
 _FIRST_KEY_POSITION: Final = 3
-_STREAM_CHANGES: Final = ("XADD", "XTRIM", "XDEL")  # a draft has no groups of consumers
+# The writes to streams whose result a draft can predict. It has no consumer groups.
+_STREAM_CHANGES: Final = ("XADD", "XTRIM", "XDEL")
 _FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
@@ -75,6 +77,11 @@ def _sha1(text: bytes) -> str:
     return sha1(text, usedforsecurity=False).hexdigest()
 
 
+def _digest_of(argument: bytes) -> str:
+    """A SHA1 that a client has sent in either case, as a key of the cache."""
+    return upper(argument).lower()
+
+
 def _parse(text: bytes) -> Script:
     """The idiom that `text` spells, or else the text itself. Raises CommandError if this node cannot run it."""
     idiom = idioms.recognize(text)
@@ -113,7 +120,7 @@ def _script_of(arguments: Sequence[bytes], *, cache: bool = True) -> Script:
         return _load(arguments[1], cache=cache)
     if type(arguments[1]) is _QueuedDigest:
         return _load(arguments[1].text, cache=cache)
-    script = _cached(upper(arguments[1]).lower())
+    script = _cached(_digest_of(arguments[1]))
     if script is None:
         raise CommandError("No matching script. Please use EVAL.", "NOSCRIPT")
     return script
@@ -317,7 +324,7 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
     if name == "LOAD" and len(operands) == 1:
         return await _compile(client, operands[0])
     if name == "EXISTS" and operands:
-        return [int(_cached(upper(digest).lower()) is not None) for digest in operands]
+        return [int(_cached(_digest_of(operand)) is not None) for operand in operands]
     if name == "FLUSH":
         mode = [upper(option) for option in operands]
         if mode not in ([], ["ASYNC"], ["SYNC"]):
@@ -332,14 +339,14 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
 def link_queued_script(session: Session, command: Command, arguments: list[bytes]) -> None:
     """Let a queued EVALSHA find a script that its transaction loads. The cache stays unchanged until EXEC."""
     if command.name == "EVALSHA":
-        text = session.queued_scripts.get(upper(arguments[1]).lower())
+        text = session.queued_scripts.get(_digest_of(arguments[1]))
         if text is not None:
             digest = _QueuedDigest(arguments[1])
             digest.text = text
             arguments[1] = digest
     elif command.name == "EVAL":
         session.queued_scripts[_sha1(arguments[1])] = arguments[1]
-    elif len(arguments) == 3 and upper(arguments[1]) == "LOAD":
+    elif len(arguments) == 3 and upper(arguments[1]) == "LOAD":  # SCRIPT LOAD script
         session.queued_scripts[_sha1(arguments[2])] = arguments[2]
 
 

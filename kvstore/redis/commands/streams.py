@@ -59,12 +59,13 @@ GroupReader = Callable[[Stream | None], Reply]
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
 _IDS_EXHAUSTED: Final = "The stream has exhausted the last possible ID, unable to add more items"
+# The actions that would succeed on a name without a stream; see `change`.
 _TYPED_ACTIONS: Final = (stream_actions.Add, stream_actions.CreateGroup, stream_actions.Trim, stream_actions.Delete)
 # The failures for which each command has Redis' own error.
 _SHAPED_FAILURES: Final = (EVENT_ID_LOW, GROUP_EXISTS, STREAM_NOT_FOUND)
 _ID_MS_BYTES: Final = 8  # an id begins with its milliseconds
 _FULL_COUNT_DEFAULT: Final = 10
-_READ_OPTION_VALUES: Final = {"COUNT": 1, "BLOCK": 1, "GROUP": 2}
+_READ_OPTION_VALUES: Final = {"COUNT": 1, "BLOCK": 1, "GROUP": 2}  # how many values follow each option
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
@@ -104,7 +105,7 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
 
 async def _write_as_step(client: Client, name: bytes, action: stream_actions.Change) -> OpResult:
     batch = await _write(client, commands.atomic_batch((), [steps.change_stream(name, action)]))
-    ((_, value),) = steps.unpack_results(batch.detail)
+    ((_, value),) = steps.unpack_results(batch.detail)  # of the only step
     result = OpResult(*value)
     if result.status == WRONG_TYPE:
         raise wrong_type()
@@ -240,7 +241,7 @@ def _trim_options(arguments: Sequence[bytes], *, is_xadd: bool) -> _TrimOptions:
     must_exist = False
     is_approximate = False
 
-    position = 2
+    position = 2  # after the command's name and its key
     while position < len(arguments):
         name = upper(arguments[position])
         remaining = len(arguments) - position - 1
@@ -384,7 +385,8 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
 
 def _xadd_step(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
-    # The step reads nothing. But a request that the last possible id satisfies, such as `*`, fails only after that id.
+    # The error is chosen without reading the stream. If LAST_ID would fit the request, as with `*`, only a stream that
+    # has used up its ids refuses it.
     too_low = _IDS_EXHAUSTED if LAST_ID.startswith(add.id) else _ID_LOW
     return as_step(view, commands.stream(arguments[1], add), lambda result: _new_id(result, too_low))
 
@@ -425,6 +427,11 @@ def _xtrim(arguments: list[bytes]) -> ChangeStream:
 def _xdel(arguments: list[bytes]) -> ChangeStream:
     """XDEL key id..."""
     return commands.stream(arguments[1], stream_actions.Delete(ids_of(arguments[2:])))
+
+
+def _length_reader(arguments: list[bytes]) -> _Reader:
+    """XLEN key"""
+    return lambda stream, _bytes_max: 0 if stream is None else len(stream)
 
 
 def _range_reader(arguments: list[bytes]) -> _Reader:
@@ -736,6 +743,7 @@ def _pending_rows(group: Group, events: Iterable[EventId], *, with_consumer: boo
 
 # The table of commands.
 
+# Where the keys are among the arguments: first, last, step.
 _KEY: Final = (1, 1, 1)
 SECOND: Final = (2, 2, 1)
 NO_KEYS: Final = (0, 0, 0)
@@ -799,6 +807,8 @@ def counting_row(
 def _read_row(
     name: str, arity: int, reader: Callable[[list[bytes]], _Reader], summary: str, differs: str = ""
 ) -> Command:
+    """The row of a command that reads one stream. `reader` parses its arguments."""
+
     async def served(client: Client, arguments: list[bytes]) -> Reply:
         read = reader(arguments)
         bytes_max = client.services.store.budget.admitted_bytes_max
@@ -869,7 +879,7 @@ COMMANDS: Final = (
         keys_in=read_keys,
         queued=_queued_xread,
     ),
-    _read_row("XLEN", 2, lambda _: lambda stream, _: 0 if stream is None else len(stream), "The number of events."),
+    _read_row("XLEN", 2, _length_reader, "The number of events."),
     counting_row("XDEL", -3, _xdel, "Deletes events.", "delete"),
     counting_row("XTRIM", -4, _xtrim, "Deletes the oldest events.", "delete", differs=_EXACT),
     group_read_row("XINFO", -2, _xinfo, "Describes a stream, its groups or its consumers.", key_at=2),

@@ -31,6 +31,7 @@ _ARGUMENT_OVERHEAD_BYTES: Final = 48
 # None of its characters begins anything in the protocol, so that no part of it is taken for something else.
 _MARK: Final = secrets.token_hex(8).encode()
 _MARK_SENT: Final = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
+# A count of five digits or more: of an array, and of the other aggregates of RESP3.
 _MANY: Final = re.compile(rb"\*\d{5}")
 _OTHERS: Final = re.compile(rb"[>~%|]\d{5}")
 # A word, whose end may stand in quotes.
@@ -100,11 +101,12 @@ class Requests:
                 parsed: list[Any] = []
                 while (command := reader.gets()) is not False:
                     parsed.append(command)
+                # The mark is removed here. If it came out whole, so did all commands before it.
                 if parsed and parsed.pop() == _MARK and all(map(_is_command, parsed)):
                     return parsed if all(parsed) else [words for words in parsed if words]  # `*0` is no command
             except (hiredis.HiredisError, TypeError, ValueError):
                 pass  # the exact reader reports what is wrong
-            self._reader = hiredis.Reader()
+            self._reader = hiredis.Reader()  # the old one may hold a part of this input
         return self._exact.take(data)
 
 
@@ -152,15 +154,19 @@ class _IncrementalParser:
 
     def __init__(self, admit: Callable[[int], bool | Error]) -> None:
         self._admit = admit
-        self._blocked = False
         self._buffer = bytearray()
-        self._arguments_left = 0  # arguments of the present command that are still to come
+
+        # The present command.
+        self._arguments_left = 0  # that are still to come
         self._arguments: Command = []
-        self._size = 0
-        self._awaited = 0  # bytes of an argument that was admitted and is arriving
-        self._skip = 0  # bytes of an argument that is thrown away
-        self._refusal: Refused | None = None
-        self._skipped = 0
+        self._size = 0  # the bytes in `_arguments`
+        self._refusal: Refused | None = None  # once set, its further arguments are thrown away
+        self._skipped = 0  # the bytes of those
+
+        # The present argument.
+        self._blocked = False  # `admit` has no memory for it yet
+        self._awaited = 0  # its size with its header, once it is admitted and while it arrives
+        self._skip = 0  # its bytes that are still to be thrown away
 
     @property
     def idle(self) -> bool:
@@ -202,6 +208,7 @@ class _IncrementalParser:
         return self._inline()
 
     def _begin(self) -> Item | None:
+        """Take the header of a command: `*` and the number of its arguments."""
         line = self._line(_HEADER_BYTES_MAX)
         if line is None or isinstance(line, ProtocolError):
             return line
@@ -233,6 +240,7 @@ class _IncrementalParser:
         del buffer[:position]
 
     def _argument(self) -> Item | None:
+        """Take one argument: `$` and its length, then its bytes. Returns the command if that completes it."""
         end = self._buffer.find(b"\r\n", 0, _HEADER_BYTES_MAX)
         if end < 0:
             return self._overlong_header()
@@ -265,7 +273,7 @@ class _IncrementalParser:
         return self._argument_done()
 
     def _refused(self, length: int) -> Refused | None:
-        """Why an argument of this length is thrown away, and with it its command."""
+        """Why an argument of this length is thrown away with its command, if it is. Sets `_blocked` if it must wait."""
         if length > limits.VALUE_BYTES_MAX:
             return Refused(
                 too_large(f"an argument of {length:,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed").reply
@@ -333,12 +341,14 @@ def _split_inline(line: bytes) -> list[bytes] | None:
 
 def _unescaped(match: "re.Match[bytes]") -> bytes:
     code = match[1]
-    return bytes((int(code[1:], 16),)) if len(code) == 3 else _NAMED.get(code, code)
+    if len(code) == len(b"x00"):
+        return bytes((int(code[1:], 16),))
+    return _NAMED.get(code, code)
 
 
 def _parse_decimal(digits: bytes) -> int | None:
     """A decimal number as RESP writes it, or None."""
     text = digits.removeprefix(b"-")
-    if not text.isdigit() or len(text) > 18:
+    if not text.isdigit() or len(text) > 18:  # more digits may not fit into 64 bits
         return None
     return int(digits)
