@@ -240,8 +240,10 @@ class AuthService(Service):
         key_range = _range(request.perm.key, request.perm.range_end)
         check_range(*key_range)
 
-        if request.name == ROOT and (await self._auth(call)).roles.get(ROOT, {}).get(_EVERY_KEY) == ALL_VERBS:
-            return AuthRoleGrantPermissionResponse(header=self.header())  # it may do everything already
+        if request.name == ROOT:
+            verbs_by_range = (await self._auth(call)).roles.get(ROOT, {})
+            if verbs_by_range.get(_EVERY_KEY) == ALL_VERBS:  # it may do everything already
+                return AuthRoleGrantPermissionResponse(header=self.header())
 
         old_verbs = (await self._etcd_verbs(call, request.name)).get(key_range, 0)
         await self._change(call, ROLE_GRANT, request.name, verbs, *key_range)

@@ -91,8 +91,8 @@ class Grpc:
             stream.address,
             token_of(headers),
             stream.certificate,
-            asyncio.get_running_loop().time() + seconds(stream.timeout) if stream.timeout else None,
-            headers.get(b"hasleader") == b"true",
+            deadline=asyncio.get_running_loop().time() + seconds(stream.timeout) if stream.timeout else None,
+            has_leader=headers.get(b"hasleader") == b"true",
             disconnected=lambda: stream.finished,
         )
 
@@ -244,7 +244,7 @@ def _message_size(prefix: bytes) -> int:
 async def _read_only_message(stream: Stream) -> bytes:
     """The one message of a request. Raises EtcdError."""
     body = stream.rest()
-    if body is None:
+    if body is None:  # it is still arriving
         try:
             async with asyncio.timeout(limits.HTTP_BODY_READ_S_MAX):
                 message = await _read_message(stream)
@@ -285,7 +285,8 @@ async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, N
 
 def failure(error: EtcdError, *, answering: bool = False) -> bytes:
     """The trailers of a failed call; the whole response, if none of it has been sent."""
-    text = _UNPRINTABLE.sub(lambda match: b"%%%02X" % match[0][0], error.text.encode("utf-8", "replace"))
+    # gRPC requires the message to be percent-encoded.
+    text = _UNPRINTABLE.sub(lambda match: b"%%%02X" % ord(match[0]), error.text.encode("utf-8", "replace"))
     fields = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
     if error.code == Code.UNIMPLEMENTED:
         fields.append((b"grpc-accept-encoding", b"identity"))

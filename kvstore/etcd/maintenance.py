@@ -133,7 +133,7 @@ class Maintenance(Service):
         """gRPC's health check: whether this node can serve. It needs no credentials."""
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
-        ready = self.node.ready() is None
+        ready = self.can_serve()
         return HealthCheckResponse(status=HealthCheckResponse.SERVING if ready else HealthCheckResponse.NOT_SERVING)
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:

@@ -84,7 +84,7 @@ class Services(AuthService, Maintenance, Watches, Locks):
         failed: EtcdError | None = None
         try:
             if call.has_leader:
-                if method.short == "LeaseKeepAlive" and self.node.ready() is not None:
+                if method.short == "LeaseKeepAlive" and not self.can_serve():
                     raise EtcdError(*NO_LEADER)  # its leases would expire during a wait, and its client tries elsewhere
                 await self.wait_for_leader(call)
 

@@ -106,7 +106,7 @@ def _send(subscriber: Subscriber, feeds: list[_Feed]) -> None:
     if len(feeds) == 1:  # the usual case needs no sorting
         head = feeds[0].head(subscriber.protocol)
         if bodies := [message.body for message in feeds[0].messages_for(subscriber)]:
-            subscriber.deliver(head.join([b"", *bodies]))
+            subscriber.deliver(head.join([b"", *bodies]))  # the head before each body
         return
 
     numbered = []
@@ -145,7 +145,7 @@ class Channels:
         """The patterns of the whole cluster, and some that are no longer in use."""
         self._counts.observers.append(self._compile_patterns)
 
-        self._published = 0
+        self._published = 0  # the number of the next message
         self._backlog: deque[_Message] = deque()
         self._account = store.budget.account("messages")
         self._dropped: dict[bytes, _Message] = {}
@@ -270,9 +270,8 @@ class Channels:
 
         for channel, messages in of_channel.items():
             weight = 1 + match_size(channel) // limits.SLICE_ITEM_BYTES
-            async for globs in slices.split(
-                [(pattern, self._globs[pattern]) for pattern in self.by_pattern], weight=weight
-            ):
+            subscribed_globs = [(pattern, self._globs[pattern]) for pattern in self.by_pattern]
+            async for globs in slices.split(subscribed_globs, weight=weight):
                 for pattern, glob in globs:
                     if glob.matches(channel):
                         of_pattern.setdefault(pattern, []).extend(messages)

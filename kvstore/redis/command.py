@@ -185,7 +185,7 @@ class Command(NamedTuple):
     def keys_and_channels(self, arguments: Sequence[bytes]) -> list[bytes]:
         """What the audit log lists. `arguments` may be malformed."""
         if self.name in ("PUBLISH", "SUBSCRIBE", "PSUBSCRIBE"):
-            return list(arguments[1:2] if self.writes else arguments[1:])
+            return list(arguments[1:2] if self.writes else arguments[1:])  # without the message of PUBLISH
         if self.keys_in is not None and not self.fits(len(arguments)):
             return []
         try:

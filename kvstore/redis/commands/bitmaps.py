@@ -29,7 +29,7 @@ _OPERATORS: Final[dict[str, Callable[[int, int], int]]] = {
 }
 _INVERTED: Final = bytes(range(255, -1, -1))
 _FIELD_TYPES: Final = {
-    **{b"i%d" % width: (width, -(1 << width - 1)) for width in range(1, 65)},
+    **{b"i%d" % width: (width, -(1 << (width - 1))) for width in range(1, 65)},
     **{b"u%d" % width: (width, 0) for width in range(1, 64)},
 }
 """The width and the lowest value of each type of BITFIELD."""
@@ -42,16 +42,18 @@ def _bytes_of(bits: range) -> slice:
 def _read(value: bytes | bytearray, bits: range) -> int:
     """`bits` of `value` as an unsigned number. Those beyond its end are 0."""
     span = _bytes_of(bits)
-    # `-bits.stop % 8` is the number of bits that follow `bits` in their last byte.
     whole = int.from_bytes(value[span].ljust(span.stop - span.start, b"\0"))
-    return (whole >> (-bits.stop % 8)) & ((1 << len(bits)) - 1)
+    trailing_bits = -bits.stop % 8  # those that follow `bits` in their last byte
+    return (whole >> trailing_bits) & ((1 << len(bits)) - 1)
 
 
 def _write(value: bytearray, bits: range, number: int) -> None:
     """Store `number` in `bits`, which `value` must have; a negative one in two's complement."""
     span = _bytes_of(bits)
     flipped = _read(value, bits) ^ (number % (1 << len(bits)))
-    value[span] = (int.from_bytes(value[span]) ^ (flipped << (-bits.stop % 8))).to_bytes(span.stop - span.start)
+    trailing_bits = -bits.stop % 8
+    whole = int.from_bytes(value[span]) ^ (flipped << trailing_bits)
+    value[span] = whole.to_bytes(span.stop - span.start)
 
 
 def _bits_at(written: bytes, width: int = 1, unit: int = 1) -> range:
@@ -74,7 +76,8 @@ def setbit(view: View, arguments: list[bytes]) -> Reply:
     bits = _bits_at(offset)
     if bit not in (b"0", b"1"):
         raise CommandError("bit is not an integer or out of range")
-    return _apply_fields(view, key, [_Field("SET", bits, 0, int(bit), "WRAP")])[0]
+    (old_bit,) = _apply_fields(view, key, [_Field("SET", bits, lowest=0, operand=int(bit), overflow="WRAP")])
+    return old_bit
 
 
 def _searched_bits(view: View, value: bytes, start: int, end: int, unit: int) -> range:
@@ -121,12 +124,17 @@ def bitpos(view: View, arguments: list[bytes]) -> Reply:
 
     start = integer(range_arguments[0])
     unit = _unit(range_arguments[2:])
-    bits = _searched_bits(view, value, start, integer(range_arguments[1]) if has_end else -1, unit)
-    # To find a 0, invert the bits and find a 1.
-    matches = _read(value, bits) ^ (0 if bit else (1 << len(bits)) - 1)
+    end = integer(range_arguments[1]) if has_end else -1
+    bits = _searched_bits(view, value, start, end, unit)
+
+    matches = _read(value, bits)
+    if bit == 0:  # invert the bits, and find a 1
+        matches ^= (1 << len(bits)) - 1
     if matches:
         return bits.stop - matches.bit_length()
-    return bits.stop if bits and not bit and not has_end else -1  # without an end, zeros follow the string
+    if bit == 0 and bits and not has_end:
+        return bits.stop  # without an end, zeros follow the string
+    return -1
 
 
 def bitop(view: View, arguments: list[bytes]) -> Reply:
@@ -221,7 +229,8 @@ def _parse_fields(arguments: list[bytes]) -> list[_Field]:
                 "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
             )
         width, lowest = _FIELD_TYPES[kind]
-        bits = _bits_at(offset.removeprefix(b"#"), width, width if offset.startswith(b"#") else 1)
+        unit = width if offset.startswith(b"#") else 1  # #2 is the third field of this width
+        bits = _bits_at(offset.removeprefix(b"#"), width, unit)
         fields.append(_Field(action, bits, lowest, integer(operand), overflow))
     return fields
 

@@ -59,7 +59,8 @@ async def auth(client: Client, arguments: list[bytes]) -> Reply:
     """AUTH [username] password, or AUTH [username] token"""
     if len(arguments) > 3:
         raise syntax_error()
-    await _authenticate(client, arguments[1] if len(arguments) == 3 else None, arguments[-1])
+    user = arguments[1] if len(arguments) == 3 else None
+    await _authenticate(client, user, arguments[-1])
     return OK
 
 
@@ -70,7 +71,8 @@ async def _authenticate(client: Client, user: bytes | None, secret: bytes) -> No
     """
     authenticator = client.services.authenticator
     try:
-        caller = await _caller(client, _DEFAULT_USER if user is None else user.decode(), secret.decode())
+        user_name = _DEFAULT_USER if user is None else user.decode()
+        caller = await _caller(client, user_name, secret.decode())
     except (Unauthenticated, UnicodeDecodeError):
         if not authenticator.enabled and _DEFAULT_USER not in authenticator.store.auth.users:
             if user is None:
@@ -91,7 +93,8 @@ async def _caller(client: Client, user: str, secret: str) -> Caller:
         try:
             caller = authenticator.authenticate_token(secret)
         except Unauthenticated:
-            if user != _DEFAULT_USER or user not in authenticator.store.auth.users:
+            may_be_password = user == _DEFAULT_USER and user in authenticator.store.auth.users
+            if not may_be_password:
                 raise
         else:
             if user not in (_DEFAULT_USER, caller.user):
@@ -131,7 +134,8 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
             raise CommandError("unsupported protocol version", "NOPROTO")
 
     for option, rest in options(arguments, 2):
-        values = list(islice(rest, {"AUTH": 2, "SETNAME": 1}.get(option, 0)))
+        value_count = {"AUTH": 2, "SETNAME": 1}.get(option, 0)
+        values = list(islice(rest, value_count))
         if option == "AUTH" and len(values) == 2:
             await _authenticate(client, *values)
         elif option == "SETNAME" and values:
@@ -229,6 +233,7 @@ def line(session: Session, now_s: float) -> str:
     """What CLIENT LIST says of one connection. Buffers are not allocated ahead, so `qbuf-free` and `obl` are 0."""
     kinds = [kind for kind, _ in session.subscriptions]
     received, unsent = session.buffered_bytes()
+    # Redis' letters: P for a subscriber, x within MULTI, r after READONLY, and N for none of these.
     flags = "P" * bool(kinds) + "x" * (session.queue is not None) + "r" * (session.read_level is Level.ONE)
     fields = {
         "id": session.id,
@@ -436,7 +441,7 @@ async def wait(client: Client, arguments: list[bytes]) -> Reply:
     while True:
         count = 0
         if index is None and await _is_applied(client):
-            index = store.read_now(arguments[0], Level.QUORUM).applied_index
+            index = store.read_now(arguments[0], Level.QUORUM).applied_index  # any key will do
         if index is not None:
             view = await store.cluster()
             count = sum(

@@ -199,7 +199,7 @@ def queued_keys(view: View, arguments: list[bytes]) -> Reply:
 
 def _count(machine: Machine, prefix: bytes) -> int:
     end = prefix_end(prefix)
-    strings = machine.range(prefix, end, limit=0, bytes_max=0)[1]
+    strings = machine.range(prefix, end, limit=0, bytes_max=0)[1]  # only the count, without records
     # A stream that shares its name with a string is not a further key.
     streams = sum(machine.get(name) is None for name in machine.streams.names(prefix, end))
     return strings + streams + machine.collections.count(prefix, end)
@@ -222,7 +222,8 @@ async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
         total = count_keys(state.machine, client.session.database)
         if state.overlay is not None:  # at level ONE, pending writes count too
             pending = state.overlay.overrides(state.machine)
-            for part in without_prefixes((prefix, end), () if prefix else DATABASE_PREFIXES):
+            other_databases = () if prefix else DATABASE_PREFIXES  # they lie within database 0
+            for part in without_prefixes((prefix, end), other_databases):
                 total += pending.key_count_difference(*part)
         return total
 
@@ -305,6 +306,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
 
 async def _commit_flush_steps(client: Client, flush_steps: Sequence[steps.Step], need: permissions.Need) -> Reply:
     """Apply one part of a flush atomically. `need` is the permission for the whole database."""
+    # A call of DEL supplies the connection's context. Its function and its permission check are replaced.
     call = client.call(client.services.commands["DEL"], [b"DEL"])
     call = call._replace(function=lambda view, _: view.defer(flush_steps, lambda *_: OK))
     if call.check is not None:

@@ -44,6 +44,7 @@ class _Request(NamedTuple):
     """What a channel or pattern selects."""
 
     topic: Topic | None = None
+    """The keyspace notifications; None if it selects none."""
     need: Need | None = None
     """The permission for published messages; None if it selects none."""
     accepts: Callable[[bytes], bool] | None = None
@@ -71,7 +72,9 @@ def _channel_glob(pattern: bytes) -> Glob:
 
 
 def _notifications_request(topic: Topic | None) -> _Request:
-    return _Request(topic, topic.need if topic is not None and topic.has_expired else None)
+    if topic is not None and topic.has_expired:  # the store announces expiries as published messages
+        return _Request(topic, topic.need)
+    return _Request(topic)
 
 
 def _pattern_request(client: Client, pattern: bytes) -> _Request:
@@ -91,6 +94,7 @@ def _pattern_request(client: Client, pattern: bytes) -> _Request:
     # A user who has all channels but no keys may use a pattern that starts with a wildcard.
     if not glob.prefix and not _allows(client, _need_of(topic)):
         topic = None
+    # Sentinel's events are open to all, so such a pattern is not refused. Its other channels are checked one by one.
     checks_each_channel = (events or pattern == _MISSPELT_EVENT) and not _allows(client, need)
 
     def accepts(channel: bytes) -> bool:

@@ -87,6 +87,7 @@ def _some_members(view: View, source: Set, count: int) -> list[bytes]:
     if len(page) >= count:
         return page[:count]
 
+    # The cursor was near the end, so wrap around.
     chosen = dict.fromkeys(page)
     while len(chosen) < count:
         cursor, page = source.scan(cursor, count - len(chosen))
@@ -240,6 +241,8 @@ def _combined(combine: _Combine) -> Function:
 
 
 def _stored(combine: _Combine) -> Function:
+    """The command that stores the result of `combine`, such as SUNIONSTORE destination key..."""
+
     def store(view: View, target: bytes, members: Iterable[bytes]) -> Reply:
         added = steps.SetAdd((target,), tuple(members))
         return view.defer([steps.Delete((target,)), added], lambda _, count: count)

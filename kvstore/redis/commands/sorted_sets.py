@@ -89,8 +89,13 @@ def _zadd_needs(arguments: Sequence[bytes]) -> str:
 
 def zincrby(view: View, arguments: list[bytes]) -> Reply:
     """ZINCRBY key increment member"""
-    flat = (arguments[3], number(arguments[2]))
-    return view.step(steps.Score((arguments[1],), flat, steps.INCREMENT), shape=lambda result: result[2])
+    _, key, increment, member = arguments
+
+    def reply(result: tuple[int, int, float | None]) -> Reply:
+        _added, _updated, score = result
+        return score
+
+    return view.step(steps.Score((key,), (member, number(increment)), steps.INCREMENT), shape=reply)
 
 
 def zrem(view: View, arguments: list[bytes]) -> Reply:
@@ -206,7 +211,7 @@ def _apply_limit(ranks: range, request: _RangeOptions) -> range:
 def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse: bool | None = None) -> Reply:
     """ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]
 
-    The older commands, such as ZREVRANGEBYSCORE, fix `by` and `reverse`.
+    The older commands, such as ZREVRANGEBYSCORE, fix `by` and `reverse`. An empty `by` fixes ranks.
     """
     request = _range_options(arguments, by, reverse)
     key, start, stop = arguments[1:4]

@@ -36,6 +36,7 @@ class _SetOptions(NamedTuple):
     returns_old: bool
     ttl: Ttl
     expired: bool
+    """Whether EXAT or PXAT names a time in the past."""
 
 
 def _option_ttl_ms(view: View, option: str, written: bytes, command: str) -> int:
@@ -114,7 +115,8 @@ def getex(view: View, arguments: list[bytes]) -> Reply:
     """GETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST]"""
     key = arguments[1]
     words = [upper(argument) for argument in arguments[2:]]
-    if words not in ([], ["PERSIST"]) and (len(words) != 2 or words[0] not in EXPIRY_OPTIONS):
+    has_expiry = len(words) == 2 and words[0] in EXPIRY_OPTIONS
+    if not has_expiry and words not in ([], ["PERSIST"]):
         raise syntax_error()
 
     value = view.get(key)
@@ -126,7 +128,7 @@ def getex(view: View, arguments: list[bytes]) -> Reply:
             view.set_ttl(key, 0)
     elif ttl_ms := _option_ttl_ms(view, words[0], arguments[3], "getex"):
         view.set_ttl(key, ttl_ms)
-    else:
+    else:  # a time in the past
         view.delete(key)
     return value
 

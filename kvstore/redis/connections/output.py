@@ -50,11 +50,11 @@ class Output:
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._writable: asyncio.Future[None] | None = None
-        self._cut_off: asyncio.TimerHandle | None = None
+        self._cut_off: asyncio.TimerHandle | None = None  # aborts the connection unless the client reads in time
 
         self.finished = False
         """Whether further replies are ignored."""
-        self._closing = False
+        self._closing = False  # the lingering close has begun, or the connection is gone
         self._eof_written = False
         self._eof_received = False
 

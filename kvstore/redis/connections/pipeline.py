@@ -94,6 +94,7 @@ class Pipeline:
         self._size += sum(map(len, arguments))
         if self._size > limits.REDIS_RUN_BYTES_MAX:
             return False
+        # The revision is 0 while auth is disabled.
         if self.auth_revision and not client.session.login.allows(need_of(command, arguments)):
             return False
 
@@ -102,7 +103,7 @@ class Pipeline:
         if not self.commands:
             self._view.context = client.call(command, arguments).context
         elif self.commands[-1][0].group not in _GROUPS_WITHOUT_REVISIONS:
-            all_steps.append(_NEXT_REVISION)
+            all_steps.append(_NEXT_REVISION)  # the previous command may have changed a string
 
         first_step = len(all_steps)
         assert command.pure is not None
@@ -112,7 +113,7 @@ class Pipeline:
                 self._replies.append(reply)
                 self.commands.append((command, arguments))
                 return True
-        del all_steps[earlier_step_count:]
+        del all_steps[earlier_step_count:]  # undo whatever it has added
         return False
 
     def _can_share(self, command: Command, added: Sequence[steps.Step]) -> bool:
@@ -164,6 +165,7 @@ class SharedPipelines:
         return [replies[position]]
 
     def _join(self, level: Level, client: Client, command: Command, arguments: list[bytes]) -> bool:
+        """Add the command to the open pipeline of `level`, if there is one that takes it."""
         if level not in self._open:
             return False
         pipeline, _, _ = self._open[level]

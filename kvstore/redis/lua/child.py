@@ -85,9 +85,10 @@ class Sandbox:
         self._reset()
 
     def _reset(self) -> None:
-        self._protocol = 2
+        """Forget the state of the last script."""
+        self._protocol = 2  # the version of RESP that it has chosen
         self._aborted = False
-        self._sent: list[tuple[int, list[bytes]]] = []
+        self._sent: list[tuple[int, list[bytes]]] = []  # the `sent` of the next message
         self._sent_words = 0
         self._sent_bytes = 0
         self._calls = 0
@@ -131,7 +132,10 @@ class Sandbox:
         return ()
 
     def _execute(self, line: int, count: int, *arguments: Any) -> Any:
-        """One command; with a `line`, the script does not read its reply. Many words come in a table."""
+        """Run a command of `count` words, which are either `arguments` or, if many, in one Lua table there.
+
+        `line` is 0 if the script reads the reply. Otherwise it is the line of the script, for an error message.
+        """
         if self._aborted:
             raise ValueError(_ABORTED)
 
@@ -149,7 +153,7 @@ class Sandbox:
             signal.setitimer(signal.ITIMER_PROF, left_s + _CALLS_PER_CREDIT * _CALL_CPU_S)
 
         if self._lookups:
-            lookup = self._lookups.get(words[1]) if count == 3 else None
+            lookup = self._lookups.get(words[1]) if count == 3 else None  # command, key, argument
             if lookup is not None:
                 command, replies, default = lookup
                 if command == words[0]:
@@ -165,12 +169,9 @@ class Sandbox:
     def _queue(self, line: int, words: list[bytes]) -> None:
         """A loop that adds or removes one element at a time becomes one command with many."""
         last_line, last_words = self._sent[-1] if self._sent else (0, [])
-        if (
-            last_line == line
-            and last_words[:2] == words[:2]
-            and min(len(last_words), len(words)) > 2
-            and words[0].lower() in _VARIADIC
-        ):
+        repeats_command_and_key = last_line == line and last_words[:2] == words[:2]
+        both_have_elements = len(last_words) > 2 and len(words) > 2
+        if repeats_command_and_key and both_have_elements and words[0].lower() in _VARIADIC:
             last_words += words[2:]
         else:
             self._sent.append((line, words))
@@ -212,7 +213,7 @@ class Sandbox:
         if type(value) is bytes:
             return value
         if type(value) is bool:
-            return int(value) if value or self._protocol == 3 else None
+            return int(value) if value or self._protocol == 3 else None  # in RESP2, false is nil
         if type(value) in (int, float):
             return int(value) if math.isfinite(value) and int(value) in _INTEGERS else _INTEGERS.start
         if self._type_of(value) != "table":
@@ -290,7 +291,7 @@ def main(memory_bytes: str, cpu_s: str, *import_path: str) -> None:
         resource.setrlimit(name, (0, 0))
     if sys.platform == "linux":
         resource.setrlimit(resource.RLIMIT_AS, (_ADDRESS_SPACE_PER_LUA_BYTE * int(memory_bytes),) * 2)
-    sandbox.send(RETURN, None)
+    sandbox.send(RETURN, None)  # tells the node that this process is ready
     sandbox.serve(float(cpu_s))
 
 

@@ -117,7 +117,9 @@ class Interpreter:
     async def _exchange(
         self, request: list[Any], serve: Callable[[Process], Awaitable[Reply]], deadline: Deadline
     ) -> Reply:
-        async with self._turn(request[0], deadline):
+        """Send `request` to the process, and let `serve` handle its messages until the script has ended."""
+        script, _, _ = request
+        async with self._turn(script, deadline):
             started = False
             try:
                 process = await self._started()
@@ -189,7 +191,8 @@ class _Run:
         while True:
             kind, sent, body = await _receive(process)
             for line, words in sent:
-                if type(reply := await self._execute(words)) is Error:
+                reply = await self._execute(words)
+                if type(reply) is Error:
                     digest = sha1(self._script, usedforsecurity=False).hexdigest().encode()
                     self.error = Error(b"%b script: %b, on @user_script:%d." % (reply, digest, line))
 
@@ -202,6 +205,7 @@ class _Run:
                 await asyncio.sleep(0)  # the next message may be buffered already
 
     async def _execute(self, words: list[bytes]) -> Reply:
+        """The reply of a command; NO_REPLY if the script has failed, now or before."""
         if self.error is None and self.exception is None:
             try:
                 return await self._commands.execute(words)
@@ -210,6 +214,7 @@ class _Run:
         return NO_REPLY
 
     async def _answer(self, protocol: int, words: list[bytes]) -> Any:
+        """The answer to a CALL: the reply and a lookup, or None to abort the script."""
         reply = await self._execute(words)
         if reply is NO_REPLY:
             return None
