@@ -186,7 +186,7 @@ class View:
         # What the commands have used of their limits.
         self._reply_room = limits.REDIS_REPLY_BYTES_MAX  # the bytes that are left for replies
         self._pending_bytes = 0  # of `writes`, and of the first `_measured_steps` steps
-        self._measured_steps = 0  # how many of `steps` are counted in `_pending_bytes`
+        self._measured_steps = 0
         self._budget = work.Budget()  # of reads and drafts; the state machine checks that of the steps
         self._read_work = 0  # of the current command; `check_work` moves it to `_budget` and `_total_work`
         self._total_work = 0
@@ -546,7 +546,7 @@ class View:
             self._add(self._as_step(key, Put(value, ttl, is_edit)))
             return
 
-        # This put takes the place of an earlier change, so the time to live to keep is the one which that left.
+        # This put replaces an earlier change in `writes`, so it keeps the time to live as of that change.
         if ttl == KEEP_LEASE and key in self.writes:
             earlier_put = self.writes[key]
             ttl = NO_LEASE if earlier_put is None else earlier_put.ttl
