@@ -55,7 +55,7 @@ class Root(Group):
             for title, rows in groups.items()
             for index, (name, text) in enumerate(rows)
         ]
-        if max(map(len, lines)) <= formatter.width + 2:
+        if max(map(len, lines)) <= formatter.width + 2:  # the formatter's width leaves a margin of two columns
             formatter.write_paragraph()
             formatter.write("".join(f"{line}\n" for line in lines))
             return

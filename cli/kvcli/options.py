@@ -28,7 +28,7 @@ T = TypeVar("T")
 DEFAULT_ENDPOINT: Final = "127.0.0.1:8480"
 DEFAULT_TIMEOUT_S: Final = 5.0
 
-_META: Final = "kvcli."
+_META: Final = "kvcli."  # the prefix of these options' names in click's `Context.meta`
 _COMPLETIONS: Final = {"MODE": click.Choice(list(map(str, Mode))).shell_complete, "FILE": click.Path().shell_complete}
 
 
@@ -148,7 +148,10 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
 
 
 def _is_set(name: str) -> bool:
-    return _META + name in click.get_current_context().meta or profile.lookup(name)[1] is not None
+    if _META + name in click.get_current_context().meta:
+        return True
+    _, text = profile.lookup(name)
+    return text is not None
 
 
 def _tls() -> "Tls | None":

@@ -55,7 +55,7 @@ class Mode(StrEnum):
 
 
 def write_bytes(data: bytes) -> None:
-    """Exactly these bytes to standard output. Raises OSError that names it."""
+    """Write exactly these bytes to standard output. Raises OSError, with "standard output" as its file name."""
     _write_unless_broken(lambda: _write_all(data))
 
 
@@ -110,7 +110,7 @@ def write_listing(document: Any, columns: Sequence[str], rows: Sequence[Sequence
 
 
 def json_text(document: Any) -> str:
-    """A document as JSON. On a terminal without the controls that JSON leaves as they are."""
+    """A document as JSON. On a terminal, even the control characters that JSON allows are escaped."""
     text = json.dumps(document, ensure_ascii=False)
     return visible_json(text) if sys.stdout.isatty() else text
 
@@ -223,7 +223,7 @@ def write_stderr(text: str) -> None:
         _flush_quietly()
     try:
         print(visible(text) if sys.stderr.isatty() else text, file=sys.stderr, flush=True)
-    except ValueError:
+    except ValueError:  # the stream is closed
         pass
     except OSError:
         _abandon(sys.stderr)

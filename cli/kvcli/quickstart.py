@@ -185,7 +185,7 @@ class _TrialCluster(RealCluster):
 
     @property
     def kinds(self) -> Sequence[str]:
-        """None besides plain puts: the others need further ports, and change a setting."""
+        """No kinds of writes besides plain puts: the others need further ports, and change a setting."""
         return ()
 
     async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
@@ -310,7 +310,7 @@ def main(directory: Path) -> None:
         problems = [f"did not finish: {error}"]
     except KeyboardInterrupt:
         output.message(f"interrupted; the nodes keep running. Stop them: kv cluster down --purge --dir {directory}")
-        sys.exit(130)
+        sys.exit(Exit.INTERRUPTED)
 
     for problem in dict.fromkeys(problems):
         output.message(problem)

@@ -78,7 +78,7 @@ The table lists fields with their nested objects and arrays: `{a, b: {c}, d: [{e
 
 
 def walk() -> Iterator[tuple[str, click.Command, click.Context]]:
-    """Every command and group: how it is called without `kv`, itself, and a context for its help. `kv` itself first."""
+    """The path (such as "lease grant"), command and help context of every command and group, `kv` itself first."""
     yield from _walk("", cli, click.Context(cli, info_name="kv", **CONTEXT))
 
 
@@ -151,7 +151,7 @@ def _command(path: str, command: click.Command, ctx: click.Context, described_at
     yield "\n".join(["```sh", f"# {usage}", *examples, "```\n"])
     yield _text(command.help or "")
 
-    options = [row for row in own_options(command, ctx) if not row[0].startswith("-h")]
+    options = [(flags, text) for flags, text in own_options(command, ctx) if not flags.startswith("-h")]
     if path == "serve":
         yield "Its flags are the settings of [configuration.md](configuration.md).\n"
     elif options:
@@ -183,7 +183,7 @@ def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, 
 
 
 def _text(text: str) -> str:
-    r"""Paragraphs, one line each; those behind \b as they are."""
+    r"""A help text as Markdown. Paragraphs are wrapped again; those that click's \b marks become code blocks."""
     parts = []
     for paragraph in inspect.cleandoc(text).split("\n\n"):
         if paragraph.startswith("\b"):

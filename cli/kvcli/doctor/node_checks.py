@@ -250,9 +250,8 @@ def certificate_authority(evidence: Evidence) -> Outcome:
 
     detail = f"the CA {seen}, and all its certificates with it"
     todo = "replace it: docs/operations/tls.md#replace-the-ca"
-    return Outcome(
-        seen, [Finding("ca_expires", detail, todo, Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT)]
-    )
+    exit_code = Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT
+    return Outcome(seen, [Finding("ca_expires", detail, todo, exit_code)])
 
 
 def files(evidence: Evidence) -> Outcome:
@@ -275,7 +274,7 @@ def lag(evidence: Evidence) -> Outcome:
     if not evidence.views:
         return Outcome(None, skipped="no endpoint answers")
 
-    behind: dict[str, int] = {}
+    behind: dict[str, int] = {}  # entries, by member: the fewest that any view reports
     catching_up: dict[str, dict[str, int]] = {}
     for view in evidence.views.values():
         if isinstance(view, ClusterView):
@@ -320,7 +319,8 @@ def growth(evidence: Evidence) -> Outcome:
         largest = max(values.values())
         seen.append(f"{largest:,.0f} {unit}")
         # No event fits exactly, so the last bytes below the bound are never used.
-        if largest >= (bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound):
+        full_at = bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound
+        if largest >= full_at:
             detail = f"{largest:,.0f} {unit}, of {bound:,} at most: new ones are refused"
             findings.append(Finding("bound_reached", detail, todo))
         elif largest > GROWTH_SHARE * bound:

@@ -94,7 +94,7 @@ class Command(click.Command):
         write_page(self, ctx, formatter)
 
     def write_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Its own options."""
+        """List the command's options, except the global ones."""
         with formatter.section("Options"):
             formatter.write_dl(own_options(self, ctx))
 
@@ -179,7 +179,7 @@ def write_examples(examples: Sequence[Example], formatter: click.HelpFormatter) 
             indent + (f"{example.command:{command_width}}  # {example.comment}" if example.comment else example.command)
             for example in examples
         ]
-        if max(map(len, lines)) > formatter.width + 2:
+        if max(map(len, lines)) > formatter.width + 2:  # the formatter's width leaves a margin of two columns
             # Comments move above their commands. A command stays on one line, so that it can be copied.
             lines = []
             comment_prefix = f"{indent}# "
@@ -195,7 +195,7 @@ def own_options(command: click.Command, ctx: click.Context) -> list[tuple[str, s
     """The usage and help of each option, except the global ones."""
     params = [param for param in command.get_params(ctx) if isinstance(param, click.Option)]
     records = [param.get_help_record(ctx) for param in params if not isinstance(param, Common)]
-    return [(_shorter(record[0]), record[1]) for record in records if record is not None]
+    return [(_shorter(usage), text) for usage, text in filter(None, records)]
 
 
 def common_options(ctx: click.Context) -> list[tuple[str, str]]:

@@ -164,8 +164,10 @@ def suggest_option(name: str, known: Collection[str]) -> str:
             return f' Did you mean "{option}"?' if "'" in option else f" Did you mean '{option}'?"
     if not name.startswith("--"):
         return ""
-    # Without the dashes, which would make all of them alike.
-    return did_you_mean(name[2:], [option[2:] for option in known if option.startswith("--")]).replace(" '", " '--")
+    # The names are compared without their dashes, which would make all of them alike.
+    bare_names = [option.removeprefix("--") for option in known if option.startswith("--")]
+    suggestion = did_you_mean(name.removeprefix("--"), bare_names)
+    return suggestion.replace(" '", " '--")
 
 
 def unknown_command_message(name: str, known: Collection[str]) -> str:
@@ -192,7 +194,7 @@ _COMMANDS_READING_STDIN: Final = ("txn", "shell")
 
 
 def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.UsageError:
-    """Reword one of click's errors. Of the `arguments`, none that is too long to be a name is echoed."""
+    """Reword one of click's errors, and hide the `arguments` that are too long to be names."""
     ctx = error.ctx
     if isinstance(error, click.NoSuchOption) and ctx is not None:
         return click.UsageError(_unknown_option_message(error.option_name, ctx), ctx)
@@ -241,13 +243,17 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
 
 
 def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = True) -> str:
-    """The message for an unknown option, with a suggestion or a hint on `--`."""
+    """The message for an unknown option, with a suggestion or a hint on `--`.
+
+    `suggest` is false if `name` is only the start of a word that may be a value, as -o is of -oh-my-secret.
+    """
     suggestion = suggest_option(name, _options(ctx)) if suggest else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
 
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
     may_be_secret = not suggest or takes_value(ctx) or "--new-password-file" in _options(ctx)
-    may_echo = known_elsewhere or (not may_be_secret and (suggestion or _OPTION.fullmatch(name)))
+    looks_like_option = suggestion or _OPTION.fullmatch(name)
+    may_echo = known_elsewhere or (looks_like_option and not may_be_secret)
     message = f"No such option {name!r}.{suggestion}" if may_echo else f"Unknown option.{suggestion}"
 
     path = ctx.command_path
@@ -339,8 +345,9 @@ def _number_message(error: click.BadParameter) -> str:
     if match is None:
         return error.message
 
-    # click echoes the converted number: 0.0 for 0.
-    quoted = match["given"] if match["given"][:1] in "'\"" else f"'{match['given'].removesuffix('.0')}'"
+    quoted = match["given"]
+    if quoted[:1] not in "'\"":  # click echoes the converted number, without quotes: 0.0 for 0
+        quoted = f"'{quoted.removesuffix('.0')}'"
     expected = "whole number" if is_integer else "number"
     return f"{quoted} is not a {expected}{_bounds(kind)}"
 

@@ -74,7 +74,10 @@ def parse(text: str) -> tuple[list[Comparison], list[Step], list[Step]]:
 
 
 def _statements(text: str) -> Iterator[tuple[int, str]]:
-    """Yield each statement, which quotes may extend over several lines, with the number of its first line."""
+    """Yield each statement, which quotes may extend over several lines, with the number of its first line.
+
+    Comments are skipped; a blank line yields an empty statement.
+    """
     start = 0
     number = 1
     while start < len(text):
@@ -89,7 +92,7 @@ def _statements(text: str) -> Iterator[tuple[int, str]]:
             end = statement_end
             yield number, line
 
-        if end < 0:
+        if end < 0:  # the text ends in a comment
             return
         number += text.count("\n", start, end + 1)
         start = end + 1
@@ -114,7 +117,7 @@ def _unquoted(word: str) -> bytes:
 def _part(piece: re.Match[str]) -> bytes:
     if piece["escaped"] is not None:
         return _bytes(_ESCAPE.sub(_unescaped, piece["escaped"]))
-    return _bytes(piece[piece.lastgroup or 0])
+    return _bytes(piece[piece.lastgroup or 0])  # the one named group that has matched
 
 
 def _unescaped(escape: re.Match[str]) -> str:
@@ -153,7 +156,7 @@ def _comparison(line: str) -> Comparison:
 
     target_name, quoted_key, relation, operand = match.groups()
     target = _TARGETS[target_name]
-    if len(relation) == 2 and relation != "!=":
+    if relation in ("==", "<=", ">="):
         # A second = without a space belongs to the value: value(k) ==x.
         if relation == "==" and operand[:1].isspace():
             relation = "="

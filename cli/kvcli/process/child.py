@@ -177,14 +177,17 @@ class _Job:
         self.terminating = asyncio.Event()
         """Set once termination has been requested."""
         self.held = held
-        self.signals_received: set[int] = set()
         self._stdin = stdin
+        self._command_exited = asyncio.Event()
+
+        # Set by `start`.
         self._command: subprocess.Popen[bytes]
         self._group = 0
-        self._command_exited = asyncio.Event()
-        self._forwarded: set[int] = set()
         self._terminal: Terminal | None = None
-        self._resumed = False
+
+        self.signals_received: set[int] = set()  # by this process
+        self._forwarded: set[int] = set()  # to the group
+        self._resumed = False  # `_stop` has resumed the group, so `on_continue` skips the next SIGCONT
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         """Start the command as the leader of a new process group. Raises OSError."""
@@ -201,7 +204,7 @@ class _Job:
         """The exit code, once the whole group has exited. The message is printed if the group outlives the command."""
         await self._command_exited.wait()
         code: int = self._command.returncode
-        if code < 0:
+        if code < 0:  # killed by the signal -code
             self.terminate()
 
         report_at = time.monotonic() + _REPORT_LINGERING_S
@@ -273,7 +276,7 @@ class _Job:
             self._take_terminal_back(-self._command.returncode)
 
     def _stop(self, number: int) -> None:
-        """The group was stopped by signal `number`. Returns when it is resumed."""
+        """Handle the stop of the group by signal `number`: give it the terminal, or stop this process with it."""
         terminal = self._terminal
         own_group = os.getpgrp()
         if terminal is None:
@@ -283,7 +286,8 @@ class _Job:
         wants_terminal = number in _WANTS_TERMINAL
         if wants_terminal and (was_foreground or terminal.is_foreground(own_group)):
             terminal.set_foreground(self._group)  # it needs the terminal
-        elif was_foreground or number != signal.SIGSTOP:  # a manual SIGSTOP is resumed manually
+        elif was_foreground or number != signal.SIGSTOP:
+            # Stop too, so that the shell sees a stopped job.
             if was_foreground:
                 terminal.set_foreground(own_group)
             resumed = stop_group(number if wants_terminal else signal.SIGTSTP)  # blocks until `fg` or `bg`
@@ -293,7 +297,7 @@ class _Job:
             if wants_terminal and not resumed:
                 self._send(signal.SIGHUP)  # orphaned: it will never get the terminal
         else:
-            return
+            return  # a manual SIGSTOP is resumed manually
         self._continue()
 
     def _take_terminal_back(self, number: int) -> None:

@@ -161,7 +161,7 @@ def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: 
         now, former, seconds = interval
         by_status = _responses_by_status(now, former)
         other_protocols = _non_http_requests(now, former)
-        failed = sum(count for status, count in by_status.items() if status >= "5")
+        failed = sum(count for status, count in by_status.items() if status >= "5")  # 5xx
         failed += sum(count for (_, _, outcome), count in other_protocols.items() if outcome == "failed")
         requests_hz = round((sum(by_status.values()) + sum(other_protocols.values())) / seconds, 1)
         errors_hz = round(failed / seconds, 1)

@@ -39,7 +39,7 @@ JSON: Final = "json"
 ENV: Final = "env"
 
 _PIECE_BYTES: Final = 1 << 16
-_HELD_BACK_MAX: Final = 64
+_HELD_BACK_MAX: Final = 64  # the records that are examined to tell whether a file is base64
 _KEYS_WITHOUT_VALUE_MAX: Final = 100_000  # they wait in memory for the first value
 # The start of a list: bare, or inside the output of etcdctl, `kv get --prefix -o json` or GET /v1/kv.
 _LIST: Final = re.compile(
@@ -125,7 +125,12 @@ async def from_file(
     databases = _Databases(database)
     try:
         pages = _PageOrder(name, warn)
-        records = _variables(scanner, name, warn) if await _is_env(scanner, form) else _items(scanner, form, pages)
+
+        if await _is_env(scanner, form):
+            records = _variables(scanner, name, warn)
+        else:
+            records = _items(scanner, form, pages)
+
         async for line, record in records:
             where = f"{name}:{line}"
             if isinstance(record, ValueError):
@@ -178,6 +183,7 @@ class _PartOrder:
     """Checks that the parts of each key are complete and in order."""
 
     def __init__(self) -> None:
+        # By key and type: the number of the next part, and where the last one was.
         self._expected: dict[tuple[bytes, str], tuple[int, str]] = {}
 
     def problem(self, part: KeyPart, where: str) -> Problem | None:
@@ -202,8 +208,8 @@ class _PageOrder:
     def __init__(self, name: str, warn: Callable[[str], None]) -> None:
         self._name = name
         self._warn = warn
-        self._previous: dict[str, Any] = {}
-        self._line = 0
+        self._previous: dict[str, Any] = {}  # the members of the last response
+        self._line = 0  # where that response ended
         self._page_sizes: dict[str, int] = {}  # of the current list; by cursor, so that a repeated page counts once
 
     def add(self, page: dict[str, Any], size: int, line: int) -> None:
@@ -246,7 +252,7 @@ def _is_unpinned(cursor: str) -> bool:
     """Whether `cursor` continues its list at the current revision, as at level ONE."""
     from kvstore.http.parse import cursor_of
 
-    for reverse in (False, True):
+    for reverse in (False, True):  # the direction of the list is not known
         with suppress(BadRequest):
             return not cursor_of(cursor.encode(errors="replace"), reverse=reverse).revision
     return False
@@ -260,7 +266,8 @@ def items_of(part: KeyPart, expires_at_ms: int | None, where: str, skip_too_larg
         yield item
     elif reason := size_problem(part):
         # A key is skipped whole or not at all.
-        yield Problem(where, reason, by_rule=skip_too_large and not (part.part or part.more))
+        is_whole_key = part.part == 0 and not part.more
+        yield Problem(where, reason, by_rule=skip_too_large and is_whole_key)
     else:
         yield from (item._replace(part=piece, expires_at_ms=expires_at_ms) for piece in split(part))
 
@@ -324,7 +331,9 @@ async def _is_env(scanner: Scanner, form: str | None) -> bool:
 async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -> _Records:
     parser = env_files.Parser(join_lines=True, value_chars_max=limits.IMPORT_LINE_BYTES_MAX)
     while not scanner.ended:
-        if variable := parser.feed(scanner.line, *await scanner.text_line()):
+        line = scanner.line
+        text, line_end = await scanner.text_line()
+        if variable := parser.feed(line, text, line_end):
             if variable.warning:
                 warn(f"{name}:{variable.line}: {variable.warning}")
             yield variable.line, Record(KeyPart(variable.name.encode(), "string", [variable.value.encode()]))
@@ -361,6 +370,7 @@ async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Reco
             yield held_line, record
         held.clear()
 
+    # The file may end while values are still held back.
     _refuse_encoded(held)
     for held_line, held_value in held:
         yield held_line, _record(held_value, form)
@@ -384,8 +394,9 @@ async def _refuse_keys_only(values: AsyncIterator[tuple[int, Any]]) -> AsyncIter
             break
 
     if held:
+        first_line, _ = held[0]
         raise InputSyntaxError(
-            held[0][0],
+            first_line,
             "these keys have no values. Export them without --keys-only; if the values are empty, use --format etcd",
         )
 
@@ -406,14 +417,15 @@ def _refuse_encoded(held: Sequence[tuple[int, Any]]) -> None:
     """Raises InputSyntaxError if these items, which all look encoded, may come from another program."""
     if held and (other := likely_format([value for _, value in held])):
         what = "keys and values are" if other == ETCD else "values are"
+        first_line, _ = held[0]
         raise InputSyntaxError(
-            held[0][0],
+            first_line,
             f"all {what} base64. To decode them, use --format {other}; to import them unchanged, use --format ndjson",
         )
 
 
 async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> AsyncIterator[tuple[int, Any]]:
-    """Yield the line number and each item, from lines or a list: a Member for each key of a plain object, and a
+    """Yield the line number and each item, from lines or a list: a Member for each key of a plain object, and an
     InputSyntaxError for an invalid line.
     """
     is_first = True
@@ -427,7 +439,7 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
             if is_first:
                 raise
             value = error
-            await scanner.text_line()
+            await scanner.text_line()  # skips the invalid line
         _refuse_error_response(value, form, line)
 
         if isinstance(value, re.Match):  # the start of a list, whose elements are streamed
@@ -435,9 +447,12 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
             async for element in _elements(scanner):
                 size += 1
                 yield element
-            if value[0] != "[":
-                pages.add(await _members_around_list(scanner, value[0]), size, scanner.line)
+            head = value.group()
+            if head != "[":  # the list is inside a response
+                members = await _members_around_list(scanner, head)
+                pages.add(members, size, scanner.line)
         elif is_first and _is_plain(value, form) and not await scanner.skip_comments():
+            # Nothing follows, so the whole file is this one object.
             if not _is_empty_answer(value):
                 for member in value.items():
                     yield line, Member(*member)
@@ -555,7 +570,7 @@ class Tree:
             with open(handle, "rb") as file:
                 if not stat.S_ISREG(os.fstat(handle).st_mode):
                     return Problem(printable(path), "not a regular file", by_rule=True)
-                value = file.read(store_limits.VALUE_BYTES_MAX + 1)
+                value = file.read(store_limits.VALUE_BYTES_MAX + 1)  # one more byte shows that it is too large
         except OSError as error:
             return Problem(printable(path), error.strerror or str(error), by_rule=False)
         return _checked(key, value, printable(path), self._skip_too_large)

@@ -34,13 +34,14 @@ class RecordEncoder:
 
     def line(self, part: KeyPart) -> bytes:
         """A string without a time to live has the plain form, which every version of `kv import` reads."""
-        if not part.part:
+        if part.part == 0:
             self._expires_at_ms = None if part.ttl_ms is None else self._clock_ms() + part.ttl_ms
         if part.type == "string" and part.ttl_ms is None:
             return encode_line(part.key, part.elements[0])
 
         record = part_json(part._replace(ttl_ms=None, lease=0))
         if self._expires_at_ms is not None:
+            # The value is removed and added again, so that it comes last in the line.
             record |= {"expires_at_ms": self._expires_at_ms, "value": record.pop("value")}
         return json.dumps(record, ensure_ascii=False).encode() + b"\n"
 
@@ -62,12 +63,14 @@ class Exporter:
         self._strings_only = strings_only or form == "env"
         self._strict = strict
         self._encoder = RecordEncoder()
-        self._started = False
+        self._started = False  # the opening bracket of a JSON list was written
+        self.keys = 0
+
+        # What `messages` reports.
         self._old_cluster = False
         self._locks: list[bytes] = []
-        self._left_out: Counter[str] = Counter()
+        self._left_out: Counter[str] = Counter()  # keys, by type
         self._without_ttl = 0
-        self.keys = 0
 
     async def parts(self, client: "AsyncClient", prefix: bytes, level: "LevelName") -> AsyncIterator[KeyPart]:
         """The contents of the keys with `prefix`; from an older cluster, its strings."""
@@ -81,6 +84,7 @@ class Exporter:
             if received:
                 raise
 
+        # A cluster older than 0.11 has no route for dumps.
         if self._strict:
             raise NotExported(_OLD_CLUSTER)
         self._old_cluster = True

@@ -150,11 +150,11 @@ class Importer:
         self._keys: set[bytes] = set()  # of the next batch and those in flight
         self._requests = Tasks("import")
         self._request_done = asyncio.Event()
-        self._fault: BaseException | None = None
+        self._fault: BaseException | None = None  # the first exception of a request's task; `run` raises it
 
         self.summary = Summary()
-        self._last_write = 0.0
-        self._reported: set[type[Exception]] = set()
+        self._last_write = 0.0  # when a write was last acknowledged
+        self._reported: set[type[Exception]] = set()  # the reasons for a stall that the user has seen
 
     async def run(self, items: AsyncIterator[Item | Problem]) -> Summary:
         """Write all `items`, stopping at a permanent error. On cancellation or an input error, requests in flight may
@@ -165,7 +165,7 @@ class Importer:
         self._last_write = started
         try:
             await self._read(items)
-            await self._finish(None)
+            await self._finish(within_s=None)
             if self._fault is not None:
                 raise self._fault
         except BaseException:
@@ -198,6 +198,7 @@ class Importer:
                 continue
 
             if not self._batch:
+                # This runs when the loop here next waits, as it does for slow input.
                 asyncio.get_running_loop().call_soon(self._send_if_idle)
             self._batch.append(item)
             self._batch_bytes += len(item.key) + size
@@ -211,7 +212,7 @@ class Importer:
         """Whether the key has expired, or an earlier part of it has failed. Parts that were written expire, too."""
         if item.part is None:
             return False
-        if not item.part.part:
+        if item.part.part == 0:  # a key that appears again starts afresh
             self._failed.discard(item.key)
         expired = item.expires_at_ms is not None and item.expires_at_ms <= now_ms()
         if expired and item.ends_key:
@@ -271,16 +272,18 @@ class Importer:
 
     async def _write(self, batch: list[Item]) -> None:
         """Put the plain strings, then restore the rest. A put cannot replace a collection, but a restore does."""
-        typed = [item for item in batch if item.part is not None]
+        to_restore = [item for item in batch if item.part is not None]
 
         async def put(items: list[Item]) -> Sequence[object]:
             results = await self._put(items)
-            typed.extend(item for item, result in zip(items, results, strict=True) if isinstance(result, WrongType))
+            to_restore.extend(
+                item for item, result in zip(items, results, strict=True) if isinstance(result, WrongType)
+            )
             return results
 
         try:
             await self._retry([item for item in batch if item.part is None], put)
-            await self._retry(typed, _Restore(self._client, self._level))
+            await self._retry(to_restore, _Restore(self._client, self._level))
         finally:
             self._keys.difference_update([item.key for item in batch])
 
@@ -330,7 +333,10 @@ class Importer:
         unknown: set[bytes],
         tries: int,
     ) -> list[Item]:
-        """The items of `batch` that need a retry."""
+        """Record the `results` in the summary, and return the items of `batch` that need a retry.
+
+        Keys whose outcome is unknown are added to `unknown`.
+        """
         now = time.monotonic()
         to_retry: list[Item] = []
         written: list[Item] = []
@@ -384,7 +390,7 @@ class _Restore:
     def __init__(self, client: AsyncClient, level: LevelName) -> None:
         self._client = client
         self._level = level
-        self._in_doubt: tuple[list[KeyPart], str] | None = None
+        self._in_doubt: tuple[list[KeyPart], str] | None = None  # the parts and the name of the request to repeat
 
     async def __call__(self, items: list[Item]) -> Sequence[object]:
         parts, name = self._in_doubt or ([_part(item) for item in items], secrets.token_hex(16))

@@ -25,7 +25,7 @@ ETCD: Final = "etcd"
 CONSUL: Final = "consul"
 OURS: Final = "ndjson"
 
-_SURE_CHARS: Final = 8
+_SURE_CHARS: Final = 8  # shorter text without padding may be valid base64 by chance
 _KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
 _EXPIRY_MEMBERS: Final = ("expires_at_ms", "ttl_ms", "ttl", "ttl_seconds")
 _COMMON_MEMBERS: Final = frozenset({"key", "key_base64", "value", "value_base64", "db", "lease", *_EXPIRY_MEMBERS})
@@ -136,7 +136,7 @@ def encode_line(key: bytes, value: bytes) -> bytes:
     try:
         text = value.decode()
         short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), 64)
-        readable = short and not (_encoded_text(text) or _encoded_text(item.get("key")))
+        readable = short and not (_is_encoded_text(text) or _is_encoded_text(item.get("key")))
     except UnicodeDecodeError:
         readable = False
     item |= {"value": text} if readable else {"value_base64": encoded}
@@ -188,28 +188,33 @@ def looks_encoded(item: Any) -> bool:
     if not isinstance(item, dict) or item.keys() != {"key", "value"}:
         return False
     key, value = item["key"], item["value"]
-    return _encoded_text(value) is not False or (_encoded_text(key) is not False and _decode(value) is not None)
+    return _may_be_encoded_text(value) or (_may_be_encoded_text(key) and _decode(value) is not None)
 
 
 def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
     """The likely format of `items`, which all look encoded; None if that may be a coincidence."""
-    keys = [_encoded_text(item["key"]) for item in items]
-    if False not in keys and True in keys:
+    keys = [item["key"] for item in items]
+    if all(map(_may_be_encoded_text, keys)) and any(map(_is_encoded_text, keys)):
         return ETCD
-    return CONSUL if sum(_encoded_text(item["value"]) is True for item in items) > 1 else None
+    return CONSUL if sum(_is_encoded_text(item["value"]) for item in items) > 1 else None
 
 
-def _encoded_text(text: Any) -> bool | None:
-    """Whether `text` is base64 of text; None if that may be a coincidence, as with "1500", "list" and "findings"."""
+def _may_be_encoded_text(text: Any) -> bool:
+    """Whether `text` is base64 of printable text, if only by coincidence, as "1500", "list" and "findings" are."""
     decoded = _decode(text)
     try:
-        if decoded is None or not decoded.decode().replace("\n", "").isprintable():
-            return False
+        return decoded is not None and decoded.decode().replace("\n", "").isprintable()
     except UnicodeDecodeError:
         return False
 
-    sure = text.endswith("=") or (len(text) >= _SURE_CHARS and text not in (text.lower(), text.upper(), text.title()))
-    return sure or None
+
+def _is_encoded_text(text: Any) -> bool:
+    """Whether `text` is base64 of text beyond coincidence: it is padded, or long and in mixed case."""
+    if not _may_be_encoded_text(text):
+        return False
+    if text.endswith("="):
+        return True
+    return len(text) >= _SURE_CHARS and text not in (text.lower(), text.upper(), text.title())
 
 
 def _decode(text: Any) -> bytes | None:

@@ -30,7 +30,7 @@ from kvstore.tls.certificates import Tls
 _DEFAULT_PORT: Final = 6379
 _USES_TLS: Final = {"redis": False, "rediss": True, "valkey": False, "valkeys": True}
 _TLS_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
-_ABSENT_TTL: Final = -2
+_ABSENT_TTL: Final = -2  # the reply of PTTL for a key that does not exist
 _UNKNOWN_COMMAND: Final = re.compile("unknown command|not supported")
 _LOGIN_REFUSALS: Final = re.compile(r"NOAUTH|WRONGPASS|NOPERM|password|authenticat", re.IGNORECASE)
 
@@ -138,7 +138,7 @@ class RedisSource:
         self._server = server
         self._renaming = renaming
         self._skip_too_large = skip_too_large
-        self._shows_field_ttls = True
+        self._shows_field_ttls = True  # until HPTTL fails
 
         self.database = server.database
         self.started_ms = now_ms()
@@ -188,12 +188,13 @@ class RedisSource:
 
     async def keys(self) -> AsyncIterator[SourceKey | Problem]:
         """Every key, whole. One that is deleted or changes its type meanwhile is left out."""
-        pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._renaming.strip) + b"*"
+        pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._renaming.strip) + b"*"  # the prefix, with wildcards escaped
         cursor = b"0"
         count = b"%d" % limits.IMPORT_REDIS_KEYS_MAX
         self.with_expiring_fields.clear()
         while True:
-            ((cursor, names),) = await self._send((b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count))
+            (reply,) = await self._send((b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count))
+            cursor, names = reply
             async for source_key in self._read(names):
                 yield source_key
             if cursor == b"0":
@@ -208,22 +209,19 @@ class RedisSource:
         kinds = {name: kind for name, kind in kinds.items() if kind in _LENGTH_COMMANDS}
         lengths = await self._send(*((_LENGTH_COMMANDS[kind], name) for name, kind in kinds.items()))
 
-        batch: dict[bytes, bytes] = {}
+        batch: dict[bytes, bytes] = {}  # the type of each small key, by name
         elements = 0
         for (name, kind), length in zip(kinds.items(), lengths, strict=True):
-            count = 1 if kind == b"string" else length or 0
-            if reason := _too_large(kind, length or 0):
+            length = length or 0  # None if the key has changed its type
+            count = 1 if kind == b"string" else length
+            if reason := _too_large(kind, length):
                 yield Problem(_where(name), reason, by_rule=self._skip_too_large)
             elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
-                contents = await (self._read_stream(name) if kind == b"stream" else self._read_large(name, kind))
-                (ttl_ms,) = await self._send((b"PTTL", name))
-                keys = self._key(name, kind, contents, ttl_ms)
-                await self._find_expiring_fields(keys)
-                for source_key in keys:
+                for source_key in await self._read_alone(name, kind):
                     yield source_key
             else:
                 batch[name] = kind
-                elements = elements + count
+                elements += count
 
             if elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
                 for source_key in await self._read_small(batch):
@@ -232,6 +230,18 @@ class RedisSource:
                 elements = 0
         for source_key in await self._read_small(batch):
             yield source_key
+
+    async def _read_alone(self, name: bytes, kind: bytes) -> list[SourceKey]:
+        """A stream or a large collection; an empty list if it no longer exists."""
+        if kind == b"stream":
+            contents = await self._read_stream(name)
+        else:
+            contents = await self._read_large(name, kind)
+
+        (ttl_ms,) = await self._send((b"PTTL", name))
+        keys = self._key(name, kind, contents, ttl_ms)
+        await self._find_expiring_fields(keys)
+        return keys
 
     async def _read_small(self, kinds: dict[bytes, bytes]) -> list[SourceKey]:
         """Keys that are each read with one command."""
@@ -250,13 +260,13 @@ class RedisSource:
         return keys
 
     async def _find_expiring_fields(self, keys: list[SourceKey]) -> None:
-        """Hash fields can have a time to live since Redis 7.4 and Valkey 9."""
+        """Adds to `with_expiring_fields`. Hash fields can have a time to live since Redis 7.4 and Valkey 9."""
         if not self._shows_field_ttls:
             return
 
         parts = [part for key in keys if key.part.type == "hash" for part in split(key.part)]
         commands = [
-            (b"HPTTL", self._name(part.key), b"FIELDS", b"%d" % len(part.elements), *dict(part.elements))
+            (b"HPTTL", self._name(part.key), b"FIELDS", b"%d" % len(part.elements), *dict(part.elements).keys())
             for part in parts
         ]
         for part, reply in zip(parts, await self._request(*commands), strict=True):
@@ -270,7 +280,7 @@ class RedisSource:
                 return
 
     def _key(self, name: bytes, kind: bytes, elements: list[Any] | None, ttl_ms: int) -> list[SourceKey]:
-        """The key, unless it no longer exists."""
+        """A list of this one key; empty if it no longer exists."""
         key = self._renaming(name)
         if key is None or elements is None or ttl_ms == _ABSENT_TTL:
             return []
@@ -289,7 +299,7 @@ class RedisSource:
             else:
                 (reply,) = await self._send((scan, name, cursor, b"COUNT", b"%d" % count))
                 cursor, chunk = reply or (b"0", None)
-            if chunk is None:
+            if chunk is None:  # the key has changed its type
                 return None
             flat += chunk
             is_complete = (len(chunk) < count) if scan is None else (cursor == b"0")
@@ -309,7 +319,7 @@ class RedisSource:
         ids = [parse_id(event.id) for event in events]
         last_id = parse_id(_fields(info)[b"last-generated-id"])
         elements: list[Any] = [*events]
-        if last_id > (ids[-1] if ids else FIRST_ID):
+        if last_id > (ids[-1] if ids else FIRST_ID):  # the newest event was deleted
             elements.append(StreamLastId(show_id(last_id)))
 
         for group in map(_fields, groups):
@@ -361,7 +371,8 @@ class RedisSource:
             elif isinstance(reply, (KvError, LocalError)):
                 refused = isinstance(reply, Forbidden) or _LOGIN_REFUSALS.search(str(reply))
                 reason = reply if isinstance(reply, CannotConnect) else f"{self._server.address}: {reply}"
-                raise (SourceRefusal if refused else SourceError)(f"cannot read the Redis server at {reason}")
+                error_class = SourceRefusal if refused else SourceError
+                raise error_class(f"cannot read the Redis server at {reason}")
         return replies
 
 

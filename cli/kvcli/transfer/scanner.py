@@ -10,7 +10,7 @@ from kvstore.util.text_files import LINE_END, TYPOGRAPHIC_QUOTES, count_line_end
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")
-# //name=value is a variable.
+# A line that is a comment (#, // or /* */) or a Markdown fence. But //name=value is a variable.
 _COMMENT: Final = re.compile(r"#|```\w*\s*$|//(?![^\s=]*\s*=)|// |/\*.*\*/\s*$")
 
 
@@ -44,9 +44,9 @@ class Scanner:
 
     def __init__(self, pieces: AsyncIterator[str]) -> None:
         self._pieces = pieces
-        self._text = ""
-        self._position = 0
-        self._ended = False
+        self._text = ""  # the buffer
+        self._position = 0  # of the first character in the buffer that is not consumed
+        self._ended = False  # there are no more pieces, though the buffer may still have text
         self.line = 1
 
     async def peek(self) -> str:
@@ -86,7 +86,7 @@ class Scanner:
 
     @property
     def ended(self) -> bool:
-        """Whether all of it was read."""
+        """Whether the whole text was consumed."""
         return self._ended and self._position == len(self._text)
 
     async def value(self, unless: re.Pattern[str] | None = None) -> Any:
@@ -116,6 +116,7 @@ class Scanner:
         self._position = 0
 
     async def _line_end(self) -> int:
+        """The position at which the current line ends. Reads pieces until the buffer has all of the line."""
         searched = 0
         while (end := LINE_END.search(self._text, self._position + searched)) is None:
             searched = len(self._text) - self._position
@@ -139,12 +140,13 @@ class Scanner:
         unread = len(self._text) - self._position
         if not await self._read_piece():
             return False
-        while len(self._text) < 2 * unread and not self._has_line_end(unread) and await self._read_piece():
-            pass
+        while len(self._text) < 2 * unread and not self._has_line_end(unread):
+            if not await self._read_piece():
+                break
         return True
 
     async def _read_piece(self) -> bool:
-        """Whether there was another piece. Raises InputSyntaxError if more is kept than a line may have."""
+        """Drop the consumed text, and append the next piece; False if there is none. Raises TooLong."""
         if self._ended:
             return False
         piece = await anext(self._pieces, None)

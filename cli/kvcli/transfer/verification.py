@@ -75,7 +75,7 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         if isinstance(source_key, Problem):
             result.different.append(source_key)
         else:
-            originals[source_key.part.key] = _Fingerprint(_digest(source_key.part, 0), source_key.expires_at_ms)
+            originals[source_key.part.key] = _Fingerprint(_digest(source_key.part, offset=0), source_key.expires_at_ms)
             progress.advance()
 
     state = await redis.state()
@@ -109,13 +109,15 @@ def _compare_keys(
     copies: dict[bytes, _Fingerprint],
     reported: Set[str],
 ) -> None:
+    """Counts each key as equal or different in `result`. `reported` are the origins that have a problem already."""
     soon_ms = now_ms() + limits.IMPORT_DEADLINE_EARLY_MS_MAX
     for key in sorted(originals.keys() | redis.copied.keys()):
         original = originals.get(key)
         copy = copies.get(key)
         expires_at_ms = redis.copied[key] if original is None else original.expires_at_ms
         if original is None or copy is None:
-            if redis.origin(key) in reported or (expires_at_ms is not None and expires_at_ms <= soon_ms):
+            may_have_expired = expires_at_ms is not None and expires_at_ms <= soon_ms
+            if redis.origin(key) in reported or may_have_expired:
                 continue
             reason = "it was deleted in Redis during the copy" if original is None else _MISSING
         elif key in redis.with_expiring_fields:
@@ -138,6 +140,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
         causes.append("Only whole keys expire here: give those fields keys of their own, or remove their deadlines.")
 
     missing = {problem.where for problem in unexplained if problem.reason == _MISSING}
+    # Keys that were copied, and yet are missing, may have been evicted.
     lost = missing.intersection(map(redis.origin, redis.copied)) if missing else set()
     database = database_of(redis.prefix)
     if lost and (bound := await _eviction_bound(client, database)):
@@ -191,12 +194,12 @@ async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerp
     if not keys:
         return copies
 
-    offset = 0
+    offset = 0  # the number of elements in the earlier parts of the current key
     async for part in client.dump(start=min(keys), end=successor(max(keys))):
         if part.key not in keys:
             continue
-        if not part.part:
-            copies[part.key] = _Fingerprint(0, part.ttl_ms and now_ms() + part.ttl_ms)
+        if part.part == 0:  # the next key begins
+            copies[part.key] = _Fingerprint(digest=0, expires_at_ms=part.ttl_ms and now_ms() + part.ttl_ms)
             offset = 0
         digest, expires_at_ms = copies[part.key]
         copies[part.key] = _Fingerprint(digest + _digest(part, offset), expires_at_ms)
@@ -206,7 +209,7 @@ async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerp
 
 def _digest(part: KeyPart, offset: int) -> int:
     """A sum over the elements, so that neither the division into parts nor, except in a list, their order matters."""
-    digest = 0 if part.part else _hash(part.type)
+    digest = _hash(part.type) if part.part == 0 else 0
     for index, element in enumerate(part.elements, offset):
         digest += _hash((index, element) if part.type == "list" else _comparable(element))
     return digest
