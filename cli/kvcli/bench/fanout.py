@@ -26,8 +26,8 @@ from kvstore.util.tasks import Tasks
 MISSING: Final = ("event_missing", None)
 LATE: Final = ("event_not_in_time", None)
 
-_STAMP: Final = struct.Struct("<dq")
-_MARKER: Final = -1
+_STAMP: Final = struct.Struct("<dq")  # the start of each value: its timestamp and sequence number
+_MARKER: Final = -1  # the sequence number of the marker
 _DRAIN_S: Final = 10.0
 
 assert _STAMP.size == STAMP_BYTES
@@ -41,8 +41,8 @@ class FanOut(Run):
 
     async def measure(self, show_progress: Show | None = None) -> None:
         self._last_sequence = 0
-        self._phase_tally = self.tally
-        self._acknowledged = array("q")
+        self._phase_tally = self.tally  # during the warm-up, that of the warm-up
+        self._acknowledged = array("q")  # the sequence numbers of this phase's puts
         self._watchers = [_Watcher(self) for _ in range(self.plan.watches)]
 
         endpoints = self.plan.endpoints

@@ -53,7 +53,7 @@ class Run:
         self.warmed = 0
         self.nodes = 0
         self.leader: str | None = None
-        self.remaining_prefix: str | None = None
+        self.remaining_prefix: str | None = None  # of the run's keys, if they were not deleted
         self._key_names = plan.key_names()
         self._value = plan.value()
 
@@ -108,10 +108,10 @@ class Run:
         tally.stop()
 
     def _on_phase_start(self, tally: Tally) -> None:
-        """Reset the state of the previous phase."""
+        """Hook for subclasses: reset the state of the previous phase."""
 
     async def _drain(self, tally: Tally) -> None:
-        """Wait for the effects of the last request."""
+        """Hook for subclasses: wait for the effects of the last request."""
 
     async def _work(self, caller: Caller, client_number: int, tally: Tally, deadline: float) -> None:
         plan = self.plan

@@ -43,14 +43,14 @@ _POLL_S: Final = 0.5
 @click.option(
     "--run", "commands", multiple=True, metavar="NAME=COMMAND", help="Also start this command, with PORT set."
 )
-@click.option("--stop", "ends", is_flag=True, help="Stop this agent and all its services.")
+@click.option("--stop", "should_stop", is_flag=True, help="Stop this agent and all its services.")
 @click.option("--dev", is_flag=True, help="Demo mode, with a store and two examples.")
 @global_options
 def agent(
     path: str | None,
     procfile: str | None,
     commands: tuple[str, ...],
-    ends: bool,
+    should_stop: bool,
     dev: bool,
     **flags: Any,
 ) -> int:
@@ -70,18 +70,16 @@ def agent(
     from kvstore.telemetry.logging import set_up
 
     agent_settings, services = load(path, flags)
-    if ends:
+    if should_stop:
         for instance in asyncio.run(stop(Path(agent_settings.data_dir))):
             output.write_line(f"{instance} has ended")
         return Exit.OK
 
+    # The release process of a Procfile is not a service: it runs once, before the others start.
     procfile_services = services_from_commands(procfile, ())
     if (release := procfile_services.pop(RELEASE_PROCESS_TYPE, None)) is not None:
-        asyncio.run(
-            run_release(
-                release, local_assignments(procfile_services), Path(agent_settings.data_dir), agent_settings.user
-            )
-        )
+        assignments = local_assignments(procfile_services)
+        asyncio.run(run_release(release, assignments, Path(agent_settings.data_dir), agent_settings.user))
     services |= procfile_services | services_from_commands(None, commands)
 
     if dev:

@@ -258,7 +258,8 @@ def _measure(workload: str, **options: Any) -> int:
         options[name] = _addresses(protocol, options[name]) if options["protocol"] == protocol else ()
     client_settings.check()
 
-    seconds = options.pop("seconds") or (5.0 if options["count"] is None else limits.BENCH_S_MAX)
+    default_seconds = 5.0 if options["count"] is None else limits.BENCH_S_MAX
+    seconds = options.pop("seconds") or default_seconds
     connection = {
         "timeout_s": client_settings.timeout_s,
         "tls": client_settings.tls,
@@ -273,7 +274,8 @@ def _measure(workload: str, **options: Any) -> int:
     if plan.protocol == "etcd" and plan.level != "quorum":
         raise click.UsageError("--protocol etcd supports only --level quorum.")
 
-    raise_limit(plan.watches + plan.clients * len(plan.endpoints) + 256)
+    connections = plan.watches + plan.clients * len(plan.endpoints)
+    raise_limit(connections + 256)  # of open files, with some to spare
     run = FanOut(plan) if plan.workload == "watch" else Run(plan)
     uvloop.run(run.run_all(Live(plan)))
     return _print_result(run, client_settings.output)

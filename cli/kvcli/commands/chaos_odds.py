@@ -274,7 +274,7 @@ def _try_disk_losses(
         results = DiskLossResults(plan, out, seed=seed, simulated=simulate, mutant=mutant)
         with Progress("simulated" if simulate else "ran", len(results.remaining), unit="trials") as progress:
             results.run(jobs=jobs, budget_s=budget_s, each=progress.advance, progress=output.message)
-        document = results.document(_command(0))
+        document = results.document(_command(budget_s=0))
         if out is not None:
             _write_report(out, document, render_page(document))
     _print_table(document, COLUMNS, table_rows(document), summary_lines(document), out)
@@ -349,7 +349,7 @@ def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
         else:
             record = asyncio.run(run_over_time_on_real_cluster(model, output.message, results.mutant))
 
-        if isinstance(record, str):
+        if isinstance(record, str):  # why the run has no record
             results.add_problem(record)
         else:
             results.add_over_time(evaluate_over_time(record))
@@ -368,14 +368,16 @@ def _command(budget_s: float) -> str:
     context = click.get_current_context()
     words = ["kv", "chaos", "odds"]
     for option in context.command.params:
+        flag = option.opts[0]
         value = context.params.get(str(option.name))
         if option.name == "budget":
             if budget_s > _BUDGET_S:
-                words += [option.opts[0], f"{budget_s:g}"]
-        elif value is not None and is_given(option.opts[0]):
-            values = value if isinstance(value, list) else [value]
-            argument = ",".join(map(_as_argument, values))
-            words += [option.opts[0]] if value is True else [option.opts[0], argument]
+                words += [flag, f"{budget_s:g}"]
+        elif value is not None and is_given(flag):
+            words.append(flag)
+            if value is not True:  # a switch has no argument
+                values = value if isinstance(value, list) else [value]
+                words.append(",".join(map(_as_argument, values)))
     return shlex.join(words)
 
 
@@ -404,9 +406,10 @@ def _build_document(
         layouts=layouts,
         setup_failures=results.setup_failures,
     )
+    budget_s = _sufficient_budget_s(results) if is_given("--trials") else 0  # only random trials are cut off by default
     return build_document(
         evaluation,
-        command=_command(_sufficient_budget_s(results) if is_given("--trials") else 0),
+        command=_command(budget_s),
         seed=results.seed,
         fault=results.fault,
         simulated=results.simulated,

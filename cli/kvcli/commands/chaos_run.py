@@ -1,4 +1,4 @@
-"""`kv chaos run`, `run_suite` and `report`: test real clusters under faults."""
+"""`kv chaos run`, `suite` and `report`: test real clusters under faults."""
 
 import os
 import shutil
@@ -78,8 +78,10 @@ def reject_endpoints_flag(command: str) -> None:
 def _has_endpoints_flag() -> bool:
     """Whether the user typed --endpoints. The option that `kv shell` adds to every line does not count."""
     context: click.Context | None = click.get_current_context()
-    # In `kv shell`, the root context is skipped.
-    while context is not None and not (context.parent is None and current_pool() is not None):
+    in_shell = current_pool() is not None
+    while context is not None:
+        if in_shell and context.parent is None:  # the root context has the shell's own option
+            break
         if context.get_parameter_source(_OPTION) is ParameterSource.COMMANDLINE:
             return True
         context = context.parent
@@ -87,7 +89,7 @@ def _has_endpoints_flag() -> bool:
 
 
 def _implicit_endpoints_source() -> str:
-    """The other source of endpoints, if any."""
+    """What names endpoints apart from the command line: the shell, a variable or a profile. Empty if nothing does."""
     if current_pool() is not None:
         return "the cluster of this shell"
     if os.environ.get(_VARIABLE):
@@ -108,7 +110,7 @@ def check_scenario(name: str) -> None:
         )
 
 
-_LINE_S: Final = 5.0
+_LINE_S: Final = 5.0  # between lines of progress, without a terminal
 
 
 @command("run")
@@ -322,9 +324,10 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
         base = Plan() if scenario is None else read_scenario(scenario, {})
         protocols = overrides.get("protocols", base.protocols)
         sealed = overrides.get("sealed", base.sealed)
-        overrides["workloads"] = (
-            usable_workloads(protocols, sealed=sealed) if set(protocols) <= set(PROTOCOLS) else tuple(WORKLOADS)
-        )
+        if set(protocols) <= set(PROTOCOLS):
+            overrides["workloads"] = usable_workloads(protocols, sealed=sealed)
+        else:  # validating the plan reports the unknown protocol
+            overrides["workloads"] = tuple(WORKLOADS)
     return Plan(**overrides).validate() if scenario is None else read_scenario(scenario, overrides)
 
 
@@ -369,7 +372,7 @@ class StatusLine:
         )
         if self._terminal:
             click.echo(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}", err=True, nl=False)
-        elif not 0 <= status.elapsed_s - self._printed_s < _LINE_S:
+        elif not 0 <= status.elapsed_s - self._printed_s < _LINE_S:  # negative if the elapsed time has started again
             self._printed_s = status.elapsed_s
             output.message(line)
 

@@ -11,6 +11,7 @@ import click
 
 from kvcli import output
 from kvcli.connection.profile import cluster_directory
+from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
@@ -388,7 +389,7 @@ def _only_directory() -> Path:
 
 
 def _dir_flag(path: Path) -> str:
-    """What a suggested command needs to mean `path`, once KV_CONFIG names it."""
+    """The --dir option for a suggested command; empty if KV_CONFIG alone is enough to select `path`."""
     return "" if all(map(path.samefile, _nearby_directories())) else f" --dir {shlex.quote(str(path))}"
 
 
@@ -420,9 +421,11 @@ def _sessions(password_file: str | None) -> "Iterator[Hosts]":
         nonlocal last_password
         if last_password is None or refused:
             if password_file:
-                raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", 6)
+                raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", Exit.NOT_ALLOWED)
             if not sys.stdin.isatty():
-                raise InstallError(f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", 2)
+                raise InstallError(
+                    f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", Exit.USAGE
+                )
             last_password = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
         return last_password
 

@@ -192,7 +192,7 @@ def export(name: str, number: int | None) -> None:
 
 
 def _version(name: str, number: int | None) -> "Configuration":
-    """Return one version of the settings. Raises NotFound."""
+    """Return version `number` of the settings, or the current one for None. Raises NotFound."""
     from kvstore.errors import NotFound
 
     versions = with_deployments(lambda deployments: deployments.configurations(name))

@@ -105,7 +105,8 @@ def delete(
 def _delete_string(
     key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None, missing_ok: bool
 ) -> int:
-    # Deleting needs no permission to read. Any other failure to read the key's type must not end in success.
+    # The errors to ignore while looking up the key's type. With --missing-ok, ignoring one means success, so only
+    # the expected ones are: deleting needs no permission to read, and old nodes lack the route.
     tolerated = (Forbidden, RouteNotFound) if missing_ok else (KvError, LocalError)
 
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
@@ -115,6 +116,7 @@ def _delete_string(
             if isinstance(error, PreconditionFailed) and error.revision != 0:
                 raise  # the key exists
 
+            # No string has this key, but a collection or a stream may.
             other_types = []
             with suppress(*tolerated):
                 other_types = [info.type async for info in client.list_keys(key=key) if info.type != "string"]

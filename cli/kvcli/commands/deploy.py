@@ -165,7 +165,7 @@ async def _follow_release(
 ) -> "Deployment":
     """Print the progress of a release, then that of its successor, if it has one. Returns the final state."""
     latest = None
-    successor = 0
+    successor = 0  # the number of a newer release that includes this one's change; 0 if there is none
     async with reporting_delays(lambda: deployments.waits_for(name, number)):
         async for deployment in deployments.follow(name, number):
             if deployment.superseded:

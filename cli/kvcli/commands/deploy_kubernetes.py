@@ -191,7 +191,7 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     if (deployed := (await Deployments(client).services()).get(name)) is None:
         raise missing
     service = with_serving_replicas(*deployed)
-    (number, replicas) = serving_target(*deployed)
+    number, replicas = serving_target(*deployed)
     if (release := await find_release(client, release_key(name, number or service.release))) is None:
         raise missing
     if release.bundle is not None and not (image or release.spec.image):
@@ -211,22 +211,22 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
 
 def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -> int:
     """Prints the release's status until it has an outcome. Returns the exit code."""
-
-    def line() -> str:
-        reason = f": {release.reason}" if release.reason else ""
-        return visible(f"{name} {release.workload.version}: {release.status}{reason}")
-
     if not detach:
         if output_mode() is not Mode.JSON:
-            output.write_line(line())
+            output.write_line(_status_line(name, release))
             output.flush()
         try:
             release = releases.wait(release)
         except KeyboardInterrupt:
             output.message(f"release {release.number} of {name!r} continues, and is not rolled back if it fails")
             return Exit.INTERRUPTED
-    output.write_result({"service": name, **_summary(release)}, line(), output_mode())
+    output.write_result({"service": name, **_summary(release)}, _status_line(name, release), output_mode())
     return Exit.REFUSED if release.reason else Exit.OK
+
+
+def _status_line(name: str, release: "Release") -> str:
+    reason = f": {release.reason}" if release.reason else ""
+    return visible(f"{name} {release.workload.version}: {release.status}{reason}")
 
 
 def _summary(release: "Release") -> dict[str, Any]:

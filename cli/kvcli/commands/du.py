@@ -136,7 +136,7 @@ def _show(usage: "Usage", bounds: list[int], limit: int, mode: Mode) -> None:
 
     databases = _databases(usage)
     # Database 0 alone needs no table, unless it has a bound.
-    if any(databases) or bounds[0]:
+    if any(number != 0 for number in databases) or bounds[0]:
         columns = ["database", "keys", "memory", "share"]
         rows = [cells(str(n), *databases[n]) for n in databases]
         if any(bounds):

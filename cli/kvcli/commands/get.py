@@ -98,7 +98,10 @@ def get(
 
         typed = TypedOutput(client, level, mode)
         if all_types:
-            await (typed.count(name) if count_only else typed.listing(name, limit, keys_only=keys_only))
+            if count_only:
+                await typed.count(name)
+            else:
+                await typed.listing(name, limit, keys_only=keys_only)
             return Exit.OK
 
         if count_only:

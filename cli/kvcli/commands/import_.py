@@ -156,6 +156,7 @@ def import_(
                 skip_leased=skip_leased,
             )
             if _can_be_read_twice(source):
+                # A first pass validates the file. It prints no warnings, because the second does.
                 start = source.tell()
                 try:
                     total, problems = asyncio.run(_validate(read(warn=lambda _: None)))

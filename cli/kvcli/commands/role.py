@@ -107,6 +107,7 @@ def revoke(name: str, verbs: list[str], **keys: str | None) -> None:
 
 def _key_range(keys: dict[str, str | None]) -> dict[str, Any]:
     """The options that select keys, as arguments for the client. Raises click.UsageError."""
+    # `P --prefix` moves P from the argument to the prefix. An argument that remains is refused below.
     keys["argument"], keys["prefix"] = key_and_prefix(keys["argument"], keys["prefix"])
     key_range = {name: key_bytes(key) for name, key in keys.items() if key is not None}
     if set(key_range) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):

@@ -132,7 +132,7 @@ def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | N
         if all_types:
             await typed.listing(name)
         elif prefix:
-            await show_pages(reader.pages(name), False, mode)
+            await show_pages(reader.pages(name), keys_only=False, mode=mode)
             await typed.mention_other_types(name)
             await typed.mention_times_to_live(reader.list_keys(name))
         elif (record := machine.get(name)) is not None:
@@ -205,7 +205,7 @@ def _show_sealed(file: str, key_id: int) -> None:
 
 
 def _show(file: str, backup: "BackupSummary | int") -> None:
-    if isinstance(backup, int):
+    if isinstance(backup, int):  # only the id of its encryption key is known
         _show_sealed(file, backup)
         return
 

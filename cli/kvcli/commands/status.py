@@ -127,7 +127,7 @@ def _columns(document: dict[str, Any]) -> list[str]:
 
 
 def _rows(document: dict[str, Any]) -> list[list[str]]:
-    width = len(_columns(document))
+    width = len(_columns(document))  # cuts off the priority, unless it has a column
     return [_row(member)[:width] for member in document.get("members", [])]
 
 

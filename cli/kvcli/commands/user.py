@@ -165,7 +165,7 @@ def grants_of(redis_db: tuple[int, ...] = (), **prefixes: tuple[str, ...]) -> li
 
 
 async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
-    """`verbs` or, with a warning, the verbs that include them if the cluster has no narrow verbs yet."""
+    """The verbs to grant, as bits. If the cluster has no narrow verbs yet, this warns and returns wider ones."""
     if not verbs & NARROW_VERBS or (await client.settings())["feature_level"] >= features.NARROW_VERBS:
         return verbs
 

@@ -88,7 +88,7 @@ def _draw_layouts(axes: "Axes", document: dict[str, Any]) -> None:
         raise click.UsageError(f"--plot has room for {_LAYOUTS_MAX} layouts, and --zones has {len(rows)}")
 
     background = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}
-    for offset, (level, color) in enumerate(_LEVEL_COLORS.items(), start=-1):
+    for offset, (level, color) in enumerate(_LEVEL_COLORS.items(), start=-1):  # left of, on, and right of the tick
         positions = [index + offset * _BAR_WIDTH for index in range(len(rows))]
         bars = axes.bar(positions, _nines(document, level), _BAR_WIDTH, color=color, label=level.upper())
         downtimes = [duration(row["downtime_s_per_year"][level], narrow=False) for row in rows]
@@ -144,7 +144,8 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
 
     for i in even:
         factor = 10 ** (documented[i] - exact[i])
-        text = f"{factor:.{0 if factor >= 9.95 else 1}f}\N{MULTIPLICATION SIGN}"
+        decimals = 0 if factor >= 9.95 else 1  # "10", not "10.0"
+        text = f"{factor:.{decimals}f}\N{MULTIPLICATION SIGN}"
         axes.annotate(text, (nodes[i], documented[i]), xytext=(0, 7), textcoords="offset points",
                       color=_DOCUMENTED, fontsize=9.5, ha="center", va="bottom")  # fmt: skip
 
@@ -182,4 +183,5 @@ def _percent(nine: int) -> str:
     """Format a number of nines as a percentage: 90 %, 99 %, 99.9 %."""
     if nine > 6:
         return f"{nine} nines"
-    return f"{100 - 100 * 10.0**-nine:.{max(0, nine - 2)}f} %"
+    decimals = max(0, nine - 2)
+    return f"{100 - 100 * 10.0**-nine:.{decimals}f} %"

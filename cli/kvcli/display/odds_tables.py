@@ -156,7 +156,7 @@ def percent(chance: float, loss: float) -> str:
         return f"<{10**-_DECIMALS_MAX:.{_DECIMALS_MAX}f}%" if chance < loss else f">99.{'9' * _DECIMALS_MAX}%"
 
     decimals = next(places for places in range(2, _DECIMALS_MAX + 1) if distance >= 10**-places)
-    # From the distance, whose digits are also those that are compared with a target.
+    # Computed from `distance`, so that it is rounded like the figure that is compared with a target.
     percentage = Decimal(str(distance)) if chance < loss else 100 - Decimal(str(distance))
     return f"{percentage.quantize(Decimal(10) ** -decimals, ROUND_DOWN)}%"
 

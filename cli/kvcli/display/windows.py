@@ -40,11 +40,8 @@ class Window:
         if self.problem is not None:
             output.message(self.problem)
         if table and self.rows:
-            lines = [self.columns, *self.rows]
-            widths = [max(len(line[i]) for line in lines) for i in range(len(self.columns))]
-            for line in lines:
-                cells = (cell.ljust(width) for cell, width in zip(line, widths, strict=True))
-                output.continued("  ".join(cells).rstrip())
+            for line in output.aligned(self.columns, self.rows):
+                output.continued(line)
         for note in self.notes:
             output.message(note)
 
@@ -87,6 +84,7 @@ def explain(history: History, result: Linearizability) -> Window:
 
 def _rows(history: History, ops: Sequence[Operation], timed: bool) -> list[list[str]]:
     first = history.operations[0]
+    # `op.i` and `op.ended` are the lines of the history at which an operation begins and ends.
     moments = sorted({moment for op in ops for moment in (op.i, op.ended) if moment != NEVER})
     rows = []
     for op in ops:

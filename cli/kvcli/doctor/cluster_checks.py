@@ -47,7 +47,7 @@ _ANOTHER_CLUSTER: Final = "another cluster id"
 _ANOTHER_FOUNDING: Final = "founded twice"
 _UNKNOWN_FEATURE_LEVEL: Final = "the cluster uses feature level"
 _EXPIRED: Final = "expired"
-_FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")
+_FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")  # the alarms that bar a node from serving
 # Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
 _NOT_READY_REMEDIES: Final = {
     "is full": ("make room on its disk: docs/runbooks/disk-full.md", Exit.ABSENT),
@@ -132,9 +132,9 @@ def leader(evidence: Evidence) -> Outcome:
     fenced = _fenced(views)
     # The quorum check reports the members that are unreachable, or that know why they cannot serve.
     reachable = {name for name, member in members.items() if member.reachable and not _remedy_for(member.not_ready)}
-    if behind := sorted(
-        view.node for view in views if view.leader not in current_leaders and view.node in reachable - fenced
-    ):
+    should_follow = reachable - fenced
+    behind = sorted(view.node for view in views if view.node in should_follow and view.leader not in current_leaders)
+    if behind:
         detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(current_leaders))}"
         findings.append(
             Finding("leader_not_agreed", detail, "check that it reaches the others at their peer addresses")
@@ -205,6 +205,7 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
     own_view = next((other for other in evidence.views.values() if other.node == member.name), None)
     own_refusals = [] if own_view is None else [other.refusal for other in own_view.members if other.name == view.node]
 
+    # Either side may know why the connection is refused.
     if refusal := member.refusal or next(filter(None, own_refusals), None):
         detail += f": {refusal}"
         todo = _refusal_remedy(view, member.name, refusal)

@@ -62,7 +62,7 @@ def _packet_loss(lossy: ByLink) -> Finding:
 def _long_round_trip(summary: str, round_trip_s: float, timeout_s: float) -> list[Finding]:
     if round_trip_s <= ROUND_TRIP_SHARE_ADVISED * timeout_s:
         return []
-    heartbeat_ms = 10 * math.ceil(round(100 * round_trip_s, 1))
+    heartbeat_ms = 10 * math.ceil(round(100 * round_trip_s, 1))  # the round trip, rounded up to 10 ms
     finding = Finding(
         "round_trip_long",
         f"{summary}, and election_ms_min is {1000 * timeout_s:.0f}: a failover may need several elections",

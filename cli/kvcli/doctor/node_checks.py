@@ -19,12 +19,12 @@ from kvstore.tls.expiry import expired_message
 from kvstore.util.plurals import plural
 
 ROOM_SHARE_MIN: Final = 0.1
-ROOM_BYTES_MIN: Final = 1 << 30
-ROOM_BYTES_FEW: Final = 128 << 20
+ROOM_BYTES_MIN: Final = 1 << 30  # with less free space, a disk gets advice
+ROOM_BYTES_FEW: Final = 128 << 20  # with less, it counts as full
 SYNC_S_SLOW: Final = 0.1
-SYNC_SHARE: Final = 0.99
+SYNC_SHARE: Final = 0.99  # the quantile of the durations
 LOOP_LAG_S_LONG: Final = 0.25
-CLOCK_SHARE_MAX: Final = 0.5
+CLOCK_SHARE_MAX: Final = 0.5  # of the setting clock_drift_ms_max
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
 CA_S_SOON: Final = 90 * 86_400.0
 FILES_SHARE_MAX: Final = 0.8
@@ -33,7 +33,7 @@ LAG_ENTRIES_MANY: Final = 10_000
 GROWTH_SHARE: Final = 0.9
 FULL_BYTES_SHARE: Final = 0.99
 WATCHES_MANY: Final = 10_000
-UNCOVERED_TIMES: Final = 3.0
+UNCOVERED_TIMES: Final = 3.0  # times the size of log at which a snapshot is due
 
 # Metric, the replicated setting that bounds it, what it counts, and the remedy.
 _TABLES: Final = (
@@ -99,7 +99,7 @@ def disk(evidence: Evidence) -> Outcome:
 
 
 def memory(evidence: Evidence) -> Outcome:
-    """Stored data against its bound. Near the bound the nodes raise alarms themselves. And the clients' buffers."""
+    """Clients that were cut off for their buffers. Stored data is only shown: near its bound, nodes raise alarms."""
     used = evidence.values("kv_data_bytes")
     bounds = evidence.values("kv_data_limit_bytes")
     findings = [

@@ -324,7 +324,7 @@ class RedisSource:
 
         for group in map(_fields, groups):
             after = parse_id(group[b"last-delivered-id"])
-            events_read = bisect_right(ids, after) if ids and after < last_id else -1
+            events_read = bisect_right(ids, after) if ids and after < last_id else -1  # -1: unknown
             elements.append(StreamGroup(group[b"name"], show_id(after), events_read))
             elements += await self._read_consumers(name, group[b"name"], set(ids))
         return elements
