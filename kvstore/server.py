@@ -32,13 +32,7 @@ from kvstore.http.server import HttpServer
 from kvstore.model.lineage import founding
 from kvstore.model.results import ClusterView
 from kvstore.node.base.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
-from kvstore.node.base.directory import (
-    DataDirectory,
-    Identity,
-    bootstrap_of,
-    lock_directory,
-    open_directory,
-)
+from kvstore.node.base.directory import DataDirectory, Identity, bootstrap_of, lock_directory, open_directory
 from kvstore.node.membership.joining import fetch_bootstrap, must_join
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups

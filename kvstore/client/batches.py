@@ -29,16 +29,7 @@ from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import CANNOT_SERVE, RepeatableRequest, Request
-from kvstore.errors import (
-    BadRequest,
-    ConnectionLost,
-    KeyTooLong,
-    KvError,
-    LocalError,
-    NotFound,
-    TooLarge,
-    from_problem,
-)
+from kvstore.errors import BadRequest, ConnectionLost, KeyTooLong, KvError, LocalError, NotFound, TooLarge, from_problem
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record
 from kvstore.util.tasks import Tasks

@@ -13,16 +13,7 @@ import inspect
 import logging
 import math
 import os
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Generator,
-    ItemsView,
-    Iterator,
-    KeysView,
-    Mapping,
-    ValuesView,
-)
+from collections.abc import Awaitable, Callable, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 

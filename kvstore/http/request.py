@@ -18,14 +18,7 @@ from kvstore import limits
 from kvstore.auth.authenticator import Authenticator, Caller
 from kvstore.errors import BadRequest, Overloaded, TooLarge
 from kvstore.http import parse
-from kvstore.http.answer import (
-    JSON,
-    MSGPACK,
-    Answer,
-    content_type,
-    encode,
-    stamp_line,
-)
+from kvstore.http.answer import JSON, MSGPACK, Answer, content_type, encode, stamp_line
 from kvstore.http.report_files import Reports
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.features import NAMED_ADMINISTRATION

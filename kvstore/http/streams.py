@@ -66,14 +66,7 @@ from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_event
 from kvstore.service.groups import create_group
 from kvstore.state.datatypes.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
-from kvstore.util.cloudevents import (
-    STRUCTURED,
-    VERSION,
-    NoCloudEvent,
-    from_binary,
-    from_structured,
-    is_binary,
-)
+from kvstore.util.cloudevents import STRUCTURED, VERSION, NoCloudEvent, from_binary, from_structured, is_binary
 
 _DECODING_COST: Final = 8  # of a byte of an event, compared with copying it
 

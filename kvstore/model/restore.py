@@ -5,14 +5,7 @@ from itertools import chain
 from typing import Any, Final
 
 from kvstore.model import steps, stream_actions
-from kvstore.model.dumps import (
-    KeyPart,
-    StreamConsumer,
-    StreamEvent,
-    StreamGroup,
-    StreamLastId,
-    StreamPending,
-)
+from kvstore.model.dumps import KeyPart, StreamConsumer, StreamEvent, StreamGroup, StreamLastId, StreamPending
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FULL, STREAM_NOT_FOUND, WRONG_TYPE
 from kvstore.model.steps import Step, StepResult

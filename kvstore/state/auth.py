@@ -22,16 +22,7 @@ from typing import Any, Final, NamedTuple, assert_never
 import msgpack
 
 from kvstore.model import auth_actions as actions
-from kvstore.model.auth import (
-    KEY_ADD,
-    ROLE_ADD,
-    ROLE_GRANT,
-    ROOT,
-    USER_ADD,
-    USER_ROTATE,
-    Permission,
-    Rights,
-)
+from kvstore.model.auth import KEY_ADD, ROLE_ADD, ROLE_GRANT, ROOT, USER_ADD, USER_ROTATE, Permission, Rights
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_REFUSED, OpResult
 from kvstore.model.settings import auth_bound
 from kvstore.util.shrinkage import shrink

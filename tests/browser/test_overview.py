@@ -7,12 +7,7 @@ import msgspec
 import pytest
 
 from kvfleet.deploy import releases
-from kvfleet.deploy.releases import (
-    Deployment,
-    DeploymentStatus,
-    Rollout,
-    Service,
-)
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, Rollout, Service
 from kvfleet.deploy.traffic import Phase, Traffic
 from kvfleet.registry import rows
 from kvstore.client import Client

@@ -25,14 +25,7 @@ from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, run_over_time
 from kvjepsen.odds.plan import FailureModel, NodeFailure, Trial
 from kvjepsen.odds.protocols import SENDERS, request_once
 from kvjepsen.odds.results import Observation, Results
-from kvjepsen.odds.trials import (
-    HEALTHY_S_MAX,
-    Health,
-    NoResponse,
-    assess_health,
-    run_trial,
-    wait_healthy,
-)
+from kvjepsen.odds.trials import HEALTHY_S_MAX, Health, NoResponse, assess_health, run_trial, wait_healthy
 from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
 from kvjepsen.programs import mutant_server
 from kvjepsen.run.connection import Connection, HttpResponse

@@ -10,14 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.overload.http import open_api
-from kvjepsen.overload.operation import (
-    Target,
-    WrongReply,
-    expect_equal,
-    is_refusal,
-    read_metric,
-    run_concurrently,
-)
+from kvjepsen.overload.operation import Target, WrongReply, expect_equal, is_refusal, read_metric, run_concurrently
 from kvjepsen.overload.redis import Subscriber, connect, pipeline
 from kvstore import limits
 from kvstore.errors import KvError, LocalError

@@ -12,15 +12,7 @@ from typing import Any, Final
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.events import StreamCall, StreamWorkload
-from kvjepsen.simulator.plan import (
-    DELETE,
-    GET,
-    KEY_COUNT,
-    PUT,
-    STREAM_OPERATIONS,
-    Operation,
-    Schedule,
-)
+from kvjepsen.simulator.plan import DELETE, GET, KEY_COUNT, PUT, STREAM_OPERATIONS, Operation, Schedule
 from kvjepsen.simulator.workload import SimWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken

@@ -27,14 +27,7 @@ from kvstore.model import stream_actions
 from kvstore.model.commands import Op, consume, stream
 from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
-from kvstore.model.streams import (
-    FIRST_ID,
-    Event,
-    EventId,
-    pack_fields,
-    show_id,
-    unpack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, Event, EventId, pack_fields, show_id, unpack_delivered
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.testing import SimCluster

@@ -61,13 +61,7 @@ from kvfleet.registry.events import DEPLOYMENTS_STREAM
 from kvjepsen.simulator.deployments import SHOP
 from kvjepsen.simulator.fleet import NODES, Violation
 from kvjepsen.simulator.haproxy import REQUESTS_PER_S
-from kvjepsen.simulator.loaded_hosts import (
-    PROXIES,
-    UNKNOWN_ADDRESS,
-    WORKERS,
-    LoadedHosts,
-    loaded_hosts,
-)
+from kvjepsen.simulator.loaded_hosts import PROXIES, UNKNOWN_ADDRESS, WORKERS, LoadedHosts, loaded_hosts
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError

@@ -9,15 +9,7 @@ from typing import Final
 
 from kvjepsen.checking import leases
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import (
-    READ_S_MAX,
-    WRITE_S_MAX,
-    Check,
-    Worker,
-    Workload,
-    WorkloadContext,
-    make_check,
-)
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.errors import KvError, LocalError
 
 _TTL_CHOICES_S: Final = (1.0, 3.0)

@@ -22,12 +22,7 @@ from kvstore.client._retry.attempt import SESSIONS_PATH, Attempt
 from kvstore.client._retry.single_flight import SingleFlight, Unsendable
 from kvstore.client.results import parse_session
 from kvstore.client.transport import Broken, QueueTimedOut, RepeatableRequest, Request, TimedOut
-from kvstore.errors import (
-    DeadlineExceeded,
-    KvError,
-    Overloaded,
-    Unavailable,
-)
+from kvstore.errors import DeadlineExceeded, KvError, Overloaded, Unavailable
 
 _HEADERS: Final = {"Accept": "application/json"}
 # Opening can be repeated: a lost response only leaves an unused session, until it expires.

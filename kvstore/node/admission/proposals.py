@@ -24,16 +24,7 @@ from msgspec.structs import replace
 from kvstore import limits, write_failures
 from kvstore.errors import BadRequest, KvError
 from kvstore.model import commands
-from kvstore.model.commands import (
-    PUT_AND_DELETE,
-    ClockReading,
-    Command,
-    HintedWrite,
-    Op,
-    Origin,
-    Revoke,
-    Ticket,
-)
+from kvstore.model.commands import PUT_AND_DELETE, ClockReading, Command, HintedWrite, Op, Origin, Revoke, Ticket
 from kvstore.model.membership import Configuration, majority
 from kvstore.model.operations import frees_room, op_bytes
 from kvstore.model.primitives import Stamp

@@ -11,14 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore import limits, write_failures
-from kvstore.errors import (
-    Discarded,
-    IdempotencyConflict,
-    IdempotencyExpired,
-    KvError,
-    NoLeader,
-    NoQuorum,
-)
+from kvstore.errors import Discarded, IdempotencyConflict, IdempotencyExpired, KvError, NoLeader, NoQuorum
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import COLLECTIONS, DEADLINES

@@ -18,12 +18,7 @@ from kvstore.model import stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
-from kvstore.model.streams import (
-    FIRST_ID,
-    Delivered,
-    EventId,
-    unpack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, Delivered, EventId, unpack_delivered
 from kvstore.node import queries
 from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted

@@ -1,9 +1,6 @@
 """Whether this node may serve level ONE by itself."""
 
-from kvstore.errors import (
-    KvError,
-    NotAVoter,
-)
+from kvstore.errors import KvError, NotAVoter
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
 from kvstore.node.base.context import NodeContext

@@ -23,10 +23,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvstore.errors import (
-    Divergence,
-    MembersUnreachable,
-)
+from kvstore.errors import Divergence, MembersUnreachable
 from kvstore.node import peer_api
 from kvstore.node.base.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.base.calls import CALL_ERRORS, NotSent, PeerGone

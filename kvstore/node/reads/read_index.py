@@ -10,12 +10,7 @@ from typing import Final
 
 import structlog
 
-from kvstore.errors import (
-    DeadlineExceeded,
-    InternalError,
-    KvError,
-    NoLeader,
-)
+from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoLeader
 from kvstore.node.admission.revision_base import RevisionBase
 from kvstore.node.base.calls import NotSent, PeerGone
 from kvstore.node.base.context import NodeContext

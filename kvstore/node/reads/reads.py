@@ -8,15 +8,7 @@ from typing import Any, TypeVar
 import structlog
 
 from kvstore import limits
-from kvstore.errors import (
-    BadRequest,
-    DeadlineExceeded,
-    InternalError,
-    KvError,
-    NoLeader,
-    NoQuorum,
-    Overloaded,
-)
+from kvstore.errors import BadRequest, DeadlineExceeded, InternalError, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record

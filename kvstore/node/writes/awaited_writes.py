@@ -5,17 +5,11 @@ import copy
 from collections.abc import Sequence
 from typing import Any
 
-from kvstore.errors import (
-    BadRequest,
-    KvError,
-)
+from kvstore.errors import BadRequest, KvError
 from kvstore.model.commands import AnyPut, Delete, Op
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.primitives import Level
-from kvstore.model.results import (
-    TxnAnswer,
-    WriteAnswer,
-)
+from kvstore.model.results import TxnAnswer, WriteAnswer
 from kvstore.model.transactions import unpack_results
 from kvstore.node.store import Acks, DataStore, Pending, ReceiptText, RemoteWrites, SubmitResult, Writer, Written
 from kvstore.node.writes.refusals import refusal

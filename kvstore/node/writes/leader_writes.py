@@ -8,9 +8,7 @@ import asyncio
 from collections.abc import Sequence
 
 from kvstore import write_failures
-from kvstore.errors import (
-    KvError,
-)
+from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.commands import AtomicBatch, Op, Txn
 from kvstore.model.membership import majority
@@ -21,10 +19,7 @@ from kvstore.node.admission.proposals import AwaitedProposal, NotProposed, Partl
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.drains import Drains
-from kvstore.node.peer_api import (
-    TicketId,
-    WriteOutcome,
-)
+from kvstore.node.peer_api import TicketId, WriteOutcome
 from kvstore.node.store import Pending, Written
 from kvstore.node.writes.awaited_writes import without_traceback
 from kvstore.util.tuples import new_tuple

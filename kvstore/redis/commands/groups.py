@@ -15,14 +15,7 @@ from kvstore.errors import GroupExists, StreamNotFound
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.results import GROUP_EXISTS, STREAM_NOT_FOUND, OpResult
-from kvstore.model.streams import (
-    FIRST_ID,
-    LAST_ID,
-    Delivered,
-    EventId,
-    show_id,
-    unpack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, LAST_ID, Delivered, EventId, show_id, unpack_delivered
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.command import Client, Command, integer, upper

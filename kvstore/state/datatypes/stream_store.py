@@ -44,14 +44,7 @@ from kvstore.model.results import (
     bound_reached,
 )
 from kvstore.model.settings import stream_bound
-from kvstore.model.streams import (
-    FIRST_ID,
-    EventId,
-    event_id,
-    id_after,
-    id_parts,
-    pack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, EventId, event_id, id_after, id_parts, pack_delivered
 from kvstore.state.base.databases import DatabaseSizes
 from kvstore.state.base.digest import DIGEST_MASK
 from kvstore.state.datatypes.stream_types import EVENT_BYTES, STREAM_BYTES, UNKNOWN, Bounds, Group, PendingEntry, Stream

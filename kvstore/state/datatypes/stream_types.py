@@ -10,15 +10,7 @@ from typing import Final, NamedTuple
 from sortedcontainers import SortedDict, SortedList
 
 from kvstore.model import stream_actions
-from kvstore.model.streams import (
-    FIRST_ID,
-    LAST_ID,
-    Event,
-    EventId,
-    event_id,
-    id_after,
-    unpack_fields,
-)
+from kvstore.model.streams import FIRST_ID, LAST_ID, Event, EventId, event_id, id_after, unpack_fields
 from kvstore.state.base.digest import DIGEST_MASK
 from kvstore.util.shrinkage import shrink
 

@@ -16,10 +16,7 @@ from typing import Final
 
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX
 from kvstore.state.base.digest import STAMP_MS, RawStamp
-from kvstore.state.base.records import (
-    PackedRecord,
-    value_bytes,
-)
+from kvstore.state.base.records import PackedRecord, value_bytes
 
 RawChange = tuple[int, bytes, PackedRecord | None, PackedRecord | None, int]
 """(revision, key, new record, old record, revision of the key's previous change or 0)

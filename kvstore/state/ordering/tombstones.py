@@ -6,9 +6,7 @@ from typing import Final
 from kvstore.model.features import FEATURE_LEVEL, TOMBSTONE_BYTES_BOUND
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.state.base.keyspace import Keyspace
-from kvstore.state.base.records import (
-    RawTombstone,
-)
+from kvstore.state.base.records import RawTombstone
 
 _TOMBSTONE_BYTES: Final = 300
 # Part of the format. Keys may take so much for each tombstone that `tombstones_max` allows, and at least this in all.

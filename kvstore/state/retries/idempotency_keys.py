@@ -17,11 +17,7 @@ from typing import Any, Final
 
 from kvstore.model.idempotency import is_idempotency_key, unscoped_key
 from kvstore.model.results import IDEMPOTENCY_CONFLICT, OpResult, bound_reached
-from kvstore.model.settings import (
-    IDEMPOTENCY_KEYS_MAX,
-    IDEMPOTENCY_WINDOW_MS,
-    KEPT_ANSWERS_BYTES_MAX,
-)
+from kvstore.model.settings import IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW_MS, KEPT_ANSWERS_BYTES_MAX
 from kvstore.state.retries.hint_stamps import HintStampRow, HintStamps, parse_row
 from kvstore.util.shrinkage import shrink
 

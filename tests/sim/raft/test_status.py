@@ -8,16 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.model.features import LEVEL
 from kvstore.node.node import Node
-from tests.support.store.sim_levels import (
-    ALL,
-    NODES,
-    QUORUM,
-    isolate,
-    leader_and_followers,
-    running,
-    write,
-    write_one,
-)
+from tests.support.store.sim_levels import ALL, NODES, QUORUM, isolate, leader_and_followers, running, write, write_one
 
 
 def members(cluster, name):

@@ -12,15 +12,7 @@ from kvstore.node import peer_api
 from kvstore.node.base.context import NodeContext
 from kvstore.transport.messages import Append, Call
 from tests.support.store.sim_deadlines import call
-from tests.support.store.sim_levels import (
-    ALL,
-    leader_and_followers,
-    three_nodes,
-    value,
-    values,
-    write,
-    write_one,
-)
+from tests.support.store.sim_levels import ALL, leader_and_followers, three_nodes, value, values, write, write_one
 
 
 @pytest.fixture

@@ -14,16 +14,7 @@ from kvstore.client import Delete
 from kvstore.client.transport import Reply
 from kvstore.errors import ConnectionLost, DeadlineExceeded, InternalError, KvError, NoQuorum
 from tests.support.client.calls import KEY_WRITES, READS, WRITES
-from tests.support.table_store import (
-    FOLLOWER,
-    LEASE,
-    METHODS,
-    PASSWORD,
-    Finished,
-    TableStore,
-    name_of,
-    row_id,
-)
+from tests.support.table_store import FOLLOWER, LEASE, METHODS, PASSWORD, Finished, TableStore, name_of, row_id
 
 COMMANDS = [
     "kv put new 2 --if-absent",

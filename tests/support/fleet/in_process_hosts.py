@@ -11,11 +11,7 @@ import pytest
 from kvfleet import limits
 from kvfleet.controller.controller import Controller
 from kvfleet.deploy.deployments import Deployments
-from kvfleet.deploy.releases import (
-    DeploymentStatus,
-    DeploymentStrategy,
-    ServiceSpec,
-)
+from kvfleet.deploy.releases import DeploymentStatus, DeploymentStrategy, ServiceSpec
 from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process.logs import last_lines
 from kvfleet.process.runner import Assignment, Runner

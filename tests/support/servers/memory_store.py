@@ -12,27 +12,13 @@ from contextlib import suppress
 from typing import Any
 
 from kvstore import write_failures
-from kvstore.errors import (
-    BadRequest,
-    IdempotencyConflict,
-    InternalError,
-    KvError,
-    LeaseNotFound,
-)
+from kvstore.errors import BadRequest, IdempotencyConflict, InternalError, KvError, LeaseNotFound
 from kvstore.model import commands
 from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.model.idempotency import hint_digest, op_digest
 from kvstore.model.primitives import Level, Stamp
-from kvstore.model.results import (
-    ClusterView,
-    LeaseAnswer,
-    MemberView,
-    OpResult,
-    ReadAnswer,
-    Receipt,
-    Record,
-)
+from kvstore.model.results import ClusterView, LeaseAnswer, MemberView, OpResult, ReadAnswer, Receipt, Record
 from kvstore.node import queries
 from kvstore.node.applied import AppliedState
 from kvstore.node.base.request_timeouts import RequestTimeouts

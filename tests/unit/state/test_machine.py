@@ -9,17 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.model import txn_steps
-from kvstore.model.commands import (
-    Command,
-    Delete,
-    Op,
-    UnknownCommand,
-    compact,
-    decode,
-    delete,
-    grant,
-    put,
-)
+from kvstore.model.commands import Command, Delete, Op, UnknownCommand, compact, decode, delete, grant, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, INVALID, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results

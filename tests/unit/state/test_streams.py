@@ -22,15 +22,7 @@ from kvstore.model.results import (
     TOO_LARGE,
     OpResult,
 )
-from kvstore.model.streams import (
-    FIRST_ID,
-    BadEventId,
-    Event,
-    pack_fields,
-    parse_id,
-    show_id,
-    unpack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, BadEventId, Event, pack_fields, parse_id, show_id, unpack_delivered
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.datatypes import stream_store

@@ -5,15 +5,9 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvjepsen.simulator.checks import DiskRollback
-from kvjepsen.simulator.faults.base import (
-    FaultKind,
-    SharedFaultState,
-)
+from kvjepsen.simulator.faults.base import FaultKind, SharedFaultState
 from kvjepsen.simulator.faults.processes import Kill
-from kvjepsen.simulator.plan import (
-    PlannedFault,
-    Schedule,
-)
+from kvjepsen.simulator.plan import PlannedFault, Schedule
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import SimDisk
 

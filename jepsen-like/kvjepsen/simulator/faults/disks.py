@@ -6,18 +6,9 @@ import random
 from itertools import cycle
 from typing import ClassVar, Final
 
-from kvjepsen.simulator.faults.base import (
-    OUTLASTS_AN_ELECTION_S,
-    UNLIMITED_BYTES,
-    FaultKind,
-    TimingFault,
-)
+from kvjepsen.simulator.faults.base import OUTLASTS_AN_ELECTION_S, UNLIMITED_BYTES, FaultKind, TimingFault
 from kvjepsen.simulator.faults.processes import HostFault
-from kvjepsen.simulator.plan import (
-    SOURCE,
-    PlannedFault,
-    Schedule,
-)
+from kvjepsen.simulator.plan import SOURCE, PlannedFault, Schedule
 from kvjepsen.simulator.requests import try_write
 from kvstore.model import commands
 

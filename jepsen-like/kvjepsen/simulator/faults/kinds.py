@@ -3,9 +3,7 @@
 from typing import Final
 
 from kvjepsen.simulator.faults import copies, disks, leadership, members, network, processes, upgrades, wall_clocks
-from kvjepsen.simulator.faults.base import (
-    FaultKind,
-)
+from kvjepsen.simulator.faults.base import FaultKind
 
 KINDS: Final[dict[str, type[FaultKind]]] = {
     kind.name: kind

@@ -4,14 +4,8 @@ import random
 from collections.abc import Iterable
 from typing import Final
 
-from kvjepsen.simulator.faults.base import (
-    FaultKind,
-    TimingFault,
-)
-from kvjepsen.simulator.plan import (
-    PlannedFault,
-    Schedule,
-)
+from kvjepsen.simulator.faults.base import FaultKind, TimingFault
+from kvjepsen.simulator.plan import PlannedFault, Schedule
 
 
 class ClockJump(FaultKind):

@@ -12,26 +12,11 @@ import pytest
 from kvcli import main
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.model import stream_actions
-from kvstore.model.commands import (
-    Origin,
-    consume,
-    encode,
-    encode_hints,
-    grant,
-    open_session,
-    put,
-    set_setting,
-    stream,
-)
+from kvstore.model.commands import Origin, consume, encode, encode_hints, grant, open_session, put, set_setting, stream
 from kvstore.model.features import LEVEL, LINEAGE
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.primitives import Stamp
-from kvstore.model.streams import (
-    FIRST_ID,
-    event_id,
-    pack_fields,
-    unpack_delivered,
-)
+from kvstore.model.streams import FIRST_ID, event_id, pack_fields, unpack_delivered
 from kvstore.node.base.directory import (
     UNFINISHED_MARKER_FILE,
     Bootstrap,
@@ -41,13 +26,7 @@ from kvstore.node.base.directory import (
     open_directory,
 )
 from kvstore.node.recovery.log_replay import BadEntry, recover_state
-from kvstore.node.recovery.new_cluster import (
-    NotEmpty,
-    inspect,
-    recover,
-    restore,
-    verify,
-)
+from kvstore.node.recovery.new_cluster import NotEmpty, inspect, recover, restore, verify
 from kvstore.node.recovery.survivors import Unrecoverable
 from kvstore.state.effects.new_cluster import REVISIONS_SKIPPED
 from kvstore.state.machine import Compacted, Machine
