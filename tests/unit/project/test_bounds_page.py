@@ -15,13 +15,15 @@ def mib(count: int) -> str:
     return f"{count >> 20} MiB"
 
 
-KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
+KEY = f"{limits.KEY_BYTES_MAX:,} bytes"
+VALUE = mib(limits.VALUE_BYTES_MAX)
 
 
 @pytest.mark.parametrize(
     ("row_title", "http", "redis"),
     [
-        ("key; value", KEY_AND_VALUE, KEY_AND_VALUE),
+        ("key", KEY, KEY),
+        ("value", VALUE, VALUE),
         (
             "one request",
             f"transaction {mib(limits.TXN_BODY_BYTES_MAX)}, batch {mib(limits.BATCH_BODY_BYTES_MAX)}, "
