@@ -16,7 +16,9 @@ from tests.support.virtual_time import on_virtual_time
 @pytest.fixture
 def compaction():
     return Mock(
-        open_current_snapshot=AsyncMock(return_value=(Mock(index=9), Mock())), snapshot_to_free_space=AsyncMock()
+        open_current_snapshot=AsyncMock(return_value=(Mock(index=9), Mock())),
+        snapshot_to_free_space=AsyncMock(),
+        next_snapshot_bytes_min=lambda _machine: 1,
     )
 
 
