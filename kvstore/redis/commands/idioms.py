@@ -8,6 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.model import permissions
+from kvstore.model.auth import DELETE
 from kvstore.model.commands import NO_LEASE
 from kvstore.redis.command import integer
 from kvstore.redis.commands.keys import ttl_of
@@ -82,6 +84,8 @@ def _compare_then(
     if ttl_ms:
         view.set_ttl(keys[0], ttl_ms)
     else:
+        if command in _EXPIRY:  # its `needs` cover only a time in the future
+            view.context.permit(permissions.on_key(DELETE, keys[0]))
         view.delete(keys[0])
     return 1
 

@@ -393,3 +393,28 @@ async def test_xadd_that_trims_needs_delete_in_any_order_of_options(node: AuthRe
 
     assert await root.call("XRANGE", "a/events", "-", "+") == [["1-1", ["f", "v"]]]
     assert reply.startswith("NOPERM")
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_lock_script_that_expires_its_key_at_once_needs_delete(
+    node: AuthRedisFixture, in_transaction: bool
+) -> None:
+    script = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('pexpire',KEYS[1],ARGV[2]) else return 0 end"
+    node.change(USER_GRANT, "r-write", "read")
+    conn = await node.connect("r-write")
+
+    async def expire(ttl_ms: str) -> Any:
+        command = ("EVAL", script, "1", "a/1", "1", ttl_ms)
+        if not in_transaction:
+            return await conn.call(*command)
+        await conn.call("MULTI")
+        await conn.call(*command)
+        (reply,) = await conn.call("EXEC")
+        return reply
+
+    assert str(await expire("0")).startswith("NOPERM")
+    assert await expire("600000") == 1
+
+    node.change(USER_GRANT, "r-write", "delete")
+    assert await expire("0") == 1
+    assert await conn.call("GET", "a/1") is None
