@@ -75,6 +75,7 @@ _SCHEME: Final = "bearer "
 _FOREVER: Final = float("inf")
 _CATCH_UP_S: Final = 1.0
 _RENEWALS_PER_LIFETIME: Final = 10
+_DROP_OTHER_KEYS: Final = 1  # the flag `alone` of `AddSigningKey`
 # The same for every cause, so that it does not reveal whether a user exists.
 _OUTDATED: Final = "this node cannot admit the request, but its users and roles may be out of date; try another node"
 
@@ -87,7 +88,7 @@ class Caller(NamedTuple):
     """token, jwt, password or certificate."""
     expires_s: float = _FOREVER
     since: int | None = None
-    """The version of the password, if one was used (rule AU6 of `kvstore.state.auth`)."""
+    """The version of the password, if one was used: the auth revision that set it (AU6 of `kvstore.state.auth`)."""
     generation: int | None = None
     """For a JWT, the generation of the key file."""
     key: int | None = None
@@ -170,9 +171,11 @@ class Authenticator:
 
     def not_ready(self) -> str | None:
         """Why this node cannot serve clients, or None."""
-        return self.store.ready() or self._why_closed()
+        unready_reason = self.store.ready()
+        return unready_reason or self._why_closed()
 
     def _why_closed(self) -> str | None:
+        """Why the state of auth keeps this node from admitting any client, or None."""
         if self.store.awaited_auth_change is not None:
             return "it has not applied the last change of users and roles after its start"
         if self._required and awaits_auth(self.store.auth):
@@ -267,7 +270,7 @@ class Authenticator:
             claims = jwt_tokens.read_jwt(text, self._keys.keys, self._audience)
         except BadToken as error:
             if isinstance(error, UnknownKey):
-                self.check_current()
+                self.check_current()  # the key may be one that this node has yet to apply
             raise Unauthenticated(str(error)) from None
 
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
@@ -277,14 +280,16 @@ class Authenticator:
         """Returns `caller` if its credentials are still valid. That counts as a use of a sliding token."""
         auth = self.store.auth
         account = auth.users.get(caller.user)
-        # Credentials that rest on a password are valid only while that version of it is accepted.
+        password_version = caller.since
+        # Credentials that rest on a password are valid only while that version of it is accepted: it is the current
+        # one, or the previous one during a rotation.
         is_valid = account is not None and (
-            caller.since in (None, account.since) or caller.since in self._valid_records(caller.user)
+            password_version in (None, account.since) or password_version in self._valid_records(caller.user)
         )
         if not is_valid:
-            if caller.since is None:
-                self.check_current()
-            elif caller.since > auth.revision:  # the token is for a password that this node has yet to apply
+            if password_version is None:
+                self.check_current()  # the user may be one that this node has yet to apply
+            elif password_version > auth.revision:  # the token is for a password that this node has yet to apply
                 raise NodeOutdated(_OUTDATED)
             # The message must not reveal whether the user exists.
             raise Unauthenticated("the credentials are invalid or were revoked; log in again")
@@ -295,6 +300,7 @@ class Authenticator:
             is_revoked = caller.key < self._oldest_unrevoked_key
             if is_revoked or not caller.outlasts_rotations:
                 raise Unauthenticated("the key that signed the token has been removed; request a new token")
+        # A JWT must be verified again if the key file has changed since.
         if caller.generation is not None and self._keys is not None and self._keys.refresh() != caller.generation:
             self.known.clear()
             raise Unauthenticated("the token signing keys have changed; send the request again")
@@ -340,11 +346,11 @@ class Authenticator:
             self._audit_login(user, address, error.code)
             raise
 
-        self._audit_login(user, address, None)
+        self._audit_login(user, address, code=None)
         return caller
 
     def _audit_login(self, user: str, address: str, code: str | None) -> None:
-        """Audits every password attempt, over any protocol."""
+        """Audits every password attempt, over any protocol. `code` is that of its error, or None after a success."""
         if self.audit is not None and self.audit.wants("auth", refused=code is not None):
             # An unknown name is not logged: it may be a password in the wrong field.
             logged_user = user if user in self.store.auth.users else None
@@ -358,19 +364,19 @@ class Authenticator:
         guess = self.passwords.fingerprint(repr((user, address, password)))
         await self._tries.acquire(user, address)
 
-        since = None  # the version of the password that matches; None while none does
+        matched_version = None
         try:
-            since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
-            if since is None:
-                # The password may be a new one that this node has not applied yet.
+            matched_version, records = await self._check_password(
+                user, password, known_wrong=self._wrong_guesses.get(guess)
+            )
+            if matched_version is None:
+                # The password may be a new one that this node has not applied yet, so catch up and check again.
                 is_current = await self.catch_up()
-                since, records = await self._check_password(user, password, records)
+                matched_version, records = await self._check_password(user, password, known_wrong=records)
         finally:
-            if since is None and guess in self._wrong_guesses:
-                self._tries.refund(user, address)
-            self._tries.end(user, address, counts=since is None)
-        if since is not None:
-            return Caller(user, "password", _FOREVER, since)
+            self._end_attempt(user, address, guess, failed=matched_version is None)
+        if matched_version is not None:
+            return Caller(user, "password", since=matched_version)
 
         self._wrong_guesses[guess] = records
         if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
@@ -378,6 +384,12 @@ class Authenticator:
         if not is_current:
             raise NodeOutdated(_OUTDATED)
         raise Unauthenticated("the user or the password is wrong")
+
+    def _end_attempt(self, user: str, address: str, guess: bytes, *, failed: bool) -> None:
+        """Ends a login attempt, which the throttle charged at its start. Only a new wrong guess stays charged."""
+        if failed and guess in self._wrong_guesses:
+            self._tries.refund(user, address)
+        self._tries.end(user, address, counts=failed)
 
     async def catch_up(self) -> bool:
         """Wait briefly until this node has applied every acknowledged change, and return whether it has."""
@@ -397,13 +409,17 @@ class Authenticator:
         `known_wrong` are those of an earlier check that failed.
         """
         records = self._valid_records(user)
-        matched = None if records == known_wrong else await self._match(records, password)
-        if matched not in self._valid_records(user):  # the password may have changed during the hashing
+        if records == known_wrong:
             return None, records
-        return matched, records
+
+        version = await self._match(records, password)
+        # The records are read again, because the password may have changed during the hashing.
+        if version is not None and version in self._valid_records(user):
+            return version, records
+        return None, records
 
     def _valid_records(self, user: str) -> dict[int, bytes]:
-        """The records of the passwords that `user` may log in with now, by version (`since`). Never empty."""
+        """The records (hashes) of the passwords that `user` may log in with now, by version. Never empty."""
         account = self.store.auth.users.get(user)
         if account is None:
             return {0: b""}  # it matches nothing, but takes as long to check as a real record
@@ -416,13 +432,13 @@ class Authenticator:
     async def _match(self, records: dict[int, bytes], password: str) -> int | None:
         """The version of the record that `password` matches, or None."""
         # First look for a cached match with any record, because hashing is slow.
-        for since, record in records.items():
+        for version, record in records.items():
             if self.passwords.has_matched(record, password):
-                return since
+                return version
 
-        for since, record in records.items():
+        for version, record in records.items():
             if await self.passwords.verify_password(record, password):
-                return since
+                return version
         return None
 
     async def current_record(self, user: str, password: str) -> bytes | None:
@@ -436,13 +452,14 @@ class Authenticator:
         TooManyTries, Overloaded.
         """
         if password is None:
-            return b""
+            return b""  # the record of a user without a password
         if caller is None or not self.enabled:
             return await self.passwords.hash_password(password)
 
         rights = self.rights(caller)
         try:
-            self.permission_to_set_password(caller, user, given=True)(rights)
+            require_permission = self.permission_to_set_password(caller, user, given=True)
+            require_permission(rights)
         except Forbidden:
             self.denied_total += 1
             self.check_current()
@@ -457,7 +474,7 @@ class Authenticator:
             self._tries.end(user, address, counts=True)
 
     def permission_to_set_password(self, caller: Caller, user: str, *, given: bool) -> Need:
-        """The permission that `caller` needs to set or remove the password of `user`."""
+        """The permission that `caller` needs to set the password of `user` or, if none is `given`, to remove it."""
         return permissions.set_password(caller.user, user, has_password=bool(self._record(user)), removing=not given)
 
     def _record(self, user: str) -> bytes:
@@ -484,8 +501,7 @@ class Authenticator:
         while not self.store.auth.keys:
             auth_revision = self.store.auth.revision
             try:
-                alone = 1  # no other signing key is kept
-                op = commands.checked(commands.auth(KEY_ADD, signing_key(), alone), auth_revision)
+                op = commands.checked(commands.auth(KEY_ADD, signing_key(), _DROP_OTHER_KEYS), auth_revision)
                 new_revision = (await self.store.write(op, timeout_s=timeout_s)).result.revision
             except AuthChanged:
                 new_revision = auth_revision + 1  # another change came first, and may have added a key

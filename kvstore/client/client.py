@@ -125,11 +125,12 @@ class AsyncClient(
         )
 
     def _open(self) -> None:
+        """Creates the state that belongs to one process. A forked child calls this again."""
         super()._open()
         self._batches = Batches(self._failover, self._pacing, self._get_alone, sessions=self._use_sessions)
         self._auto_batcher = AutoBatcher(self._batches)
-        self._closings = Cleanups()
-        self._counters: Counters | None = None
+        self._closings = Cleanups()  # runs `_close` in a task of its own
+        self._counters: Counters | None = None  # created by the first `increment`
         self._mirrors: dict[int, AsyncMirror[Any]] = {}  # by `id`, because a mapping is not hashable
 
     async def close(self) -> None:
@@ -194,6 +195,7 @@ class AsyncClient(
         value = as_bytes("value", value)
         if_revision = revision_number("if_revision", if_revision)
         try:
+            # A batched Put cannot carry a lease, a ttl or `if_exists`.
             if self._batching and lease is None and ttl is None and not if_exists:
                 op = Put(key, value, level, if_revision, if_absent, idempotency_key)
                 return cast(WriteResult, await self._in_batch(op, timeout_s))
@@ -203,14 +205,16 @@ class AsyncClient(
             headers = _condition(if_revision, if_absent, if_exists)
             lease = None if lease is None else lease_number("lease", lease)
             ttl = None if ttl is None else round(lifetime(ttl), 3)
+
             if level == "quorum" and lease is None and ttl is None:
                 parameters = "level=quorum"  # most puts, which need no encoding
             else:
                 parameters = query([("level", level), ("lease", lease), ("ttl_seconds", ttl)])
             request = Request("PUT", key_path(key), parameters, headers, value, write=True)
-            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s, key)).body)
+            reply = await self._write(request, level, idempotency_key, timeout_s, key)
+            return parse_write(key, reply.body)
         except KvError as error:
-            name_key(error, key, if_revision=if_revision, if_absent=if_absent)
+            name_key(error, key, if_revision=if_revision, if_absent=if_absent)  # puts the key into its message
             raise
 
     async def put_json(
@@ -282,9 +286,11 @@ class AsyncClient(
             if self._batching:
                 op = Delete(key, level, if_revision, idempotency_key)
                 return cast(WriteResult, await self._in_batch(op, timeout_s))
+
             headers = _condition(if_revision)
-            request = Request("DELETE", key_path(key), query([("level", level)]), headers, None, write=True)
-            return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s, key)).body)
+            request = Request("DELETE", key_path(key), query([("level", level)]), headers, body=None, write=True)
+            reply = await self._write(request, level, idempotency_key, timeout_s, key)
+            return parse_write(key, reply.body)
         except KvError as error:
             name_key(error, key, if_revision=if_revision)
             raise
@@ -333,7 +339,7 @@ class AsyncClient(
                 ("revision", revision_number("revision", revision)),
             ]
         )
-        request = Request("GET", key_path(key), parameters, JSON, None, write=False)
+        request = Request("GET", key_path(key), parameters, JSON, body=None, write=False)
         try:
             return parse_record((await self._send(request, timeout_s)).body)
         except NotFound:
@@ -357,7 +363,8 @@ class AsyncClient(
         if self._batching:
             record = cast(Record | None, await self._in_batch(Get(key, level), timeout_s))
             return default if record is None else record.value
-        request = Request("GET", key_path(key), query([("level", level)]), _BYTES, None, write=False)
+
+        request = Request("GET", key_path(key), query([("level", level)]), _BYTES, body=None, write=False)
         try:
             return (await self._send(request, timeout_s)).body
         except NotFound:
@@ -413,7 +420,8 @@ class AsyncClient(
         """
         if not callable(decode):
             raise TypeError(f"'decode' must be a function such as json.loads, not {type(decode).__name__}")
-        if (level := level_name(level)) not in ("one", "quorum"):
+        level = level_name(level)
+        if level not in ("one", "quorum"):
             raise InvalidArgument(f"'level' of a mirror must be one or quorum, not {level!r}", read=True)
         return AsyncMirror(self, as_bytes("prefix", prefix), lambda _, record: decode(record.value), level)
 
@@ -432,7 +440,8 @@ class AsyncClient(
         results = await self._batches.send(ops, self._timeout(timeout_s))
         for op, result in zip(ops, results, strict=True):
             if isinstance(result, KvError) and not isinstance(op, Get):
-                name_key(result, op.key, if_revision=op.if_revision, if_absent=isinstance(op, Put) and op.if_absent)
+                if_absent = isinstance(op, Put) and op.if_absent
+                name_key(result, op.key, if_revision=op.if_revision, if_absent=if_absent)
         return results
 
     async def range(
@@ -466,7 +475,7 @@ class AsyncClient(
                 ("count_only", "true" if count_only else None),
             ]
         )
-        request = Request("GET", "/v1/kv", parameters, JSON, None, write=False)
+        request = Request("GET", "/v1/kv", parameters, JSON, body=None, write=False)
         return parse_range((await self._send(request, timeout_s)).body)
 
     async def pages(
@@ -502,11 +511,14 @@ class AsyncClient(
             yield page
 
             cursor = page.cursor
-            keys_left = None if keys_left is None else keys_left - len(page.records)
-            if cursor is None or (keys_left is not None and keys_left <= 0):
+            if cursor is None:
                 return
+            if keys_left is not None:
+                keys_left -= len(page.records)
+                if keys_left <= 0:
+                    return
 
-    @flattened
+    @flattened  # callers get the records one by one, not the pages that this yields
     async def scan(
         self,
         prefix: Data | None = None,
@@ -537,7 +549,8 @@ class AsyncClient(
         return await self._auto_batcher.call(op, self._timeout(timeout_s))
 
     async def _get_alone(self, op: Get, timeout_s: float) -> BatchResult:
-        request = Request("GET", key_path(op.key), query([("level", op.level)]), JSON, None, write=False)
+        """Sends one Get of a batch as a request of its own. As in a batch, an error is returned, not raised."""
+        request = Request("GET", key_path(op.key), query([("level", op.level)]), JSON, body=None, write=False)
         try:
             return parse_record((await self._failover.send(request, timeout_s)).body)
         except NotFound:
@@ -548,7 +561,8 @@ class AsyncClient(
 
 def _condition(if_revision: int | None, if_absent: bool = False, if_exists: bool = False) -> dict[str, str]:
     """The headers for the condition of a write."""
-    if bool(if_absent) + bool(if_exists) + (if_revision is not None) > 1:
+    condition_count = bool(if_absent) + bool(if_exists) + (if_revision is not None)
+    if condition_count > 1:
         raise InvalidArgument("a write takes one condition: if_revision, if_absent or if_exists")
 
     if if_absent:

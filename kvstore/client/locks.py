@@ -116,7 +116,7 @@ class AsyncLock:
     lost while a block ran, the end of the block raises LeaseLost, unless the block itself raised.
     """
 
-    _subject: ClassVar = "the lock"
+    _subject: ClassVar = "the lock"  # what messages call it
     key: bytes
     token: int
 
@@ -141,11 +141,12 @@ class AsyncLock:
         self._reset()
 
     def _reset(self) -> None:
+        """Sets the state of a lock that was never acquired: no key, no token, and a lease that has not begun."""
         self.key = b""
         self.token = 0
         self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
         self._local = asyncio.Lock()  # the other users of this object wait here (rule 6)
-        self._held = False
+        self._held = False  # acquired and not released; unlike `held`, it stays true if the lock is lost
 
     def _another(self) -> Self:
         """A lock object with the same arguments that is not held."""
@@ -208,15 +209,17 @@ class AsyncLock:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         lease = self._lease  # after the release, the next holder may replace it
+        block_succeeded = error is None
         try:
-            if error is None and self._done_key is not None and not lease._inherited:
+            # Rule 7. A child that was forked inside the block leaves the record to its parent.
+            if block_succeeded and self._done_key is not None and not lease._inherited:
                 await self._record_done(self._done_key)
         except BaseException:
             await self._release(strict=False)
             raise
 
-        await self._release(strict=error is None)
-        if error is None and lease.lost:
+        await self._release(strict=block_succeeded)
+        if block_succeeded and lease.lost:
             lease.check()  # raises LeaseLost
 
     async def acquire(self, wait_s: Duration | None = None) -> bool:
@@ -238,14 +241,13 @@ class AsyncLock:
         await self._release(strict=True)
 
     async def _release(self, *, strict: bool) -> None:
-        """Unless `strict`, it raises nothing that would hide the exception of a block."""
+        """Ends the lease, and so the key. Unless `strict`, raises nothing that would hide the exception of a block."""
         if not self._held:
             return
         self._held = False
         try:
-            await self._lease._end(
-                f"The key of {self._subject} '{printable(self.name)}' was not deleted", strict=strict, has_key=True
-            )
+            failure_message = f"The key of {self._subject} '{printable(self.name)}' was not deleted"
+            await self._lease._end(failure_message, strict=strict, has_key=True)
         finally:
             self._local.release()
 
@@ -284,7 +286,7 @@ class AsyncLock:
             raise LeaseLost(f"the lock '{printable(self.name)}' was lost, so this run was not recorded as done")
 
     async def _contend(self, own_contenders: LocalContenders, until: float | None) -> None:
-        """Returns once it is the first in the queue. After any failure it leaves the queue."""
+        """Returns once this contender is the first in the queue. After any failure it leaves the queue."""
         own_contenders.check_open()
         self.key = b""
         self.token = 0
@@ -294,6 +296,7 @@ class AsyncLock:
 
         try:
             self.token = await _unless_stopped(self._queue_up(own_contenders, lease, until), own_contenders, lease)
+            # From now on the lease also checks that the key exists, and is lost if it was deleted (rule 4).
             lease._has_key = functools.partial(_has_key, self._client, self.key, self.token)
         except LeaseNotFound:  # this process, or its network, stalled for longer than the lease lives
             await lease.end()
@@ -317,21 +320,23 @@ class AsyncLock:
                 put = await self._client.put(
                     self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
                 )
-                place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
+                token = put.revision or 0  # only a write at level one has no revision
+                place = Place(self._client, self.name, self.key, token, self._timeout_s)
                 await place.locate()
             await place.wait_until_first(own_contenders, until)
 
         if self._done_key is not None:
             await self._check_not_done(self._done_key)
         lease.check()
-        return put.revision or 0
+        return token
 
     async def _timeout_error(self) -> LockTimeout:
         current = await holder(self._client, self.name, min(self._timeout_s, _HOLDER_TIMEOUT_S))
         if current is None:
             return LockTimeout(f"{self._subject} was not acquired in time")
         error = LockTimeout(f"{self._subject} is held by {current}")
-        error.holder, error.since = current
+        error.holder = current.leader
+        error.since = current.since
         return error
 
 
@@ -448,7 +453,8 @@ class AsyncElection:
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """The current leader, and then each change of the leader or its value, until the client is closed."""
-        reported: list[Leader | None] = []  # the last report, if any; None is a report too
+        has_reported = False
+        last_reported: Leader | None = None
         self._client._reopen_if_forked()
         own_contenders = self._client._contenders
 
@@ -462,16 +468,17 @@ class AsyncElection:
                 async with self._client.watch(prefix=self._lock.name + b"/", start=revision + 1) as watch:
                     while True:
                         leader = _leader(list(candidates.items()))
-                        if reported != [leader]:
-                            reported = [leader]
+                        if not has_reported or leader != last_reported:
+                            has_reported = True
+                            last_reported = leader
                             yield leader
 
                         event = await anext(watch, None)
                         if event is None:
-                            return
+                            return  # the client was closed
                         if not is_contender(self._lock.name, event.key):
                             continue
-                        if event.record is None:
+                        if event.record is None:  # a deletion
                             candidates.pop(event.key, None)
                         else:
                             candidates[event.key] = event.record
@@ -493,7 +500,8 @@ async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None
 
 
 async def _has_key(client: LockClient, key: bytes, token: int, timeout_s: float) -> bool:
-    # Locks that share a keepalive request share this one, too.
+    """Whether the key that was created at the revision `token` still exists."""
+    # The read is batched, so that locks which share a keepalive request also share one request for their keys.
     record = await client._in_batch(Get(key), timeout_s)
     return isinstance(record, Record) and record.create_revision == token
 
@@ -505,5 +513,7 @@ def _written_at(record: Record) -> datetime:
 def _leader(queue: list[tuple[bytes, Record]]) -> Leader | None:
     if not queue:
         return None
-    key, record = min(queue, key=lambda item: item[1].create_revision)
-    return Leader(record.value, key, record.create_revision)
+    records = dict(queue)
+    oldest_key = min(records, key=lambda key: records[key].create_revision)
+    record = records[oldest_key]
+    return Leader(record.value, oldest_key, token=record.create_revision)

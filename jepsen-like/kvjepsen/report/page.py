@@ -78,28 +78,28 @@ def _verdict_reasons(run: Run) -> Iterator[Html]:
     if undecided:
         message = f"{markup.name_list(undecided)}. There was nothing to check, or the check exceeded its bounds."
         yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
-    if untested := [*(skipped.fault for skipped in results.skipped), *results.not_reached]:
+    untested = [*(skipped.fault for skipped in results.skipped), *results.not_reached]
+    if untested:
         yield tag("p", tag("strong", "Never injected: "), markup.name_list(untested), class_="reason")
     if run.history_error is not None:
         yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
     if results.expected is not None:
-        yield from _expected_verdict_note(
-            results.verdict, results.expected, "run" if results.scenario is None else "scenario"
-        )
+        subject = "run" if results.scenario is None else "scenario"
+        yield from _expected_verdict_note(results.verdict, results.expected, subject)
 
 
-def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str) -> Iterator[Html]:
+def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, subject: str) -> Iterator[Html]:
     if verdict != expected:
-        yield tag("p", tag("strong", "Not as expected: "), f"this {what} should have {expected}.", class_="reason")
+        yield tag("p", tag("strong", "Not as expected: "), f"this {subject} should have {expected}.", class_="reason")
     elif verdict != "passed":
-        yield tag("p", tag("strong", "As expected: "), f"this {what} should end as {expected}.", class_="reason")
+        yield tag("p", tag("strong", "As expected: "), f"this {subject} should end as {expected}.", class_="reason")
 
 
 def _summary_sentence(results: Results) -> str:
-    kinds = len({fault.fault for fault in results.faults})
+    kind_count = len({fault.fault for fault in results.faults})
     if results.faults:
         were = "was" if len(results.faults) == 1 else "were"
-        faults = f"while {plural(len(results.faults), 'fault')} of {plural(kinds, 'kind')} {were} injected"
+        faults = f"while {plural(len(results.faults), 'fault')} of {plural(kind_count, 'kind')} {were} injected"
     else:
         faults = "while no fault was injected"
 
@@ -131,6 +131,7 @@ def _key_figures(results: Results) -> Html:
 
 # The checks: one row each, with the checked property, the verdict and the checker's counts.
 
+# The sign and the word for each verdict, in the order of the table's rows.
 _CHECK_LABELS: Final[dict[CheckVerdict, tuple[str, str]]] = {
     "invalid": ("✗", "violated"),
     "unknown": ("?", "not decided"),
@@ -257,17 +258,17 @@ def _capability_table(run: Run) -> Html | None:
 
 def draw_outcomes(run: Run) -> Html:
     """Render the tables of outcomes by workload and latency by phase."""
-    refused = markup.note(
+    explanation = markup.note(
         "Refused counts every operation that had no effect: errors, unmet conditions, and superseded writes at ONE."
     )
-    return join(_workload_table(run), refused, _phase_table(run))
+    return join(_workload_table(run), explanation, _phase_table(run))
 
 
 def _workload_table(run: Run) -> Html:
     totals = run.results.operations
     workloads = list(totals.by_workload.items())[: limits.REPORT_ROWS_MAX]
     rows = [_outcome_row(workload, counts) for workload, counts in workloads]
-    if len(rows) != 1:
+    if len(rows) != 1:  # the total of a single workload would only repeat its row
         rows.append(_outcome_row("all", totals))
     head = ["workload", "succeeded", "refused", "unknown outcome"]
     return markup.table(head, rows, "figures")
@@ -291,7 +292,9 @@ def _phase_table(run: Run) -> Html | None:
 
 
 def _latency_percentiles(operations: Sequence[Operation]) -> list[str]:
-    latencies_ms = [ms for op in operations if op.outcome == "ok" and (ms := latency_ms(op)) is not None]
+    """Format the median, the 99th percentile and the maximum of the successful operations' latencies."""
+    measured = [latency_ms(op) for op in operations if op.outcome == "ok"]
+    latencies_ms = [ms for ms in measured if ms is not None]
     if not latencies_ms:
         return ["-"] * 3
     return [markup.format_milliseconds(float(ms)) for ms in np.percentile(latencies_ms, (50, 99, 100))]
@@ -349,6 +352,7 @@ def _count_one_outcomes(history: History) -> Counter[str]:
 
 
 def _one_outcome(op: Operation) -> str:
+    """Classify a write at level ONE, as a key of `_ONE_OUTCOME_LABELS`."""
     if op.outcome == "ok" or op.took_effect:
         return "committed"
     if op.outcome == "fail":
@@ -419,14 +423,13 @@ def _sections(run: Run) -> list[Html]:
             timeline.draw_timeline(run, check, finding, number) for number, (check, finding) in enumerate(findings, 1)
         ]
         total = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
-        sections.insert(
-            0, _section("broken", "Violations", *timelines, markup.truncation_note(len(timelines), total, "findings"))
-        )
+        truncation_note = markup.truncation_note(len(timelines), total, "findings")
+        sections.insert(0, _section("broken", "Violations", *timelines, truncation_note))
     return sections
 
 
-def _section(name: str, title: str, *content: Child) -> Html:
-    return tag("section", tag("h2", title), *content, id=name)
+def _section(anchor: str, title: str, *content: Child) -> Html:
+    return tag("section", tag("h2", title), *content, id=anchor)
 
 
 def _replay_section(run: Run) -> list[Html]:

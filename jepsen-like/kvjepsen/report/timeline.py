@@ -1,4 +1,8 @@
-"""Timelines: the operations around a violation, and the self-reported state of the nodes."""
+"""The report's two kinds of timeline, as SVG.
+
+`draw_timeline` shows the operations around one violation, which `select_window` chooses. `draw_tracks` shows the
+self-reported state of the nodes over the whole run. Coordinates and their small offsets are pixels; y grows downwards.
+"""
 
 import bisect
 import math
@@ -15,10 +19,12 @@ from kvjepsen.report.plots import PLOT_LEFT_X, PLOT_RIGHT_X, TimeAxis, svg_figur
 from kvjepsen.report.results import Check, FindingRecord, Run
 from kvstore.util.plurals import plural
 
-# Selects the operations to show for a finding: its witness, and the operations around it. Pure.
+# The operations to show for a finding: its witness, and the operations around it.
 
+# A window extends beyond its witness, on each side, by this share of the witness's duration.
 _MARGIN_SHARE: Final = 0.15
 _MARGIN_NS_MIN: Final = 5_000_000
+_SHORT_GAP_NS: Final = 1e5  # on a compressed axis, all shorter gaps are about equally wide
 
 
 @dataclass(frozen=True)
@@ -42,22 +48,29 @@ class Window:
 
 def select_window(run: Run, finding: FindingRecord) -> Window:
     """Return the operations to show for one finding; empty if the history has none of them."""
-    numbers = set(finding.ops)
-    witness = [run.by_line[i] for i in sorted(numbers) if i in run.by_line]
-    observations = [observation for observation in run.history.observations if observation.i in numbers]
-    drawn_witness = _first_and_last(witness, limits.REPORT_WINDOW_OPS_MAX)
+    witness_lines = set(finding.ops)
+    witness = [run.by_line[i] for i in sorted(witness_lines) if i in run.by_line]
+    observations = [observation for observation in run.history.observations if observation.i in witness_lines]
+    drawn_observations = observations[: limits.REPORT_WINDOW_OPS_MAX]
     if not witness:
-        return Window([], [], observations[: limits.REPORT_WINDOW_OPS_MAX], 0)
+        return Window(witness=[], neighbours=[], observations=drawn_observations, hidden=0)
 
     keys = {op.key for op in witness}
-    low, high = _time_span(witness)
-    near = [op for op in run.history.operations if op.key in keys and op.i not in numbers and _overlaps(op, low, high)]
+    from_ns, to_ns = _time_span(witness)
+    neighbours = [
+        op
+        for op in run.history.operations
+        if op.key in keys and op.i not in witness_lines and _overlaps(op, from_ns, to_ns)
+    ]
 
-    room = limits.REPORT_WINDOW_OPS_MAX - len(drawn_witness)
+    # The witness comes first. The room that it leaves goes to the neighbours that are nearest to it.
+    drawn_witness = _first_and_last(witness, limits.REPORT_WINDOW_OPS_MAX)
+    room = max(0, limits.REPORT_WINDOW_OPS_MAX - len(drawn_witness))
     anchors = sorted(i for op in drawn_witness for i in (op.i, op.answered))
-    nearest = sorted(near, key=lambda op: _distance(op, anchors))[: max(0, room)]
-    hidden = len(witness) - len(drawn_witness) + len(near) - len(nearest)
-    return Window(drawn_witness, nearest, observations[: limits.REPORT_WINDOW_OPS_MAX], hidden)
+    drawn_neighbours = sorted(neighbours, key=lambda op: _distance(op, anchors))[:room]
+
+    hidden = len(witness) - len(drawn_witness) + len(neighbours) - len(drawn_neighbours)
+    return Window(drawn_witness, drawn_neighbours, drawn_observations, hidden)
 
 
 class CompressedTimeAxis:
@@ -68,12 +81,14 @@ class CompressedTimeAxis:
 
     def __init__(self, moments: Iterable[int], left: float, right: float = PLOT_RIGHT_X) -> None:
         self._moments = sorted(set(moments))
-        widths = [0.0]
+        offsets = [0.0]
         for before, after in zip(self._moments, self._moments[1:], strict=False):
-            # The distance between two moments grows with the logarithm of the time between them.
-            widths.append(widths[-1] + 1 + math.log10(1 + (after - before) / 1e5))
-        unit = (right - left) / (widths[-1] or 1.0)
-        self._xs = [left + unit * width for width in widths]
+            # Two moments are one unit apart, and one more for each tenfold of the time between them.
+            offsets.append(offsets[-1] + 1 + math.log10(1 + (after - before) / _SHORT_GAP_NS))
+
+        total_units = offsets[-1] or 1.0  # a single moment spans none
+        pixels_per_unit = (right - left) / total_units
+        self._xs = [left + pixels_per_unit * offset for offset in offsets]
 
     def x(self, t_ns: int) -> float:
         """Return the x coordinate of a time, interpolating between the given moments and clamping at the edges."""
@@ -104,22 +119,23 @@ def operation_times(operations: Iterable[Operation]) -> list[int]:
 
 def _time_span(operations: Iterable[Operation]) -> tuple[int, int]:
     all_moments = operation_times(operations) or [0]
-    low = min(all_moments)
-    high = max(all_moments)
-    margin = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (high - low)))
-    return low - margin, high + margin
+    from_ns = min(all_moments)
+    to_ns = max(all_moments)
+    margin = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (to_ns - from_ns)))
+    return from_ns - margin, to_ns + margin
 
 
-def _overlaps(op: Operation, low: int, high: int) -> bool:
+def _overlaps(op: Operation, from_ns: int, to_ns: int) -> bool:
     began = op.t_ns or 0
     ended = began if op.answered_ns is None else op.answered_ns
-    return began <= high and ended >= low
+    return began <= to_ns and ended >= from_ns
 
 
 def _distance(op: Operation, anchors: Sequence[int]) -> int:
     """Return the number of events between the operation's invocation and the nearest event of the witness."""
     index = bisect.bisect_left(anchors, op.i)
-    return min(abs(op.i - anchor) for anchor in anchors[max(0, index - 1) : index + 1])
+    adjacent = anchors[max(0, index - 1) : index + 1]
+    return min(abs(op.i - anchor) for anchor in adjacent)
 
 
 def _first_and_last(operations: Sequence[Operation], most: int) -> list[Operation]:
@@ -140,21 +156,25 @@ _OPERATION_BAR_HEIGHT: Final = 9.0
 _CHAR_WIDTH: Final = 6.3
 _BAR_WIDTH_MIN: Final = 3.0
 _LANES_TOP: Final = 8.0
+_KEY_HEADING_HEIGHT: Final = 22
+_LANE_GAP: Final = 3
+_LANE_PADDING: Final = 2
+_LANE_NAME_BASELINE: Final = 14
+_LABEL_GAP: Final = 6
+_AXIS_HEIGHT: Final = 30
+_AXIS_PADDING_NS: Final = 1_000_000
 
 
 class BarLayout(NamedTuple):
-    """An operation's bar, from `left` to `right`, and its label, which is `before` the bar or behind it.
-
-    Together they extend from `begins` to `ends`.
-    """
+    """The x coordinates of an operation's bar, and of the space that it occupies together with its label."""
 
     op: Operation
-    left: float
-    right: float
+    bar_left: float
+    bar_right: float
     label: str
-    before: bool
-    begins: float
-    ends: float
+    label_on_left: bool
+    occupied_left: float
+    occupied_right: float
 
 
 def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -> Html:
@@ -175,26 +195,29 @@ def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -
 
 def _draw_window(run: Run, window: Window) -> Html:
     all_moments = operation_times(window.operations)
+    first_ns = min(all_moments)
+    last_ns = max(all_moments)
     # Leave room at both ends: an operation with unknown outcome extends past the last response.
-    low = min(all_moments)
-    high = max(all_moments)
-    scale = CompressedTimeAxis([*all_moments, low - 1_000_000, high + 1_000_000], _TIMELINE_LEFT_X)
-    faults = [fault for fault in run.results.faults if fault.from_ns <= high and run.end_of(fault) >= low]
+    edges = [first_ns - _AXIS_PADDING_NS, last_ns + _AXIS_PADDING_NS]
+    scale = CompressedTimeAxis([*all_moments, *edges], _TIMELINE_LEFT_X)
+    faults = [fault for fault in run.results.faults if fault.from_ns <= last_ns and run.end_of(fault) >= first_ns]
     strip, y = plots.draw_fault_strip(run, scale.x, _LANES_TOP, faults)
 
     witness = {op.i for op in window.witness}
     shapes: list[Html] = []
     for key in dict.fromkeys(op.key for op in window.operations):
-        y += 22
+        y += _KEY_HEADING_HEIGHT
         shapes.append(tag("text", markup.key_name(key), x=4.0, y=y - 4, class_="label strong"))
-        of_key = [op for op in window.operations if op.key == key]
-        for client in _clients(of_key, witness):
-            lane, y = _client_lane(client, [op for op in of_key if op.session == client], scale, y + 3, witness)
+        key_ops = [op for op in window.operations if op.key == key]
+        for client in _clients(key_ops, witness):
+            client_ops = [op for op in key_ops if op.session == client]
+            lane, y = _client_lane(client, client_ops, scale, y + _LANE_GAP, witness)
             shapes.append(lane)
 
+    first_key = markup.key_name(window.witness[0].key) if window.witness else ""
     return svg_figure(
-        f"Operations on {', '.join(markup.key_name(op.key) for op in window.witness[:1])} by client over time",
-        y + 30,
+        f"Operations on {first_key} by client over time",
+        y + _AXIS_HEIGHT,
         plots.shade_faults(run, scale.x, _LANES_TOP, y) if faults else None,
         _time_axis_ticks(run, scale, y),
         strip,
@@ -212,19 +235,27 @@ def _client_lane(
     client: int | str, operations: Sequence[Operation], scale: CompressedTimeAxis, top: float, witness: set[int]
 ) -> tuple[Html, float]:
     """Draw one client's operations, with extra rows where labels would overlap. Return the markup and its bottom y."""
-    row_ends: list[float] = []
     line = tag("path", d=Html(f"M4 {top:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid")
-    shapes = [line, tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + 14, class_="label end")]
+    name = tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + _LANE_NAME_BASELINE, class_="label end")
+    shapes = [line, name]
+
+    row_ends: list[float] = []  # the x up to which each row is occupied
     for op in operations:
         layout = _lay_out_bar(op, scale)
-        # Use the first row that is free by then, or add one.
-        row = next((row for row, until in enumerate(row_ends) if until + 6 <= layout.begins), len(row_ends))
-        if row < len(row_ends):
-            row_ends[row] = layout.ends
-        else:
-            row_ends.append(layout.ends)
-        shapes.append(_operation_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
-    return join(*shapes), top + 4 + _ROW_HEIGHT * len(row_ends)
+        row = _occupy_row(row_ends, layout)
+        shapes.append(_operation_bar(layout, top + _LANE_PADDING + row * _ROW_HEIGHT, in_witness=op.i in witness))
+    return join(*shapes), top + 2 * _LANE_PADDING + _ROW_HEIGHT * len(row_ends)
+
+
+def _occupy_row(row_ends: list[float], layout: BarLayout) -> int:
+    """Put a bar into the first row that has room for it, or into a new one. Return the index of that row."""
+    for row, row_end in enumerate(row_ends):
+        if row_end + _LABEL_GAP <= layout.occupied_left:
+            row_ends[row] = layout.occupied_right
+            return row
+
+    row_ends.append(layout.occupied_right)
+    return len(row_ends) - 1
 
 
 def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
@@ -232,14 +263,14 @@ def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
     right = PLOT_RIGHT_X if op.answered_ns is None else max(left + _BAR_WIDTH_MIN, scale.x(op.answered_ns))
     node = f", {op.node}" if op.node else ""
     label = f"{requested(op, markup.short_value)}: {answered(op, markup.short_value)}{node}"
-    label_width = _CHAR_WIDTH * len(label) + 6
+    label_width = _CHAR_WIDTH * len(label) + _LABEL_GAP
 
-    label_before = right + label_width > PLOT_RIGHT_X
-    begins = left - label_width if label_before else left
-    ends = right if label_before else right + label_width
+    label_on_left = right + label_width > PLOT_RIGHT_X
+    occupied_left = left - label_width if label_on_left else left
+    occupied_right = right if label_on_left else right + label_width
     if op.outcome == "info":
-        ends = PLOT_RIGHT_X  # its dashed line extends to the edge
-    return BarLayout(op, left, right, label, label_before, begins, ends)
+        occupied_right = PLOT_RIGHT_X  # its dashed line extends to the edge
+    return BarLayout(op, left, right, label, label_on_left, occupied_left, occupied_right)
 
 
 def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
@@ -248,24 +279,24 @@ def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
     tail = None
     if op.outcome == "info":
         # It may take effect at any later time, so its line extends to the right edge.
-        line = Html(f"M{layout.right:.1f} {middle:.1f}H{PLOT_RIGHT_X:.0f}")
+        line = Html(f"M{layout.bar_right:.1f} {middle:.1f}H{PLOT_RIGHT_X:.0f}")
         tail = tag("path", d=line, class_="tail info")
 
-    anchor = layout.left - 4 if layout.before else layout.right + 4
+    label_x = layout.bar_left - 4 if layout.label_on_left else layout.bar_right + 4
     return tag(
         "g",
         tag("title", f"operation {op.i}: {layout.label}, level {op.level or 'unknown'}"),
         tail,
         tag(
             "rect",
-            x=layout.left,
+            x=layout.bar_left,
             y=middle - _OPERATION_BAR_HEIGHT / 2,
-            width=layout.right - layout.left,
+            width=layout.bar_right - layout.bar_left,
             height=_OPERATION_BAR_HEIGHT,
             rx=2.0,
             class_=f"bar {op.outcome}",
         ),
-        tag("text", layout.label, x=anchor, y=middle + 4, class_=f"label {'end' if layout.before else ''}"),
+        tag("text", layout.label, x=label_x, y=middle + 4, class_=f"label {'end' if layout.label_on_left else ''}"),
         class_="op named" if in_witness else "op around",
     )
 
@@ -275,8 +306,8 @@ def _time_axis_ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html
     for moment in scale.ticks(apart=78):
         x = scale.x(moment)
         shapes.append(tag("path", d=Html(f"M{x:.1f} {_LANES_TOP:.1f}V{bottom:.1f}"), class_="grid"))
-        place = "middle" if x < PLOT_RIGHT_X - 30 else "end"
-        shapes.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
+        alignment = "middle" if x < PLOT_RIGHT_X - 30 else "end"
+        shapes.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {alignment}"))
     return join(*shapes)
 
 
@@ -328,6 +359,7 @@ STATES: Final = {
     "candidate": "candidate or learner",
     "down": "no answer",
 }
+_NO_STATE: Final = ""  # leaves a gap in its lane
 
 _MARGIN_TOP: Final = 10.0
 _LANE_HEIGHT: Final = 24.0
@@ -372,8 +404,8 @@ def draw_tracks(run: Run) -> Html:
     )
 
     legend = [tag("span", _legend_swatch(state), text) for state, text in STATES.items()]
-    aimed = tag("span", _legend_swatch("aimed"), "a fault aimed at this node")
-    return join(svg, tag("p", *legend, aimed, class_="legend"))
+    fault_legend = tag("span", _legend_swatch("aimed"), "a fault aimed at this node")
+    return join(svg, tag("p", *legend, fault_legend, class_="legend"))
 
 
 def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
@@ -387,9 +419,8 @@ def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str
 
 
 def _state_segments(observed: Sequence[Observation], end_ns: int) -> list[Segment]:
-    return _to_segments(
-        [(observation.t_ns or 0, _state_of_role(observation.view["role"])) for observation in observed], end_ns
-    )
+    changes = [(observation.t_ns or 0, _state_of_role(observation.view["role"])) for observation in observed]
+    return _to_segments(changes, end_ns)
 
 
 def _state_of_role(role: object) -> str:
@@ -403,13 +434,16 @@ def _leader_segments(run: Run, observations: Iterable[Observation]) -> list[Segm
     leading: dict[str, int] = {}  # the term of each node that reports being leader
     changes: list[tuple[int, str]] = []
     for observation in observations:
-        role = observation.view.get("role", "")
-        term = observation.view.get("term")
-        if role == "leader" and isinstance(term, int):
+        view = observation.view
+        term = view.get("term")
+        reports_role = view.get("role", "") != ""  # a node that is down reports the role None
+        if view.get("role") == "leader" and isinstance(term, int):
             leading[observation.node] = term
-        elif role != "":  # another role, or None for a node that is down
+        elif reports_role:
             leading.pop(observation.node, None)
-        changes.append((observation.t_ns or 0, max(leading, key=lambda node: leading[node], default="")))
+
+        leader = max(leading, key=lambda node: leading[node], default=_NO_STATE)
+        changes.append((observation.t_ns or 0, leader))
     return _to_segments(changes, run.end_ns)
 
 
@@ -434,7 +468,7 @@ def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segmen
         if segments:
             segments[-1] = segments[-1]._replace(to_ns=t_ns)
         segments.append(Segment(t_ns, end_ns, state))
-    return [segment for segment in segments if segment.state]
+    return [segment for segment in segments if segment.state != _NO_STATE]
 
 
 def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
@@ -481,7 +515,7 @@ def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: floa
         left = axis.x(segment.from_ns)
         right = axis.x(segment.to_ns)
         if right - drawn_until.get(segment.state, 0.0) < _TRACK_WIDTH_MIN:
-            continue
+            continue  # too narrow to see
         drawn_until[segment.state] = right
         paths[segment.state].append(f"M{left:.1f} {y:.1f}H{max(right, left + _TRACK_WIDTH_MIN):.1f}")
 
@@ -491,10 +525,12 @@ def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: floa
 
 def _fault_markers(run: Run, node: str, axis: TimeAxis, top: float) -> Html:
     y = top + _BAR_HEIGHT + 2.5
+    faults = [fault for fault in run.results.faults if node in fault.nodes]
     shapes = []
-    for fault in [fault for fault in run.results.faults if node in fault.nodes][: limits.REPORT_ROWS_MAX]:
+    for fault in faults[: limits.REPORT_ROWS_MAX]:
         left = axis.x(fault.from_ns)
-        line = Html(f"M{left:.1f} {y:.1f}H{max(left + 2, axis.x(run.end_of(fault))):.1f}")
+        right = max(left + 2, axis.x(run.end_of(fault)))  # even the shortest fault is visible
+        line = Html(f"M{left:.1f} {y:.1f}H{right:.1f}")
         shapes.append(tag("path", tag("title", fault.title or fault.fault), d=line, class_="state aimed"))
     return join(*shapes)
 

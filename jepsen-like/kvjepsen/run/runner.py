@@ -60,6 +60,7 @@ from kvstore.util.tasks import Tasks
 # Low thresholds, so that snapshots and log compaction happen within seconds.
 NODE_ENV: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
 
+# The quiet phases are `before` and `after`.
 _QUIET_SHARE: Final = 0.12
 _QUIET_PHASE_S_MIN: Final = 2.0
 _QUIET_EXTENSION_S_MAX: Final = 10.0
@@ -78,7 +79,9 @@ class Status:
     refused: int = 0
     unknown: int = 0
     fault: str = ""
+    """The fault that is active now, if any."""
     faults: int = 0
+    """How many faults were injected so far."""
     leader: str | None = None
     load_s: float = 0.0
     """The estimated total duration of the load. It excludes the final reads, whose duration is unknown."""
@@ -163,7 +166,7 @@ def run(
         nodes = _attach(plan, endpoints, access, log)
         plan = msgspec.structs.replace(plan, nodes=len(nodes))
         out.mkdir(parents=True, exist_ok=True)
-        return asyncio.run(execute(None, _Connectivity(nodes, access, NO_KEYS)))
+        return asyncio.run(execute(cluster=None, connectivity=_Connectivity(nodes, access, NO_KEYS)))
 
     out.mkdir(parents=True, exist_ok=True)
     home = out / "cluster"
@@ -186,17 +189,20 @@ def run(
 
 def _check_options(plan: Plan, endpoints: tuple[str, ...], mutant: str | None, kv: Path | None) -> None:
     """Raise BadPlan if these options do not go together, or need a missing package."""
-    if set(plan.protocols) & {REDIS, ETCD} and endpoints:
+    needs_other_protocols = REDIS in plan.protocols or ETCD in plan.protocols
+    runs_published_library = mutant == "stock"  # see kvjepsen.programs.stock_server
+
+    if needs_other_protocols and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
     if missing := missing_package(plan):
         raise BadPlan(missing)
     if plan.sealed and endpoints:
         raise BadPlan("only a cluster that the run starts itself can be sealed by it")
-    if plan.workers and (endpoints or mutant == "stock"):
+    if plan.workers and (endpoints or runs_published_library):
         raise BadPlan("--workers needs nodes of this store that the run starts itself")
-    if plan.sealed and mutant == "stock":
+    if plan.sealed and runs_published_library:
         raise BadPlan("the published library cannot be sealed")
-    if set(plan.protocols) & {REDIS, ETCD} and mutant == "stock":
+    if needs_other_protocols and runs_published_library:
         raise BadPlan("the published library does not support the Redis and etcd protocols")
     if kv is not None and (endpoints or mutant):
         raise BadPlan("--kv goes with neither --endpoints nor --mutant")
@@ -223,7 +229,8 @@ def _attach(plan: Plan, endpoints: tuple[str, ...], access: Access, log: Callabl
 
 
 def _node_env(plan: Plan, mutant: str | None, sealed: SealedSetup | None) -> dict[str, str]:
-    env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)  # heavy operations fill logs of the default size
+    # An overload run needs no low thresholds: its heavy operations fill logs of the default size.
+    env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)
     if plan.held_disks:
         env[held_disk.ENV_VARIABLE] = "1"
     if mutant is not None:
@@ -273,8 +280,8 @@ def _begins_with_one_node(plan: Plan) -> bool:
 
 def _with_held_disks(plan: Plan) -> Plan:
     """Return the plan with `held_disks` set if it includes power loss and no disk image can be mounted."""
-    held = PowerLoss.name in plan.faults and bool(capabilities.why_no_mounts())
-    return msgspec.structs.replace(plan, held_disks=plan.held_disks or held)
+    needs_held_disks = PowerLoss.name in plan.faults and bool(capabilities.why_no_mounts())
+    return msgspec.structs.replace(plan, held_disks=plan.held_disks or needs_held_disks)
 
 
 def _redis_addresses(cluster: Cluster | None) -> dict[str, str]:
@@ -305,6 +312,7 @@ def _check_and_report(
     verdict = evaluation.run_verdict(checks, vacuity_reasons, record.problem)
 
     injected = {fault.fault for fault in record.faults}
+    # A name may stand for a pair of faults. It was reached only if both were injected.
     reached = tuple(name for name in record.possible_faults if injected.issuperset(split_pair(name)))
     document = {
         "version": 1,
@@ -317,7 +325,7 @@ def _check_and_report(
         "python": platform.python_version(),
         "nodes": list(nodes),
         "workloads": list(plan.workloads),
-        "doors": list(plan.protocols),
+        "doors": list(plan.protocols),  # the stored name for protocols
         "sealed": plan.sealed,
         "started": record.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
         "seconds": round(time.monotonic() - record.started_monotonic_s, 1),
@@ -345,21 +353,23 @@ def _check_and_report(
     return RunResult(verdict, out, document)
 
 
-def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple[list[str], list[tuple[str, str]]]:
+def _select_faults(plan: Plan, available: list[Capability], node_count: int) -> tuple[list[str], list[tuple[str, str]]]:
     """Return the planned faults that can be injected, and the reasons why the other faults must be skipped."""
     possible = []
     skipped = []
     for name in plan.faults:
-        reasons = (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))
-        if why := next(filter(None, reasons), ""):
-            skipped.append((name, why))
+        reasons = [_skip_reason(FAULTS[part], plan, available, node_count) for part in split_pair(name)]
+        reasons = [reason for reason in reasons if reason]
+        if reasons:
+            skipped.append((name, reasons[0]))
         else:
             possible.append(name)
     return possible, skipped
 
 
-def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], nodes: int) -> str:
-    if nodes < fault.nodes_min:
+def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], node_count: int) -> str:
+    """Why `fault` cannot be injected in this run; empty if it can."""
+    if node_count < fault.nodes_min:
         return f"it needs {fault.nodes_min} nodes"
     writers_at_one = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
     if fault.destroys_disk and writers_at_one:
@@ -417,7 +427,8 @@ class _PhaseRunner:
 
         self._workloads: list[Workload] = []
         self._nemesis: Nemesis | None = None
-        self._quiet_s = max(plan.seconds * _QUIET_SHARE, min(_QUIET_PHASE_S_MIN, plan.seconds / 3))
+        quiet_s_min = min(_QUIET_PHASE_S_MIN, plan.seconds / 3)  # a very short run has three equal phases
+        self._quiet_s = max(plan.seconds * _QUIET_SHARE, quiet_s_min)
         self._status = Status(load_s=plan.seconds)
         self._begun = time.monotonic()
 
@@ -455,7 +466,8 @@ class _PhaseRunner:
         )
         self._record.faults = self._nemesis.injected  # the same list, which the nemesis goes on filling
         with setting_up("the faults"):
-            self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
+            node_urls = await stack.enter_async_context(self._nemesis.prepare(faults))
+            self._workload_context.nodes |= node_urls
         self._workload_context.receiver = context.receiver
 
     def _new_fault_context(self, cluster: Cluster) -> FaultContext:
@@ -466,9 +478,8 @@ class _PhaseRunner:
         context.founder = context.names[0] if _begins_with_one_node(self._plan) else None
         context.memory_mib = self._plan.memory_mib
         context.vault = self._connectivity.vault
-        context.can_drop_packets = not capabilities.why_unavailable(
-            self._record.capabilities, frozenset({Requirement.PACKETS})
-        )
+        why_not = capabilities.why_unavailable(self._record.capabilities, frozenset({Requirement.PACKETS}))
+        context.can_drop_packets = not why_not
         return context
 
     async def _stop_tasks(self, tasks: list["asyncio.Task[None]"]) -> None:
@@ -501,6 +512,7 @@ class _PhaseRunner:
             await asyncio.sleep(_STATUS_INTERVAL_S)
         stop_nemesis.set()
         await nemesis_task
+
         phases = self._record.phases
         phases[-1] = phases[-1]._replace(to_ns=time.monotonic_ns())
 
@@ -516,7 +528,9 @@ class _PhaseRunner:
         from_ns = time.monotonic_ns()
         ok_wanted = self._workload_context.counts["ok"] + evaluation.OK_PER_PHASE_MIN
         done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        until = time.monotonic() + (0.0 if name == "faults" else _QUIET_EXTENSION_S_MAX)
+
+        extension_s = 0.0 if name == "faults" else _QUIET_EXTENSION_S_MAX
+        until = time.monotonic() + extension_s
         while not done and self._workload_context.counts["ok"] < ok_wanted and time.monotonic() < until:
             done, _ = await asyncio.wait(tasks, timeout=_STATUS_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
 
@@ -525,6 +539,7 @@ class _PhaseRunner:
             task.result()  # raises its error
 
     def _record_fault(self, fault: InjectedFault) -> None:
+        """Called twice for each fault: when it begins, and when it ends."""
         ended = bool(fault.to_ns)
         description = {
             "detail": fault.detail,

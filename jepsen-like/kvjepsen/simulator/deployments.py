@@ -19,7 +19,7 @@ The service `shop` has a fixed port, which its old instances still hold when new
 import dataclasses
 import random
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -70,6 +70,9 @@ _SLOW_STORE: Final = RaftSettings(
     heartbeat_s=0.5, election_s_min=1.6, election_s_max=2.4, snapshot_log_bytes=200_000, log_keep_bytes=50_000
 )
 _PORT: Final = 7000
+_SHOP_REPLICAS: Final = 3
+_EVENT_CHANCE: Final = 0.1  # in each second of the fault phase
+_STATUS_POLL_S: Final = 5
 _RELEASE_KINDS: Final = ("good", "good", "good", "good", "crashes", "late", "brief", "agent-only", "proxy-only")
 # Bad releases with the reason that must be reported; `kvjepsen.simulator.machines` describes them.
 _FAILURE_REASONS: Final = {
@@ -96,9 +99,10 @@ class DeployingHosts(Hosts):
 
     def machine_at(self, address: str) -> Machine | None:
         """The machine with this IP address."""
-        return next(
-            (self.machines[host] for host, host_address in self._addresses.items() if host_address == address), None
-        )
+        for host, host_address in self._addresses.items():
+            if host_address == address:
+                return self.machines[host]
+        return None
 
     def processes(self) -> list[tuple[str, Process]]:
         """The processes of all hosts, with their task ids."""
@@ -158,47 +162,56 @@ class _Run:
         self._rng = random.Random(seed)
         self.hosts = DeployingHosts(NODES, directory, seed)
         self._ready_min = 0  # the instances of `shop` that invariant 1 requires now
-        self._minimum_may_rise = True
-        self._steady_s = 0  # for how long all three have been serving
-        self._removing: set[str] = set()
+        self._minimum_may_rise = True  # until the "unsteady" release is deployed
+        self._steady_s = 0  # for how long all replicas of `shop` have been serving
+        self._removing: set[str] = set()  # the services whose removal was requested since their last release
         self.counts = {"faults": 0, "deployments": 0, "removals": 0}
 
     def execute(self) -> None:
         """Runs the scenario. Raises Violation."""
+        self._start_services()
+        self._run_fault_phase()
+        for _ in range(_FAULT_FREE_PHASE_S):
+            self.hosts.cluster.run_for(1.0)
+            self._check_invariants()
+        self._check_final_state()
+
+        self._deploy_bad_releases()
+
+        self._ready_min = 0
+        for name in (SHOP, SINGLETON):
+            self._remove_and_check(name)
+        self.hosts.cluster.run_for(LEASE_MARGIN_S + 10.0)
+        self._check_final_state()
+
+    def _start_services(self) -> None:
+        """Deploys both services, and checks that each survives the restart of an agent."""
         hosts = self.hosts
-        rng = self._rng
         for host in HOSTS:
             hosts.start_agent(host)
         self._deploy(SHOP, "good")
         self._deploy(SINGLETON, "good")
         hosts.cluster.run_for(60)
 
-        self._ready_min = 3
+        self._ready_min = _SHOP_REPLICAS
         self._check_invariants()
         for name in (SHOP, SINGLETON):
             self._restart_without_store(name)
 
+    def _run_fault_phase(self) -> None:
+        """Runs with random events, and then until the last fault has healed."""
+        hosts = self.hosts
         releases = (self._deploy_random_release,) * 4  # four times as likely as each other event
         events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove_service, self._break_host)
+
         ends_s = hosts.now_s + _FAULT_PHASE_S
         has_open_faults = True
         while hosts.now_s < ends_s or has_open_faults:
             has_open_faults = hosts.run_second()
-            if hosts.now_s < ends_s and rng.random() < 0.1:
-                rng.choice(events)()
+            if hosts.now_s < ends_s and self._rng.random() < _EVENT_CHANCE:
+                event = self._rng.choice(events)
+                event()
             self._check_invariants()
-
-        for _ in range(_FAULT_FREE_PHASE_S):
-            hosts.cluster.run_for(1.0)
-            self._check_invariants()
-        self._check_final_state()
-
-        self._deploy_bad_releases()
-        self._ready_min = 0
-        for name in (SHOP, SINGLETON):
-            self._remove_and_check(name)
-        hosts.cluster.run_for(LEASE_MARGIN_S + 10.0)
-        self._check_final_state()
 
     # -- events and faults
 
@@ -211,13 +224,16 @@ class _Run:
         except (KvError, LocalError):
             return None
 
-    def _deploy(self, name: str, command: str) -> None:
+    def _deploy(self, name: str, kind: str) -> None:
         # Make each command unique, because release numbers are reused after a removal.
-        command = f"{command} {self.counts['deployments']}"
-        spec = ServiceSpec(command=command, single=True, route="/lonely", strategy=_STRATEGY)
+        command = f"{kind} {self.counts['deployments']}"
         if name == SHOP:
-            spec = ServiceSpec(command=command, replicas=3, port=_PORT, route="/", strategy=_STRATEGY)
-        if self._request(lambda deployments: deployments.deploy(name, spec)) is not None:
+            spec = ServiceSpec(command=command, replicas=_SHOP_REPLICAS, port=_PORT, route="/", strategy=_STRATEGY)
+        else:
+            spec = ServiceSpec(command=command, single=True, route="/lonely", strategy=_STRATEGY)
+
+        release = self._request(lambda deployments: deployments.deploy(name, spec))
+        if release is not None:
             self.counts["deployments"] += 1
             self._removing.discard(name)
 
@@ -251,10 +267,10 @@ class _Run:
 
     def _await_status(self, status: DeploymentStatus, kind: str) -> str:
         """Runs until the newest deployment of the service `shop` has `status`, and returns the reported reason."""
-        for second in range(2 * _FAULT_FREE_PHASE_S):
+        for elapsed_s in range(1, 2 * _FAULT_FREE_PHASE_S + 1):
             self.hosts.cluster.run_for(1.0)
             self._check_invariants()
-            if second % 5 == 4:
+            if elapsed_s % _STATUS_POLL_S == 0:
                 service, state = self._request(lambda deployments: deployments.services())[SHOP]
                 if (state.latest.release, state.latest.status) == (service.release, status):
                     return str(state.latest.reason)
@@ -265,7 +281,8 @@ class _Run:
         if name == SHOP:
             self._ready_min = 0
         self._removing.add(name)  # even without a response: it may take effect until the next release
-        if self._request(lambda deployments: _remove_service(deployments, name)):
+        was_removed = self._request(lambda deployments: _remove_service(deployments, name))
+        if was_removed:
             self.counts["removals"] += 1
 
     def _remove_and_check(self, name: str) -> None:
@@ -275,10 +292,11 @@ class _Run:
             if not self._request(partial(_is_ending, name)):
                 break
             self.hosts.cluster.run_for(1.0)
-        if left := [task_id for task_id, process in self.hosts.processes() if process.service == name]:
-            raise Violation(f"{left[0]} still runs, and {name} counts as removed")
+        if survivors := [task_id for task_id, process in self.hosts.processes() if process.service == name]:
+            raise Violation(f"{survivors[0]} still runs, and {name} counts as removed")
 
     def _break_host(self) -> None:
+        """Makes all processes of one host crash for a while. Only one host is broken at a time."""
         machines = self.hosts.machines
         if any(machine.is_crashing for machine in machines.values()):
             return
@@ -304,9 +322,10 @@ class _Run:
                 self.hosts.kill_node(node)
                 self._heal_later((3.0, 20.0, 60.0), partial(self.hosts.start_node, node))
 
-    def _heal_later(self, seconds: tuple[float, ...], work: Callable[[], Any]) -> None:
+    def _heal_later(self, durations_s: tuple[float, ...], heal: Callable[[], Any]) -> None:
+        """Counts a fault, and schedules `heal` after a random one of `durations_s`."""
         self.counts["faults"] += 1
-        self.hosts.schedule(self._rng.choice(seconds), work)
+        self.hosts.schedule(self._rng.choice(durations_s), heal)
 
     # -- checks
 
@@ -319,25 +338,30 @@ class _Run:
         if SHOP not in services:
             return False
         _, state = services[SHOP]
-        return bool(state.good > 0)
+        return bool(state.good > 0)  # `good` is a release number
 
     def _check_invariants(self) -> None:
-        machines = self.hosts.machines
         if (ready := self._ready_count()) < self._ready_min:
             raise Violation(f"{ready} instances of {SHOP} are ready, of {self._ready_min}")
+        self._restore_minimum_if_recovered()
+        self._check_no_duplicates()
 
+    def _restore_minimum_if_recovered(self) -> None:
+        """A fault or a removal lowers `_ready_min`. This raises it again once `shop` has served steadily."""
         # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
-        staying = sum(machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
-        self._steady_s = self._steady_s + 1 if staying >= 3 and self._minimum_may_rise else 0
-        # A fault or a removal has lowered the minimum. Restore it once the service has recovered.
-        if (
-            self._ready_min < 3
-            and self._steady_s >= _READY_KNOWN_S
-            and SHOP not in self._removing
-            and self._has_complete_release()
-        ):
-            self._ready_min = 3
+        staying = sum(self.hosts.machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
+        if staying >= _SHOP_REPLICAS and self._minimum_may_rise:
+            self._steady_s += 1
+        else:
+            self._steady_s = 0
 
+        is_lowered = self._ready_min < _SHOP_REPLICAS
+        has_recovered = self._steady_s >= _READY_KNOWN_S and SHOP not in self._removing
+        if is_lowered and has_recovered and self._has_complete_release():
+            self._ready_min = _SHOP_REPLICAS
+
+    def _check_no_duplicates(self) -> None:
+        """Checks invariants 2 and 3."""
         processes = self.hosts.processes()
         singletons = [f"{task_id} on {process.host}" for task_id, process in processes if process.service == SINGLETON]
         if len(singletons) > 1:
@@ -347,11 +371,14 @@ class _Run:
             raise Violation(f"{min(duplicates)} runs twice")
 
     def _check_final_state(self) -> None:
+        """Checks invariant 4."""
         services = self._request(lambda deployments: deployments.services())
         running = [process for _, process in self.hosts.processes()]
-        for name in sorted({SHOP, SINGLETON} - services.keys()):
+        removed = {SHOP, SINGLETON} - services.keys()
+        for name in sorted(removed):
             remains = [f"release {process.release}" for process in running if process.service == name]
-            remains = remains or self._request(partial(_keys_mentioning, name))
+            if not remains:
+                remains = self._request(partial(_keys_mentioning, name))
             if remains:
                 raise Violation(f"in the end {remains[0]} is left of {name}, which was removed")
 
@@ -364,16 +391,19 @@ class _Run:
             number, count = serving_target(service, state)  # the number is 0 if no release should run
             command = self._request(partial(_release_command, name, number)) if number else ""
             present = [(process.release, process.command) for process in running if process.service == name]
-            if present != [(number, command)] * (count if number else 0):
+            expected = [(number, command)] * count if number else []
+            if present != expected:
                 raise Violation(f"in the end {present} run, and not {count} of release {number}, {command!r}")
 
 
 async def _remove_service(deployments: Deployments, name: str) -> bool:
+    """Returns True, which tells a success from the None of a request that failed."""
     await deployments.remove(name)
     return True
 
 
 async def _is_ending(name: str, deployments: Deployments) -> bool:
+    """Whether a removed service still has its rollout record."""
     return await deployments._client.get(f"fleet/rollout/{name}") is not None
 
 
@@ -415,6 +445,9 @@ def attach_agents(stack: ExitStack, hosts: DeployingHosts) -> None:
     # No other program takes a port.
     stack.enter_context(mock.patch.object(ports, "is_free", return_value=True))
     stack.enter_context(mock.patch.object(ports, "is_listening", return_value=False))
+
+
+# The mutants: each function returns a patch that injects the bug which its docstring describes.
 
 
 def _old_instances_end_too_early() -> Any:
@@ -483,7 +516,7 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
     """Runs the deployment scenario for one seed."""
-    mutate = MUTANTS[mutant] if mutant else ExitStack
+    mutate: Callable[[], Any] = MUTANTS[mutant] if mutant else nullcontext
     with simulated_agents(seed) as directory, mutate(), ExitStack() as stack:
         run = _Run(seed, directory)
         attach_agents(stack, run.hosts)
@@ -493,4 +526,4 @@ def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
         except Violation as violation:
             problem = str(violation)
         run.hosts.close()
-        return Result(seed, problem, "", run.hosts.now_s, run.counts)
+        return Result(seed, problem, trace_hash="", simulated_s=run.hosts.now_s, counts=run.counts)

@@ -12,7 +12,7 @@ partitioned, and nodes fail. After each second, the instances that every agent l
 
 import random
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,8 @@ SERVICES: Final = ("shop", "news")
 
 _FAULT_PHASE_S: Final = 180
 _FAULT_FREE_PHASE_S: Final = 60
-_STEP_S_MAX: Final = 60.0
+_EVENT_CHANCE: Final = 0.25  # in each second of the fault phase
+_STEP_S_MAX: Final = 60.0  # for one call of `run_in_loop`
 # A lease is renewed every third of its TTL, so a host that is silent for less than this keeps its lease.
 _SILENT_S_MIN: Final = limits.FLEET_LEASE_S / 2
 _RECOVERY_S_MAX: Final = 40.0
@@ -64,7 +65,8 @@ class Hosts:
         self._directory = directory
         self._loops: dict[str, SimLoop] = {}
         self._servers: list[tuple[SimLoop, HttpServer]] = []
-        self._scheduled: list[tuple[float, Callable[[], Any]]] = []
+        self._scheduled: list[tuple[float, Callable[[], Any]]] = []  # (when it is due, the work)
+
         for node in nodes:
             self.start_node(node)
         self.cluster.run_for(5)
@@ -104,7 +106,7 @@ class Hosts:
     def start_node(self, name: str) -> None:
         """Starts a node of the store, and its HTTP server."""
         self.cluster.start(name)
-        self.cluster.run_for(0.001)
+        self.cluster.run_for(0.001)  # lets the process create its node
         node = self.cluster.node(name)
         loop = self.cluster.processes[name].loop
         assert node is not None
@@ -119,8 +121,8 @@ class Hosts:
 
     def kill_node(self, name: str) -> None:
         """Kills a node and its HTTP server, as by SIGKILL."""
-        processes = self.cluster.processes
-        self._servers = [(loop, server) for loop, server in self._servers if loop is not processes[name].loop]
+        node_loop = self.cluster.processes[name].loop
+        self._servers = [(loop, server) for loop, server in self._servers if loop is not node_loop]
         self.cluster.kill(name)
         self.cluster.network.process_ended(_http_host(name))
 
@@ -162,9 +164,9 @@ class Hosts:
 
     def register(self, host: str, service: str, port: int) -> str:
         """Registers an instance that is healthy at once, and returns its id."""
-        wanted = ServiceInstance(f"{service}-{port}", service, "127.0.0.1", port, 0, check=Check())
-        self.run_on(host, lambda agent: agent.register(wanted))
-        return wanted.id
+        instance = ServiceInstance(f"{service}-{port}", service, "127.0.0.1", port, 0, check=Check())
+        self.run_on(host, lambda agent: agent.register(instance))
+        return instance.id
 
     def cut_off(self, host: str) -> None:
         """Partitions the host from the store, in both directions."""
@@ -224,7 +226,7 @@ class _GroundTruth:
     """
 
     instances: dict[str, _Instance] = field(default_factory=dict)
-    faults: dict[str, list[_Outage]] = field(default_factory=lambda: {host: [] for host in HOSTS})
+    outages: dict[str, list[_Outage]] = field(default_factory=lambda: {host: [] for host in HOSTS})
     reported: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
     forgotten: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
 
@@ -233,10 +235,12 @@ class _GroundTruth:
 
         That is so if it was unreachable for long enough to lose the lease, and had not yet had time to recover.
         """
-        return any(
-            min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERY_S_MAX
-            for fault in self.faults[host]
-        )
+        for outage in self.outages[host]:
+            silent_s = min(now_s, outage.until_s) - outage.since_s
+            has_recovered = refreshed_s - outage.until_s >= _RECOVERY_S_MAX
+            if silent_s >= _SILENT_S_MIN and not has_recovered:
+                return True
+        return False
 
 
 class Violation(AssertionError):
@@ -273,8 +277,9 @@ class _Run:
         has_open_faults = True
         while hosts.now_s < ends_s or has_open_faults:
             has_open_faults = hosts.run_second()
-            if hosts.now_s < ends_s and rng.random() < 0.25:
-                rng.choice(events)()
+            if hosts.now_s < ends_s and rng.random() < _EVENT_CHANCE:
+                event = rng.choice(events)
+                event()
             self._check_agents()
 
         hosts.cluster.run_for(_FAULT_FREE_PHASE_S)
@@ -289,7 +294,8 @@ class _Run:
 
     def _register(self, host: str, service: str) -> None:
         self._port += 1
-        self._truth.instances[self._hosts.register(host, service, self._port)] = _Instance(host, service)
+        name = self._hosts.register(host, service, self._port)
+        self._truth.instances[name] = _Instance(host, service)
 
     def _register_one(self) -> None:
         if self._hosts.agents:
@@ -300,11 +306,11 @@ class _Run:
 
         The agent of its host must be running if `running` is true, and must be down otherwise.
         """
-        alive = self._hosts.agents
+        hosts = [host for host in HOSTS if (host in self._hosts.agents) == running]
         candidates = [
             name
             for name, instance in self._truth.instances.items()
-            if not instance.deregistered and (instance.host in alive) is running
+            if instance.host in hosts and not instance.deregistered
         ]
         return self._rng.choice(candidates) if candidates else None
 
@@ -316,18 +322,18 @@ class _Run:
     def _deregister_elsewhere(self) -> None:
         """Deregisters an instance whose agent is down, by editing its record in the store from another host."""
         name = self._random_instance(running=False)
-        helpers = sorted(self._hosts.agents)
-        if name is None or not helpers:
+        if name is None or not self._hosts.agents:
             return
 
-        host = self._truth.instances[name].host
-        client = self._hosts.clients[helpers[0]]
+        instance = self._truth.instances[name]
+        other_host = min(self._hosts.agents)
+        client = self._hosts.clients[other_host]
         try:
-            self._hosts.run_on(helpers[0], lambda _: edit_instance(client, host, name, lambda _: None))
-            self._truth.instances[name].deregistered = True
+            # A change that returns None removes the instance.
+            self._hosts.run_on(other_host, lambda _: edit_instance(client, instance.host, name, change=lambda _: None))
         except (KvError, LocalError):
-            self._truth.instances[name].deregistered = True  # the outcome is unknown
             self._unknown_deregistrations.add(name)
+        instance.deregistered = True  # even if the outcome is unknown, agents may drop it from now on
 
     def _kill_agent(self) -> None:
         if len(self._hosts.agents) < 2:
@@ -335,13 +341,13 @@ class _Run:
 
         host = self._rng.choice(sorted(self._hosts.agents))
         self._hosts.kill_agent(host)
-        fault = self._record_outage(host)
+        outage = self._record_outage(host)
         self._truth.reported[host].clear()
         self._truth.forgotten[host].clear()
 
         def restart() -> None:
             self._hosts.start_agent(host)
-            fault.until_s = self._hosts.now_s
+            outage.until_s = self._hosts.now_s
 
         self._hosts.schedule(self._rng.choice((1.0, 4.0, 30.0)), restart)
         if self._rng.random() < 0.5:
@@ -351,13 +357,13 @@ class _Run:
         """Partitions one to three hosts from the store."""
         for host in self._rng.sample(HOSTS, self._rng.choice((1, 2, 3))):
             self._hosts.cut_off(host)
-            self._hosts.schedule(
-                self._rng.choice((2.0, 15.0, 45.0)), partial(self._connect, host, self._record_outage(host))
-            )
+            duration_s = self._rng.choice((2.0, 15.0, 45.0))
+            outage = self._record_outage(host)
+            self._hosts.schedule(duration_s, partial(self._connect, host, outage))
 
-    def _connect(self, host: str, fault: _Outage) -> None:
+    def _connect(self, host: str, outage: _Outage) -> None:
         self._hosts.connect(host)
-        fault.until_s = self._hosts.now_s
+        outage.until_s = self._hosts.now_s
 
     def _kill_nodes(self) -> None:
         """Kills one or two of the three nodes."""
@@ -369,13 +375,14 @@ class _Run:
 
     def _record_outage(self, host: str) -> _Outage:
         self.faults += 1
-        fault = _Outage(self._hosts.now_s)
-        self._truth.faults[host].append(fault)
-        return fault
+        outage = _Outage(self._hosts.now_s)
+        self._truth.outages[host].append(outage)
+        return outage
 
     # -- checks
 
     def _check_agents(self) -> None:
+        """Checks what each agent knows (`registered`) and what it lists (`healthy`) against the truth."""
         truth = self._truth
         now_s = self._hosts.now_s
         for observer, agent in self._hosts.agents.items():
@@ -383,11 +390,11 @@ class _Run:
             registered = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).instances}
             healthy = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).healthy}
 
-            # Rule 2.
+            # Rule 2: a deregistered instance does not reappear.
             if reappeared := (truth.forgotten[observer] & registered):
                 raise Violation(f"{observer} lists the deregistered {min(reappeared)} again")
 
-            # Rule 1.
+            # Rule 1: an instance that was listed stays listed.
             for name in truth.reported[observer] - registered:
                 if not truth.instances[name].deregistered:
                     raise Violation(f"{observer} has forgotten {name}, which was not deregistered")
@@ -396,7 +403,7 @@ class _Run:
                 if not instance.deregistered and not truth.may_have_lost_lease(instance.host, refreshed_s, now_s):
                     raise Violation(f"{observer} no longer lists {name}, although {instance.host} has had no fault")
 
-            # Rule 3.
+            # Rule 3: at least half of a service's instances are listed, of those that were ever listed and still exist.
             for service in SERVICES:
                 seen = (truth.reported[observer] | healthy) & registered
                 known = {name for name in seen if truth.instances[name].service == service}
@@ -414,7 +421,8 @@ class _Run:
         registered = {name for name, instance in self._truth.instances.items() if not instance.deregistered}
         for observer, agent in self._hosts.agents.items():
             listed = {entry.instance.id for name in SERVICES for entry in agent.registry.service(name).healthy}
-            if wrong := (listed ^ registered) - self._unknown_deregistrations:
+            mismatched = listed.symmetric_difference(registered)
+            if wrong := mismatched - self._unknown_deregistrations:
                 raise Violation(f"in the end {observer} is wrong about {min(wrong)}; {agent.problems}")
 
 
@@ -427,7 +435,7 @@ def simulation_directory(seed: int, *writers: ModuleType) -> Iterator[Path]:
     with TemporaryDirectory(prefix="kv-fleet-") as directory, ExitStack() as stack:
         for module in writers:
             stack.enter_context(mock.patch.object(module, "write_atomically", _write_unsynced))
-        # Agents that are killed close nothing.
+        # A killed agent never closes its client, so the warning about that is turned off.
         stack.enter_context(mock.patch("kvstore.client._http.pool._forgotten", return_value=None))
         yield Path(directory)
     random.setstate(state)
@@ -436,6 +444,9 @@ def simulation_directory(seed: int, *writers: ModuleType) -> Iterator[Path]:
 def _write_unsynced(path: Path, text: str, **_: Any) -> None:
     path.unlink(missing_ok=True)  # ext4 flushes a file that is truncated and rewritten
     path.write_text(text)
+
+
+# The mutants: each function returns a patch that injects the bug which its docstring describes.
 
 
 def _silent_hosts_always_omitted() -> Any:
@@ -471,15 +482,18 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 def simulate_services(seed: int, mutant: str | None = None) -> Result:
     """Runs the registry scenario for one seed."""
-    mutate = MUTANTS[mutant] if mutant else ExitStack
+    mutate: Callable[[], Any] = MUTANTS[mutant] if mutant else nullcontext
     with simulation_directory(seed, agents) as directory, mutate():
         run = _Run(seed, directory)
-        clock = lambda: EPOCH_MS + int(1000 * run._hosts.now_s)  # noqa: E731
-        with mock.patch.object(agents, "wall_ms", clock), mock.patch.object(checks, "wall_ms", clock):
+
+        def wall_ms() -> int:
+            return EPOCH_MS + int(1000 * run._hosts.now_s)
+
+        with mock.patch.object(agents, "wall_ms", wall_ms), mock.patch.object(checks, "wall_ms", wall_ms):
             problem = None
             try:
                 run.execute()
             except Violation as violation:
                 problem = str(violation)
             run.close()
-        return Result(seed, problem, "", run._hosts.now_s, {"faults": run.faults})
+        return Result(seed, problem, trace_hash="", simulated_s=run._hosts.now_s, counts={"faults": run.faults})

@@ -57,9 +57,11 @@ from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
 
 _SHORT_LOG_BYTES: Final = 4_096
+_NEVER_SNAPSHOT_BYTES: Final = 1 << 30
 
 
 def _knobs_of(plan: Schedule) -> dict[str, int]:
+    """The limits that a run overrides. The plan's own values win over those that its faults need."""
     knobs = dict(TIGHT_LIMITS) if plan.tight else {}
     for fault in plan.faults:
         knobs.update(KINDS[fault.kind].knobs)
@@ -89,7 +91,8 @@ class Result:
 def describe_failure(error: Exception) -> str:
     """The `Result.problem` of a run that raised `error`. An exception that is no check's verdict gets its location."""
     problem = f"{type(error).__name__}: {error}"
-    if isinstance(error, AssertionError | OutOfTime | NothingLeft | KvError) and str(error):
+    is_verdict = isinstance(error, AssertionError | OutOfTime | NothingLeft | KvError)
+    if is_verdict and str(error):
         return problem
 
     frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -106,13 +109,14 @@ class Run:
         self._hash = hashlib.blake2b(digest_size=16)
         self._trace = trace
 
-        spares = (*schedule.nodes[len(schedule.founders) :], *schedule.spares)
+        later_nodes = schedule.nodes[len(schedule.founders) :]
+        spares = (*later_nodes, *schedule.spares)
         self.cluster = self.CLUSTER(schedule.founders, seed=schedule.seed, spares=spares, trace=self._trace_line)
         self.cluster.endpoints = schedule.nodes
         if schedule.hardware is not None:
             schedule.hardware.install(self.cluster)
         if schedule.shape.keeps_log:
-            self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=1 << 30)
+            self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=_NEVER_SNAPSHOT_BYTES)
         if schedule.shape.short_log:
             self.cluster.settings = self.cluster.settings._replace(
                 snapshot_log_bytes=_SHORT_LOG_BYTES, log_keep_bytes=0
@@ -124,8 +128,12 @@ class Run:
         self.cluster.network.trace = self._on_delivery
         self.history = History()
         self.faults = SimNemesis(self.cluster, schedule.founders)
+
+        # A disk that is restored from an older copy can make the cluster lose committed entries. The invariants then
+        # call `losing`, and add the nodes that still hold those entries to the set `astray`, which the history shares.
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._on_log_loss
+
         self.clients = Clients(
             self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation, self._check_level_all
         )
@@ -138,8 +146,8 @@ class Run:
 
     def _on_delivery(self, source: str, target: str, data: bytes) -> None:
         self._trace_delivery(source, target, data)
-        if self.cluster.twins and self._has_stale_quorum(target, source):
-            Excuse.TWO_LEADERS.use(self)
+        if self.cluster.twins and self._has_stale_quorum(leader=target, follower=source):
+            Excuse.TWO_LEADERS.use(case=self)  # counts once in this run
             self._end_early(f"{target} still has a quorum, although a later term has a leader")
 
     def _has_stale_quorum(self, leader: str, follower: str) -> bool:
@@ -152,12 +160,15 @@ class Run:
         if node is None or not node.engine.leads or node.engine.term >= cluster.invariants.last_elected_term:
             return False
 
-        behind = {
-            host: monitor for host, monitor in cluster.monitors.items() if monitor.journal.term <= node.engine.term
+        # The hosts that have seen no later term, and the member that each runs. A duplicated member has two hosts.
+        member_by_host = {
+            host: monitor.member_name
+            for host, monitor in cluster.monitors.items()
+            if monitor.journal.term <= node.engine.term
         }
-        members = {monitor.member_name for monitor in behind.values()}
-        connected = follower in behind and node.engine.peer(behind[follower].member_name) is not None
-        return connected and rules.is_majority(members, node.engine.configuration.voters)
+        if follower not in member_by_host or node.engine.peer(member_by_host[follower]) is None:
+            return False
+        return rules.is_majority(set(member_by_host.values()), node.engine.configuration.voters)
 
     @contextmanager
     def _ending_on_double_vote(self) -> Iterator[None]:
@@ -165,8 +176,9 @@ class Run:
         try:
             yield
         except InvariantBroken as error:
-            if error.rule != ONE_VOTE or not Excuse.TWO_LEADERS.covers(self.cluster.twins, self):
+            if error.rule != ONE_VOTE or not self.cluster.twins:
                 raise
+            Excuse.TWO_LEADERS.use(case=self)
             self._end_early(str(error))
 
     def _end_early(self, reason: str) -> NoReturn:
@@ -242,6 +254,8 @@ class Run:
 
         running = [cluster.tasks.start(workload.run()) for workload in self.workloads]
         cluster.run(asyncio.gather(*running), timeout_s=600.0)
+
+        # Run until just after the end of the last fault.
         ends_s = [fault.until_s for fault in self.schedule.faults] + [fault.until_s for fault in self.schedule.aimed]
         last_end_s = max(ends_s, default=0.0)
         if last_end_s >= cluster.time.now:
@@ -250,7 +264,9 @@ class Run:
         self.faults.heal()
         for workload in self.workloads:
             cluster.run(workload.on_healed(), timeout_s=2 * HEAL_S_MAX)
-        cluster.run(self._converge(), timeout_s=(2 + self.faults.shared.members.unfinished) * HEAL_S_MAX)
+        # Changes of members run one at a time, so each unfinished one adds to the time that is allowed.
+        member_changes = self.faults.shared.members.unfinished
+        cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX + member_changes * HEAL_S_MAX)
 
         self._check_from_outside()
         self._check_log()
@@ -274,7 +290,7 @@ class Run:
             workload.check_log(FinalLog(log, invariants))
 
         machine = invariants.machine
-        index, digest = max(self.cluster.digests().values())
+        index, digest = max(self.cluster.digests().values())  # from the node that has applied most
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
 
@@ -302,10 +318,13 @@ class Run:
             impaired_until_s=impaired_until_s,
         )
 
+    def _leader_node(self) -> SimNode | None:
+        leader = self.cluster.leader()
+        return None if leader is None else self.cluster.node(leader)
+
     def _voters(self) -> tuple[str, ...]:
         """Return the voters according to the leader, because a removed node may still list itself."""
-        leader = self.cluster.leader()
-        node = None if leader is None else self.cluster.node(leader)
+        node = self._leader_node()
         return () if node is None else node.engine.configuration.voters
 
     def _reliable_voters(self) -> tuple[str, ...]:
@@ -314,9 +333,16 @@ class Run:
         Voters whose data directory was restored from a copy, or duplicated, are exempt.
         """
         unreliable = {rollback.node for rollback in self.faults.shared.rollbacks} | self.cluster.twins.keys()
-        return tuple(name for name in self._voters() if not Excuse.COPY_LOAD.covers(name in unreliable, name))
+        reliable = []
+        for name in self._voters():
+            if name in unreliable:
+                Excuse.COPY_LOAD.use(case=name)
+            else:
+                reliable.append(name)
+        return tuple(reliable)
 
     def _on_log_loss(self, lost: LostEntries) -> None:
+        """Check the responses so far against the log as it was, and then tell the history what has survived."""
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
         self.clients.events.on_log_loss()
         Excuse.ROLLBACK.use()
@@ -326,17 +352,17 @@ class Run:
 
     def _unexpired(self) -> list[int | bytes]:
         """Return the leases and the keys with a time to live that have not yet expired on the leader."""
-        leader = self.cluster.leader()
-        node = None if leader is None else self.cluster.node(leader)
-        if node is None or self.schedule.has_random_requests:
+        node = self._leader_node()
+        if node is None:
             return []
+        if self.schedule.has_random_requests:
+            return []  # those requests may set any time to live, so the run cannot wait for it
 
         leases = node.machine.leases
         now_ms = node.clock_ms()
-        return [
-            *(lease for lease in leases if not outlives_run(leases.ttl_ms(lease) or 0)),
-            *(name for due_ms, name, _ in node.machine.deadlines.ascending() if not outlives_run(due_ms - now_ms)),
-        ]
+        due_leases = [lease for lease in leases if not outlives_run(leases.ttl_ms(lease) or 0)]
+        due_keys = [key for due_ms, key, _ in node.machine.deadlines.ascending() if not outlives_run(due_ms - now_ms)]
+        return [*due_leases, *due_keys]
 
     # -- the end
 
@@ -353,13 +379,14 @@ class Run:
         while cluster.time.now < self._recovery_deadline_s(healed_at_s):
             await asyncio.sleep(0.2)
             self._wipe_diverged_members()
-            leader = cluster.leader()
-            node = cluster.node(leader) if leader else None
+            node = self._leader_node()
             is_settled = self.faults.shared.members.settle()
             if not is_settled or node is None:
                 continue
+
             configuration = node.engine.configuration
-            if len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
+            all_members_vote = len(configuration.voters) == len(configuration.members)
+            if all_members_vote and self._all_follow(configuration.voters):
                 return configuration.voters
         raise NotRecovered(f"the members are still changing after {HEAL_S_MAX:.0f} s")
 
@@ -374,8 +401,9 @@ class Run:
             node = cluster.node(name)
             if node is None or not self._has_diverged(name, node):
                 continue
-            if not Excuse.DIVERGED_MEMBER.covers(self.faults.shared.rollbacks):
+            if not self.faults.shared.rollbacks:
                 raise Violation(f"{name} reports a divergence, but no data directory was copied")
+            Excuse.DIVERGED_MEMBER.use()
 
             voters = node.engine.configuration.voters
             cluster.wipe(name)
@@ -389,11 +417,13 @@ class Run:
 
         # If even the first entry was lost, the others have founded the cluster again. They refuse this node's
         # connections, so it never compares its log with theirs.
-        leader = self.cluster.node(self.cluster.leader() or "")
+        leader = self._leader_node()
         if leader is None or name not in self.cluster.invariants.astray:
             return False
-        foundings = {began_ms(member.machine.settings) for member in (node, leader)}
-        return len(foundings - {0}) == 2  # both know when their cluster began, and they disagree
+        node_began_ms = began_ms(node.machine.settings)
+        leader_began_ms = began_ms(leader.machine.settings)
+        both_know = node_began_ms != 0 and leader_began_ms != 0
+        return both_know and node_began_ms != leader_began_ms
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
         """Whether every voter is running and knows a leader."""
@@ -408,7 +438,7 @@ class Run:
 
     async def _write_at_level_all(self, name: str, value_prefix: str, until_s: float) -> None:
         """Send writes at level ALL to the node `name`, until one is acknowledged."""
-        put = Operation(0.05, PUT, "k0", name, "all", condition=None, size=0, timeout_s=2.0)
+        put = Operation(pause_s=0.05, kind=PUT, key="k0", node=name, level="all", condition=None, size=0, timeout_s=2.0)
         for attempt in count(1):
             await asyncio.sleep(put.pause_s)
             recorded = await self.clients.operate(put, f"{value_prefix}.{attempt}.".encode())
@@ -426,6 +456,7 @@ class Run:
         for workload in self.workloads:
             await workload.on_members_settled()
 
+        # Nodes that are no longer members take no part in the final checks.
         self.faults.shared.started &= set(voters)
         for name in [name for name in cluster.processes if name not in voters]:
             cluster.kill(name)
@@ -452,7 +483,8 @@ def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], No
     This disables logging in the process permanently.
     """
     silence_logs()
-    mutation = {**MUTANTS, **TRIGGERS}[mutant]() if mutant else nullcontext()
+    mutations = {**MUTANTS, **TRIGGERS}
+    mutation = mutations[mutant]() if mutant else nullcontext()
     with mutation:
         return Run(schedule, trace).execute()
 

@@ -33,7 +33,7 @@ import hashlib
 import random
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 from unittest import mock
@@ -70,12 +70,15 @@ from kvstore.util.tasks import Tasks
 _SCALING_POLICY: Final = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
 _REPLICA_COUNT: Final = 4
 _RELEASE_WATCH_S: Final = 40
+_LOW_LOAD_CPUS: Final = 0.4
+_HIGH_LOAD_CPUS: Final = 7.0
+_FAULT_CHANCE: Final = 0.08  # in each second with faults
 _FAULT_S_MAX: Final = 60
 _FAULT_DURATIONS_S: Final = (2, 20, _FAULT_S_MAX)
 _RECOVERY_TIME_S: Final = 15
 _SETTLING_TIME_S: Final = 3
 _FIREWALL_RESTORE_S_MAX: Final = 5
-_QUIET_HOUR_EVERY: Final = 30
+_QUIET_HOUR_EVERY: Final = 30  # seeds
 _ALLOWED_CALLER: Final = "billing"
 _FORBIDDEN_CALLER: Final = "news"
 
@@ -87,11 +90,11 @@ class _Run:
         self._rng = random.Random(seed)
         self._serving = False  # whether the first deployment has completed
         self._steps_seen = 0  # the scaling steps that were checked
-        self._failed = 0  # requests
-        self._stale_until_s: dict[str, float] = {}  # by host
+        self._failed_requests = 0
+        self._stale_until_s: dict[str, float] = {}  # until when each host's agent may lag behind the store
         self._restricted = False  # whether the service admits only one caller
         self._flushed_s: dict[str, float] = {}  # when each host's firewall was last flushed
-        self._tokens: list[str] = []
+        self._tokens: list[str] = []  # all that were deployed, oldest first
 
     def start(self, spec: ServiceSpec) -> None:
         for host in (*WORKERS, *PROXIES):
@@ -105,35 +108,35 @@ class _Run:
         """Checks that the instance count follows the load, and that a quiet fleet writes nothing. Raises Violation."""
         hosts = self.hosts
         spec = _spec("good", replicas=2, scaling=_SCALING_POLICY)
-        hosts.cpus = 0.4
+        hosts.cpus = _LOW_LOAD_CPUS
         self.start(spec)
         self._run_seconds(60)
-        self._expect_scaling("with little load", 2, 2)
+        self._expect_scaling("with little load", first=2, last=2)
 
-        hosts.cpus = 7.0
+        hosts.cpus = _HIGH_LOAD_CPUS
         self._run_seconds(20)
-        hosts.cpus = 0.4
+        hosts.cpus = _LOW_LOAD_CPUS
         self._run_seconds(30)
-        self._expect_scaling("after a spike of 20 s", 2, 2)
+        self._expect_scaling("after a spike of 20 s", first=2, last=2)
 
-        hosts.cpus = 7.0
+        hosts.cpus = _HIGH_LOAD_CPUS
         hosts.next_start_hangs = True
         self._run_seconds(120, faults=True)
         self._run_seconds(330)
-        self._expect_scaling("when the load rises", 2, 10)
+        self._expect_scaling("when the load rises", first=2, last=10)
 
         self._await_deployment(self._deploy(spec), DeploymentStatus.SUCCESS)
-        self._expect_scaling("during a deployment", 10, 10)
+        self._expect_scaling("during a deployment", first=10, last=10)
 
         hosts.unmeasured_hosts = {*WORKERS[1:]}
         self._run_seconds(360)
-        self._expect_scaling("while most instances cannot be measured", 10, 10)
+        self._expect_scaling("while most instances cannot be measured", first=10, last=10)
 
-        hosts.cpus = 0.4
+        hosts.cpus = _LOW_LOAD_CPUS
         hosts.unmeasured_hosts = set()
         self._run_seconds(60, faults=True)
         self._run_seconds(520)
-        self._expect_scaling("when the load falls", 10, 2)
+        self._expect_scaling("when the load falls", first=10, last=2)
 
         self._run_seconds(60)
         index_before = hosts.last_index
@@ -144,7 +147,7 @@ class _Run:
         for haproxy in hosts.haproxies.values():
             haproxy.response_ms = 3000
         self._run_seconds(150)
-        self._expect_scaling("with a slow database", 2, 3)
+        self._expect_scaling("with a slow database", first=2, last=3)
 
     def _expect_scaling(self, when: str, first: int, last: int) -> None:
         """Checks that the instance count went monotonically from `first` to `last` since the last call."""
@@ -153,7 +156,7 @@ class _Run:
         numbers = [first, *steps[self._steps_seen :]]
         self._steps_seen = len(steps)
         running = sum(not process.ending for _, process in self.hosts.processes())
-        is_monotonic = numbers == sorted({*numbers}, reverse=last < first)
+        is_monotonic = numbers == sorted(set(numbers), reverse=last < first)  # strictly: no number repeats
         if not is_monotonic or numbers[-1] != last or running != last:
             raise Violation(f"{when} the number went {numbers} and {running} run, instead of from {first} to {last}")
 
@@ -166,45 +169,49 @@ class _Run:
             superseded = self._deploy(_spec("good", strategy))
             self._check_observation_period(superseded, share)
 
-            self.hosts.delay_stops(10)  # so only traffic shares exclude `superseded`
+            # The superseded instances keep running, so only their traffic share can keep requests from them.
+            self.hosts.delay_stops(10)
             number = self._deploy(_spec("good", strategy))
             self._run_seconds(_SETTLING_TIME_S)
-            self._check_observation_period(number, share, without=superseded)
+            self._check_observation_period(number, share, superseded=superseded)
             self._await_deployment(number, DeploymentStatus.SUCCESS)
 
-            self._failed = 0
+            self._failed_requests = 0
             self._await_deployment(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
             self._run_seconds(10)
             failures_per_s = share * len(PROXIES) * REQUESTS_PER_S / 5  # it fails every fifth request
-            if self._failed > 20 + 2 * failures_per_s:  # two seconds of them, and a margin
-                raise Violation(f"a faulty {strategy} release has failed {self._failed} requests")
+            if self._failed_requests > 20 + 2 * failures_per_s:  # two seconds of them, and a margin
+                raise Violation(f"a faulty {strategy} release has failed {self._failed_requests} requests")
 
         for _ in range(3):
             kind = self._rng.choice(("good", "faulty", "faulty"))
-            number = self._deploy(_spec(kind, self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))))
+            strategy = self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))
+            number = self._deploy(_spec(kind, strategy))
             self._run_seconds(_RELEASE_WATCH_S, faults=True)
             self._await_deployment(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
 
-    def _check_observation_period(self, number: int, share: float, without: int = 0) -> None:
+    def _check_observation_period(self, number: int, share: float, superseded: int = 0) -> None:
         """Checks that release `number` gets `share` of the requests while it is observed before its promotion.
 
-        The previous release must keep all its instances, and the superseded release `without` must get no requests.
+        The previous release must keep all its instances. The release `superseded` (0 for none) must get no requests.
         """
-        good = self._rollout().good
+        previous = self._rollout().good
         while not self._is_observed(number):
             requests = self._run_seconds(1)
-            if requests[without]:
-                raise Violation(f"release {without} gets requests after it was superseded")
+            if requests[superseded]:
+                raise Violation(f"release {superseded} gets requests after it was superseded")
             if self._rollout().latest.status in deployments.DONE and self._rollout().latest.release == number:
                 raise Violation(f"release {number} was never watched")
 
         self._run_seconds(_SETTLING_TIME_S)
         requests = self._run_seconds(_RELEASE_WATCH_S // 2)
-        if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
+        actual_share = requests[number] / requests.total()
+        if abs(actual_share - share) > 0.01 or requests[superseded]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
-        remaining = sum(process.release == good and not process.ending for _, process in self.hosts.processes())
+
+        remaining = sum(process.release == previous and not process.ending for _, process in self.hosts.processes())
         if remaining != _REPLICA_COUNT:
-            raise Violation(f"release {good} is not whole while release {number} is watched")
+            raise Violation(f"release {previous} is not whole while release {number} is watched")
 
     def _is_observed(self, number: int) -> bool:
         """Whether the observation period of release `number` has begun."""
@@ -220,9 +227,8 @@ class _Run:
         self._restricted = True
         for name in (_ALLOWED_CALLER, _FORBIDDEN_CALLER):
             self._new_token(name)
-            self._await_deployment(
-                self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name
-            )
+            number = self._deploy(_spec("good", route="", replicas=2), name)
+            self._await_deployment(number, DeploymentStatus.SUCCESS, name)
 
         self._flush_firewall(self._rng.choice(WORKERS))
         self._run_seconds(2 * _FIREWALL_RESTORE_S_MAX)
@@ -258,15 +264,17 @@ class _Run:
 
     def _check_firewalls(self) -> None:
         hosts = self.hosts
-        for host in {*WORKERS} - hosts.agents.keys() - hosts.tables.keys():
-            self._flushed_s[host] = hosts.now_s + 1  # only its next agent can restore it
+        for host in WORKERS:
+            # Only an agent can restore a flushed firewall, so the time for that does not run while there is none.
+            if host not in hosts.tables and host not in hosts.agents:
+                self._flushed_s[host] = hosts.now_s + 1
 
         for task_id, instance in hosts.processes():
             host = instance.host
-            flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _FIREWALL_RESTORE_S_MAX
+            was_just_flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _FIREWALL_RESTORE_S_MAX
             is_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open
-            instance.started_open = False
-            if instance.service == SHOP and is_open and not flushed:
+            instance.started_open = False  # its start is judged only once
+            if instance.service == SHOP and is_open and not was_just_flushed:
                 raise Violation(f"the port of {task_id} on {host} is open to any address")
 
             allowed_sources = map(hosts.address, PROXIES) if instance.service == SHOP else (UNKNOWN_ADDRESS,)
@@ -281,12 +289,13 @@ class _Run:
                 raise Violation(f"HAProxy on {host} admits a request without a token")
             for task_id, instance in hosts.processes():
                 if instance.service == SHOP or instance.ready_s > hosts.now_s:
-                    continue
+                    continue  # only callers that are ready send requests
+
                 admitted = haproxy.admits(instance.task.env[TOKEN_SETTING])
                 if admitted and instance.service != _ALLOWED_CALLER:
                     raise Violation(f"HAProxy on {host} admits {task_id}")
-                informed = haproxy.runs and self._is_current(host) and self._is_current(instance.host)
-                if not admitted and instance.service == _ALLOWED_CALLER and informed:
+                must_know_token = haproxy.runs and self._is_current(host) and self._is_current(instance.host)
+                if not admitted and instance.service == _ALLOWED_CALLER and must_know_token:
                     raise Violation(f"HAProxy on {host} refuses {task_id}")
 
     # -- shared by all scenarios
@@ -314,7 +323,7 @@ class _Run:
     def _await_deployment(self, number: int, status: DeploymentStatus, name: str = SHOP) -> None:
         for _ in range(100):
             self._run_seconds(4)
-            latest = self._rollout(name).deployments[-1:]
+            latest = self._rollout(name).deployments[-1:]  # empty before the first deployment
             if latest and latest[0].release == number and latest[0].status in deployments.DONE:
                 break
         if not latest or (latest[0].release, latest[0].status) != (number, status):
@@ -325,7 +334,7 @@ class _Run:
         requests = Counter[int]()
         healing_s = _FAULT_S_MAX + _RECOVERY_TIME_S if faults else 0
         for second in range(seconds + healing_s):
-            if faults and second < seconds and self._rng.random() < 0.08:
+            if faults and second < seconds and self._rng.random() < _FAULT_CHANCE:
                 self._inject_random_fault()
 
             for host, served in self.hosts.serve_second().items():
@@ -333,7 +342,7 @@ class _Run:
                     raise Violation(f"HAProxy on {host} has no instance")
                 for instance, count, failed in served:
                     requests[instance.release] += count
-                    self._failed += failed
+                    self._failed_requests += failed
 
             if self._restricted:
                 self._check_firewalls()
@@ -351,7 +360,8 @@ class _Run:
             kinds.append("flush")
         kind = rng.choice(kinds)
 
-        if kind == "agent" and len(hosts.agents) > len(WORKERS):
+        agents_down = len(WORKERS) + len(PROXIES) - len(hosts.agents)
+        if kind == "agent" and agents_down < len(PROXIES):
             hosts.kill_agent(host)
             hosts.schedule(seconds, partial(hosts.start_agent, host))
         elif kind == "network":
@@ -367,7 +377,7 @@ class _Run:
         elif kind == "flush":
             self._flush_firewall(rng.choice(WORKERS))
         else:
-            return
+            return  # the chosen fault is not possible now
 
         if kind in ("agent", "network"):
             self._stale_until_s[host] = hosts.now_s + _FAULT_S_MAX + _RECOVERY_TIME_S
@@ -375,8 +385,13 @@ class _Run:
 
 
 def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **overrides: Any) -> ServiceSpec:
-    chosen = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_RELEASE_WATCH_S)
-    return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICA_COUNT, strategy=chosen), **overrides)
+    deployment_strategy = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_RELEASE_WATCH_S)
+    return replace(
+        ServiceSpec(command=kind, route="/", replicas=_REPLICA_COUNT, strategy=deployment_strategy), **overrides
+    )
+
+
+# The mutants: each function returns a patch that injects the bug which its docstring describes.
 
 
 def _no_clamp() -> Any:
@@ -483,15 +498,17 @@ MUTANTS: Final = {name: mutant for mutants in SCENARIO_MUTANTS for name, mutant 
 
 def simulate_traffic(seed: int, mutant: str | None = None) -> Result:
     """Runs the traffic scenario for one seed."""
-    nodes = NODES if seed // 3 % 2 == 0 else NODES[:1]
-    mutation = MUTANTS[mutant]() if mutant else ExitStack()
+    round_number, scenario_number = divmod(seed, 3)
+    nodes = NODES if round_number % 2 == 0 else NODES[:1]
+    mutation = MUTANTS[mutant]() if mutant else nullcontext()
     with mutation, loaded_hosts(nodes, seed) as hosts:
         run = _Run(seed, hosts)
         problem = None
-        quiet_s = 3600 if seed and seed % _QUIET_HOUR_EVERY == 0 else 120
+        has_quiet_hour = seed != 0 and seed % _QUIET_HOUR_EVERY == 0
+        quiet_s = 3600 if has_quiet_hour else 120
         scenarios = (partial(run.check_scaling, quiet_s), run.check_trial_releases, run.check_caller_restrictions)
         try:
-            scenarios[seed % 3]()
+            scenarios[scenario_number]()
         except Violation as violation:
             problem = str(violation)
-        return Result(seed, problem, "", hosts.now_s, run.counts)
+        return Result(seed, problem, trace_hash="", simulated_s=hosts.now_s, counts=run.counts)

@@ -38,7 +38,7 @@ READ_S_MAX: Final = 1.5
 FINAL_S_MAX: Final = 20.0
 
 _REFUSED_PAUSE_S: Final = 0.05
-_IN_FLIGHT: Final = 16
+_FINAL_READERS: Final = 16
 _EXPIRY_WAIT_S_MAX: Final = 60.0
 _EXPIRY_POLL_S: Final = 0.2
 
@@ -108,6 +108,9 @@ class Worker:
     """A client of one node that runs one operation at a time and records it.
 
     It uses HTTP unless `redis` or `etcd` is set. After each operation, `succeeded` says whether the request succeeded.
+
+    In its methods, `send` makes the request. `f` is the operation's name in the history, such as "write" or "cas", and
+    `fields` are further fields of its line there.
     """
 
     succeeded: bool
@@ -141,16 +144,17 @@ class Worker:
         """Run and record a read of one key. Return None if the key is absent or the read failed (see `succeeded`)."""
         invocation = self._invoke("read", key, **fields)
         record: Record | None = await self._send(invocation, send)
-        if self.succeeded:
-            if record is None:
-                self._count_outcome(self.context.recorder.ok(invocation))
-            else:
-                value = json.loads(record.value)
-                mod_revision = record.mod_revision or None
-                version = None if mod_revision is None else record.version
-                self._count_outcome(
-                    self.context.recorder.ok(invocation, value=value, revision=mod_revision, version=version)
-                )
+        if not self.succeeded:
+            return None
+        if record is None:
+            self._count_outcome(self.context.recorder.ok(invocation))
+            return None
+
+        value = json.loads(record.value)
+        # A mod_revision of 0 means that there is none, as for a write at ONE that is still pending.
+        revision = record.mod_revision or None
+        version = None if revision is None else record.version
+        self._count_outcome(self.context.recorder.ok(invocation, value=value, revision=revision, version=version))
         return record
 
     async def query(
@@ -174,16 +178,16 @@ class Worker:
         invocation = self._invoke(f, key, value, **fields)
         self.last_invocation = invocation
         result: WriteResult | None = await self._send(invocation, send)
-        if result is not None:
-            if result.revision is None:
-                self.context.recorder.info(invocation, "pending")
-                self.context.counts["accepted"] += 1
-                self._process = self.context.new_process()
-            else:
-                self.context.last_revision = max(self.context.last_revision, result.revision)
-                self._count_outcome(
-                    self.context.recorder.ok(invocation, revision=result.revision, version=result.version)
-                )
+        if result is None:
+            return None
+
+        if result.revision is None:  # a write at ONE
+            self.context.recorder.info(invocation, "pending")
+            self.context.counts["accepted"] += 1
+            self._process = self.context.new_process()
+        else:
+            self.context.last_revision = max(self.context.last_revision, result.revision)
+            self._count_outcome(self.context.recorder.ok(invocation, revision=result.revision, version=result.version))
         return result
 
     async def mutate(
@@ -255,18 +259,17 @@ class Worker:
 
     async def _record_error(self, invocation: Line, error: KvError | LocalError) -> None:
         code = error.code if isinstance(error, KvError) else type(error).__name__
-        not_applied = isinstance(error, CannotConnect) or (
-            isinstance(error, KvError) and error.outcome == "not_applied"
-        )
+        outcome = error.outcome if isinstance(error, KvError) else None
+        not_applied = outcome == "not_applied" or isinstance(error, CannotConnect)
 
         recorder = self.context.recorder
-        if isinstance(error, KvError) and error.outcome == "committed":
+        if outcome == "committed":
             # A write at ALL that timed out after committing: it has only the guarantees of a write at QUORUM.
             self._count_outcome(recorder.ok(invocation, error=code))
         elif invocation.f == "read" or not_applied:
             recorder.fail(invocation, code)
             self.context.counts["refused"] += 1
-        else:
+        else:  # the outcome is unknown
             self._count_outcome(recorder.info(invocation, code))
             self._process = self.context.new_process()
 
@@ -297,9 +300,9 @@ class Workload(ABC):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         self.context = context
         self.protocols = [protocol for protocol in context.protocols if protocol in self.supported_protocols]
-        self._pause_s = self.workers / rate_hz
+        self._mean_pause_s = self.workers / rate_hz  # between two operations of one worker
         self._values = itertools.count(1)  # for writes that must be unique
-        self._receipts: list[tuple[Line, str]] = []
+        self._receipts: list[tuple[Line, str]] = []  # the invocation and the receipt id of each write at ONE
 
     async def run(self) -> None:
         """Run all workers until `stop` is set. Each finishes its current operation."""
@@ -313,10 +316,11 @@ class Workload(ABC):
 
     async def _run_worker(self, number: int, operation: Operation) -> None:
         names = list(self.context.nodes)
-        node = names[number % len(names)]
+        round_number, node_index = divmod(number, len(names))
+        node = names[node_index]
         rng = random.Random(f"{self.context.seed}/{self.name}/{number}")
         # The offset shifts after each round of nodes, so that every node receives requests over every protocol.
-        protocol = self.protocols[(number + number // len(names)) % len(self.protocols)]
+        protocol = self.protocols[(number + round_number) % len(self.protocols)]
 
         async with AsyncExitStack() as stack:
             access = self.context.access
@@ -331,7 +335,7 @@ class Workload(ABC):
 
             while not self.context.stop.is_set():
                 await operation(worker)
-                await asyncio.sleep(rng.expovariate(1 / self._pause_s))
+                await asyncio.sleep(rng.expovariate(1 / self._mean_pause_s))
 
     def remember_receipt(self, worker: Worker, result: WriteResult | None) -> None:
         """Remember the receipt of a write at ONE, so that `prepare_final_reads` can record its outcome."""
@@ -343,6 +347,7 @@ class Workload(ABC):
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for invocation, receipt in self._receipts:
                 outcome = await client.wait_receipt(receipt, FINAL_S_MAX)
+                # If the client was free to choose a node, only the receipt says which one took the write.
                 holder = parse_receipt_id(receipt).node if invocation.node == ANY_NODE else invocation.node
                 if outcome.state == "committed":
                     self.context.last_revision = max(self.context.last_revision, outcome.revision or 0)
@@ -373,10 +378,10 @@ class Workload(ABC):
         if REDIS in self.protocols:
             await self._final_reads_over_redis(nodes[-1], "quorum")
         for node in nodes:
-            if self.protocols != [REDIS]:
-                await self._final_reads_over_http(node, "one", keys)
-            else:
+            if self.protocols == [REDIS]:
                 await self._final_reads_over_redis(node, "one")
+            else:
+                await self._final_reads_over_http(node, "one", keys)
 
     async def _final_reads_over_http(self, node: str, level: LevelName, keys: Sequence[str]) -> None:
         unread_keys = iter(keys)  # shared by the readers, so each key is read once
@@ -388,7 +393,7 @@ class Workload(ABC):
                 for key in unread_keys:
                     await self.final_read(worker, key, level, min_revision)
 
-            await asyncio.gather(*(read_keys() for _ in range(_IN_FLIGHT)))
+            await asyncio.gather(*(read_keys() for _ in range(_FINAL_READERS)))
 
     async def _final_reads_over_redis(self, node: str, level: LevelName) -> None:
         async with (
@@ -457,8 +462,8 @@ class KeyPool:
 
 def make_check(name: str, promise: str, result: Result, history: History) -> Check:
     """Build a Check, looking up the keys of the operations in its findings."""
-    named = {i for finding in result.findings for i in finding.ops}
-    return Check(name, promise, result, {op.i: op.key for op in history.operations if op.i in named})
+    lines_in_findings = {i for finding in result.findings for i in finding.ops}
+    return Check(name, promise, result, {op.i: op.key for op in history.operations if op.i in lines_in_findings})
 
 
 # Linearizability as a check of a run: adapts the result of `kvjepsen.checker` to the common Result type.
@@ -482,7 +487,7 @@ class LinearizabilityResult(Result):
 
 def check_linearizability(history: History) -> Check:
     """Check every key for linearizability. Final reads at ONE are left to the convergence checker."""
-    checked = history.select(lambda op: op.client != FINAL or op.level != "one")
+    checked = history.select(lambda op: not (op.client == FINAL and op.level == "one"))
     search = checker.check(checked)
     findings: tuple[Finding, ...] = ()
     if search.witness is not None:
@@ -522,7 +527,9 @@ class ReadResult(NamedTuple):
 
     @classmethod
     def of(cls, record: Record | None) -> "ReadResult":
-        return cls(None, 0) if record is None else cls(json.loads(record.value), record.mod_revision)
+        if record is None:
+            return cls(value=None, revision=0)
+        return cls(json.loads(record.value), record.mod_revision)
 
 
 class RegisterClient(Protocol):

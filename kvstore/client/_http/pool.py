@@ -19,6 +19,9 @@
     it. If one responds, the request gets a copy (hedging.py). A single node that is slow gets no copies.
 11. Only keepalives and probes may go to an expired address (resolver.py), so that a slow lookup costs no lease. Such a
     connection is not reused. A client that sends requests refreshes all its addresses, to have them for a failover.
+
+A request is *movable* if it will be repeated at another endpoint, and *overdue* once it has waited for longer than the
+delay of its hedge. A *probe* is a GET of /livez.
 """
 
 import asyncio
@@ -64,10 +67,11 @@ _FORGOTTEN: Final = (
 )
 
 _READ_BYTES: Final = 64 << 10
-_TIMER_SLACK_S: Final = 0.01
+_TIMER_SLACK_S: Final = 0.01  # a timer may fire this much early
+_UNKNOWN_NODE: Final = ""  # in place of the name of a node that has not identified itself
 _SEARCH_BACKOFF: Final = 0.1  # the least time between two searches, as a share of the time that a request is overdue
 _SAME_NODE_S_MAX: Final = 1.0  # how long a silent request is assumed to be at the last node of its connection
-_PROBE: Final = Request("GET", "/livez", "", {}, None, write=False, timed=False, urgent=True)
+_PROBE: Final = Request("GET", "/livez", query="", headers={}, body=None, write=False, timed=False, urgent=True)
 
 
 class HttpTransport:
@@ -107,9 +111,13 @@ class HttpTransport:
         self._keep_addresses_fresh(now)
 
         deadline = now + total_s
-        slots = self._free_urgent if request.urgent else self._free
-        if request.waits_s or request.is_copy:  # overdue requests may hold all slots of their own kind
+        if request.waits_s or request.is_copy:  # a copy must not wait for the slots that overdue requests hold
             slots = self._free_streams
+        elif request.urgent:
+            slots = self._free_urgent
+        else:
+            slots = self._free
+
         if request.fresh and (idle := self._idle.get(endpoint)):
             self.leave_node(idle[-1])  # that connection brought the last response, from a node that cannot serve
 
@@ -124,7 +132,7 @@ class HttpTransport:
             try:
                 started = loop.time()
                 await connection.exchange(request, deadline, idle_s, whole=True, on_silence=self._on_silence)
-                if not request.waits_s:
+                if not request.waits_s:  # the duration of a long poll says nothing about the node's speed
                     connection.contact.response_s = loop.time() - started
                 self._check_response(connection)
                 return connection.reply()
@@ -144,11 +152,11 @@ class HttpTransport:
 
         deadline = now + begin_s
         if request.fresh and (contact := self._contacts.get(endpoint)) and contact.last_stream:
-            self.leave_node(contact.last_stream)
+            self.leave_node(contact.last_stream)  # the previous stream came from a node that cannot serve
 
         await _acquire(self._free_streams, begin_s)
         try:
-            connection = await self._connection(endpoint, request, deadline, begin_s, stream=True)
+            connection = await self._connection(endpoint, request, deadline, dial_s=begin_s, stream=True)
             if self._needs_check(connection, request):
                 connection = await self._check_before_use(connection, request, deadline, idle_s)
             try:
@@ -214,12 +222,12 @@ class HttpTransport:
     def _needs_check(self, connection: Connection, request: Request) -> bool:
         """Whether a probe must precede `request`: the node was silent, may be avoided, or may predate a restore."""
         if request.probe_s:
-            # Behind an only endpoint, the other connections may lead to other nodes.
+            # A client's only endpoint may stand for several nodes, so only this connection shows that its node lives.
             received_at = connection.idle_since if request.only_endpoint else connection.contact.received_at
             if connection.loop.time() - received_at >= limits.CLIENT_PROBE_S_MIN:
                 return True
-            if request.avoid and node_name(connection.headers) in ("", *request.avoid):
-                return True  # its node is unknown (""), or one to avoid
+            if request.avoid and node_name(connection.headers) in (_UNKNOWN_NODE, *request.avoid):
+                return True
         return connection.began_ms < self._last_restore.ms
 
     async def _check_before_use(
@@ -228,14 +236,16 @@ class HttpTransport:
         """Probes the node (rules 6 and 7), and returns the connection to send `request` on. Raises NotSent."""
         if request.only_endpoint and request.probe_s:
             connection = await self._find_responsive(connection, request, deadline, idle_s)
-            request = request._replace(probe_s=0.0)
+            request = request._replace(probe_s=0.0)  # rule 6 is met, and only rule 7 may need another probe
             if not self._needs_check(connection, request):
                 return connection
 
         await self._probe_on(connection, deadline, request.probe_s or idle_s, movable=request.movable)
         self._check_not_avoided(connection, request)
-        # A proxy may not serve /livez. Then only the responses are checked.
-        began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
+
+        # A proxy may not serve /livez. The cluster is then taken for the restored one, and only responses are checked.
+        has_livez = connection.status == 200
+        began_ms = header_ms(connection.headers, "KV-Began") if has_livez else self._last_restore.ms
         if began_ms < self._last_restore.ms:
             self.leave_node(connection)
             self._discard(connection)
@@ -255,7 +265,9 @@ class HttpTransport:
         The endpoint may just be slow, so after half of the time any connection will do, unless `request` avoids a node.
         """
         now = connection.loop.time
+        # Halfway from now to the deadline, not counting the time that the request itself waits at the node.
         probe_deadline = (now() + deadline - request.waits_s) / 2
+
         responded = False
         while not responded and now() < probe_deadline:
             try:
@@ -314,13 +326,13 @@ class HttpTransport:
             was_founded_later = connection.began_ms > known_ms
             is_from_proxy = "X-Request-Id" not in connection.headers
             if not was_founded_later and not is_from_proxy:
-                connection.began_ms = 0
+                connection.began_ms = 0  # so that it is probed before its next use
                 raise Broken(PREDECESSOR)
 
     # -- while a request waits in silence
 
     def _on_silence(self, connection: Connection) -> None:
-        """Called at intervals. A request that cannot move to another endpoint needs another node behind this one."""
+        """Called at intervals while a request gets no response. Applies rule 6 if it is movable, and else rule 10."""
         if connection.movable:
             self._start_probe_if_due(connection)
             connection.send_copy_if_overdue()
@@ -339,12 +351,13 @@ class HttpTransport:
         now = connection.loop.time()
         since_search_s = now - contact.searched_at
         if since_search_s > limits.CLIENT_KEEP_ALIVE_S_MAX:
-            contact.nodes.clear()
+            contact.nodes.clear()  # the nodes that earlier searches found may be gone
 
         interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * overdue_s)
         if since_search_s >= interval_s:
             contact.searched_at = now
-            # An empty context, because the caller's request id would replace the one that identifies an older node.
+            # A node of an older release is identified by the request ids that it generates. The search runs in an empty
+            # context, so that it does not send the caller's request id, which the node would use instead.
             contextvars.Context().run(self._probes.start, self._search(connection))
 
     async def _search(self, overdue: Connection) -> None:
@@ -361,13 +374,15 @@ class HttpTransport:
         contact.searches.append(probed)
         with suppress(AttemptFailed):
             started = probed.loop.time()
-            await probed.exchange(_PROBE, math.inf, within_s, whole=True)
+            await probed.exchange(_PROBE, ends=math.inf, idle_s=within_s, whole=True)
             contact.response_s = probed.loop.time() - started  # it paces the next search
             if contact.searches[0] is not probed:
-                contact.nodes.add("")  # an earlier probe is still unanswered, so it has reached another node
+                # An earlier probe is still unanswered, so it has reached another node.
+                contact.nodes.add(_UNKNOWN_NODE)
         contact.searches.remove(probed)
 
-        if probed.node and self._send_copies(probed):
+        sent_copies = bool(probed.node) and self._send_copies(probed)
+        if sent_copies:
             self._release(probed)  # the first copy takes it
         else:
             dialer.dial_last(probed.address)
@@ -377,12 +392,13 @@ class HttpTransport:
         """Copies the overdue requests that the node behind `probed` does not have. Returns whether there were any."""
         at_endpoint = [connection for connection in self._open if connection.endpoint == probed.endpoint]
 
-        nodes = probed.contact.nodes
-        nodes.add(probed.node)
+        known_nodes = probed.contact.nodes
+        known_nodes.add(probed.node)
         for connection in at_endpoint:
-            if connection.node and (connection.reusable or connection.hedge is not None):
-                nodes.add(connection.node)
-        if len(nodes) == 1:
+            is_idle_or_hedged = connection.reusable or connection.hedge is not None
+            if connection.node and is_idle_or_hedged:
+                known_nodes.add(connection.node)
+        if len(known_nodes) == 1:
             return False  # only one node is known, so the overdue requests are probably at that one
 
         # A request and its copies share one hedge.
@@ -409,7 +425,8 @@ class HttpTransport:
         except AttemptFailed:
             # A node that refuses the connection is stopping, and still answers the requests that it has.
             has_timed_out = asyncio.get_running_loop().time() >= deadline - _TIMER_SLACK_S
-            if has_timed_out and contact.received_at == received_at:
+            stayed_silent = contact.received_at == received_at
+            if has_timed_out and stayed_silent:
                 for connection in self._open:
                     if connection.endpoint == endpoint:
                         connection.give_up_if_movable()
@@ -433,8 +450,9 @@ class HttpTransport:
         node = failed.node
         idle = self._idle.get(failed.endpoint, [])
         for connection in idle:
-            leads_elsewhere = node and connection.node not in ("", node)
-            if not leads_elsewhere and connection.silent_since <= failed.silent_since:
+            leads_elsewhere = node != _UNKNOWN_NODE and connection.node not in (_UNKNOWN_NODE, node)
+            responded_meanwhile = connection.silent_since > failed.silent_since
+            if not leads_elsewhere and not responded_meanwhile:
                 self._discard(connection)
         idle[:] = [connection for connection in idle if connection.reusable]
 
@@ -450,7 +468,8 @@ class HttpTransport:
         can_serve = connection.status not in CANNOT_SERVE and not connection.has_expired_address
         if has_current_tls and can_serve and connection.reusable and connection in self._open:
             connection.idle_since = connection.silent_since
-            if not self._dial_queues[connection.endpoint].offer(connection):
+            was_taken = self._dial_queues[connection.endpoint].offer(connection)
+            if not was_taken:
                 self._idle.setdefault(connection.endpoint, []).append(connection)
         else:
             self._discard(connection)
@@ -493,6 +512,7 @@ class HttpTransport:
             queue.end_turn()
 
     def _idle_connection(self, endpoint: str) -> Connection | None:
+        """Takes the newest usable connection from the pool, if any. Also prepares the dialer and the TLS context."""
         if endpoint not in self._dialers:
             self._dialers[endpoint] = Dialer(endpoint)
         if self._dialers[endpoint].tls:
@@ -511,10 +531,10 @@ class HttpTransport:
         started = asyncio.get_running_loop().time()
         connection = await dialer.dial(self._context if dialer.tls else None, self._buffer, within_s, urgent=urgent)
 
-        # All connections to an endpoint share the Contact of the first.
+        # All connections to an endpoint share the Contact of the first, whose dial is the first measure of its speed.
         connection.contact.response_s = connection.loop.time() - started
         connection.contact = self._contacts.setdefault(endpoint, connection.contact)
-        self._bind()  # again, if it was closed during the dial
+        self._bind()  # the pool may have been closed, and so unbound, during the dial
         self._open[connection] = None
         return connection
 
@@ -523,7 +543,8 @@ class HttpTransport:
         if now >= self._refresh_addresses_at:
             self._refresh_addresses_at = now + ADDRESS_IDLE_S_MAX / 2
             for dialer in self._dialers.values():
-                dialer.resolver.postpone_expiry(self._last_request_at)  # it has not seen requests on open connections
+                # The resolver sees only dials, so it is told of the requests on open connections.
+                dialer.resolver.postpone_expiry(self._last_request_at)
                 dialer.resolver.refresh()
         self._last_request_at = now
 

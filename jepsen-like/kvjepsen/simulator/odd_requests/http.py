@@ -19,8 +19,9 @@ _OPERATIONS: Final[dict[str, dict[str, Any]]] = {
     for method, operation in operations.items()
     if path.startswith("/v1/") and method != "head"
 }
-# Changes of members are a nemesis's job. The others describe the process, not the store.
+# Routes that get no requests: /cluster/ changes members, which is a nemesis's job; the rest describe the process.
 _LEFT_OUT: Final = re.compile(r"/v1/(cluster/|odds|reports|metrics)|/v3/(cluster|maintenance)/")
+# Which of `values.KINDS` a field takes, if its name does not say so.
 _KIND_OF_FIELD: Final = {
     **dict.fromkeys(("start", "prefix"), "key"),
     **dict.fromkeys(("ids", "after", "last_id", "pending"), "id"),
@@ -30,6 +31,7 @@ _KIND_OF_FIELD: Final = {
 }
 # Most requests are refused without these fields, although their schemas call them optional.
 _USUAL_FIELDS: Final = ("key", "value", "name", "user", "role", "perm", "to", "then", "success", "fields", "ID")
+# The share of requests that get each of these query parameters, instead of `Draw.option_share`.
 _PARAMETER_SHARES: Final = {"group": 0.9, "at_ms": 0.9, "prefix": 0.7, "from": 0.5, "revision": 0.4, "timeout_ms": 0}
 # The elements of an exported stream (`kvstore.model.dumps`), for which the document has no schema.
 _STREAM_ELEMENTS: Final = (
@@ -39,6 +41,7 @@ _STREAM_ELEMENTS: Final = (
     {"group": "", "consumer": "", "pending": "", "delivered_ms": 0, "deliveries": 0},
     {"bounds": [0, 0, 0, 0]},
 )
+_STREAM_ELEMENT_SCHEMA: Final = {"type": "object"}  # all that the document says about such an element
 _DEPTH_MAX: Final = 6
 
 
@@ -67,20 +70,27 @@ class HttpRequest(NamedTuple):
         return self._replace(target=path + "?" + "&".join([*others, f"{name}={value}"]))
 
     def documents(self, status: int, body: bytes) -> bool:
-        """Whether a correct server may give this response."""
+        """Whether this response is a documented one for the request's route, so that a correct server may give it."""
         if status == 500:
             return b'"election: ' in body  # as in etcd, whose errors of elections have no gRPC code
         if self.route not in _OPERATIONS:
-            return True
+            return True  # a route of etcd's gateway
+
         response = _OPERATIONS[self.route]["responses"].get(str(status))
-        # The reference to an error response lists its possible codes, separated by dots.
-        return response is not None and (status < 400 or json.loads(body)["code"] in response["$ref"].split("."))
+        if response is None:
+            return False
+        if status < 400:
+            return True
+
+        # An error response refers to a shared definition, whose name lists its possible codes, separated by dots.
+        documented_codes = response["$ref"].split(".")
+        return json.loads(body)["code"] in documented_codes
 
 
 def post(path: str, argument: str = "", /, **body: object) -> HttpRequest:
     """A request with a JSON body. `argument` replaces the {name} in `path`."""
     encoded = json.dumps(body).encode() if body else b""
-    return HttpRequest("POST", path.format(name=argument), {}, encoded, f"POST {path}")
+    return HttpRequest("POST", path.format(name=argument), headers={}, body=encoded, route=f"POST {path}")
 
 
 def sources() -> dict[str, Callable[[Draw], HttpRequest]]:
@@ -121,8 +131,10 @@ def _api_request(route: str, draw: Draw) -> HttpRequest:
 
 def _header(draw: Draw, name: str, schema: dict[str, Any]) -> str:
     """A value for a header. If it has a pattern, this is its documented example with each number drawn anew."""
-    if "pattern" not in schema or draw.usual.get(name):
+    has_preset_values = bool(draw.usual.get(name))  # the workload has chosen what this header should hold
+    if "pattern" not in schema or has_preset_values:
         return str(_from_schema(draw, name, schema))
+
     example: str = schema["examples"][0]
     return re.sub(r"\b\d+", lambda number: str(draw.value(f"{name}.{number.start()}", "number")), example)
 
@@ -151,11 +163,13 @@ def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
             return {name: _from_schema(draw, f"{field}.{name}", properties[name]) for name in names}
         case "object":
             return {_text(draw, f"{field}.field"): _text(draw, f"{field}.value")}
-        case "array" if schema.get("items") == {"type": "object"}:
+        case "array" if schema.get("items") == _STREAM_ELEMENT_SCHEMA:
             return [_like(draw, field, element) for element in _STREAM_ELEMENTS if draw.chance(0.7)]
+        case "array" if schema.get("prefixItems"):  # a tuple, with a schema for each position
+            return [_from_schema(draw, field, item) for item in schema["prefixItems"]]
         case "array":
-            items = schema.get("prefixItems") or [schema.get("items", {})] * draw.choice((0, 1, 1, 1, 2, 3))
-            return [_from_schema(draw, field, item) for item in items]
+            length = draw.choice((0, 1, 1, 1, 2, 3))
+            return [_from_schema(draw, field, schema.get("items", {})) for _ in range(length)]
         case "integer" | "number":
             bounds = [schema[bound] for bound in ("minimum", "maximum") if bound in schema]
             usual = (1, *schema["examples"]) if "examples" in schema else ()
@@ -177,22 +191,29 @@ def _like(draw: Draw, field: str, sample: object) -> Any:
 
 
 def _etcd_request(path: str, message: Any, draw: Draw) -> HttpRequest:
-    return HttpRequest("POST", path, {}, json.dumps(_from_message(draw, message, depth=0)).encode(), f"POST {path}")
+    body = json.dumps(_from_message(draw, message, depth=0)).encode()
+    return HttpRequest("POST", path, headers={}, body=body, route=f"POST {path}")
 
 
 def _from_message(draw: Draw, message: Any, depth: int) -> dict[str, Any]:
     """The JSON of a protobuf message with the descriptor `message`."""
-    fields = [field for field in message.fields if not field.containing_oneof and _includes(draw, field.name)]
-    fields += [draw.choice(oneof.fields) for oneof in message.oneofs]
+    fields = _choose_fields(draw, message)
     if depth >= _DEPTH_MAX:
-        return {}
+        return {}  # transactions can nest without end
 
     body = {}
     for field in fields:
-        count = draw.randint(1, 3) if field.is_repeated else 1
-        values = [_from_field(draw, field, depth) for _ in range(count)]
-        body[field.name] = values if field.is_repeated else values[0]
+        if field.is_repeated:
+            body[field.name] = [_from_field(draw, field, depth) for _ in range(draw.randint(1, 3))]
+        else:
+            body[field.name] = _from_field(draw, field, depth)
     return body
+
+
+def _choose_fields(draw: Draw, message: Any) -> list[Any]:
+    """Some of a message's ordinary fields, and one field of each `oneof`."""
+    ordinary = [field for field in message.fields if not field.containing_oneof and _includes(draw, field.name)]
+    return ordinary + [draw.choice(oneof.fields) for oneof in message.oneofs]
 
 
 def _from_field(draw: Draw, field: Any, depth: int) -> Any:
@@ -213,13 +234,14 @@ def _from_field(draw: Draw, field: Any, depth: int) -> Any:
 def _includes(draw: Draw, name: str) -> bool:
     """Whether a request gets the optional field `name`."""
     if name.endswith("_base64"):
-        return draw.chance(0.03)  # it excludes its plain form
+        return draw.chance(0.03)  # rarely, because `key_base64` and `key`, for example, exclude each other
     return draw.chance(0.9 if name in _USUAL_FIELDS else draw.option_share)
 
 
 def _text(draw: Draw, field: str) -> str:
     name = field.rpartition(".")[2].removesuffix("_base64")
-    return str(draw.value(field, name if name in KINDS else _KIND_OF_FIELD.get(name, "text")))
+    kind = name if name in KINDS else _KIND_OF_FIELD.get(name, "text")
+    return str(draw.value(field, kind))
 
 
 def _base64(draw: Draw, field: str) -> str:
