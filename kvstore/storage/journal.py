@@ -90,7 +90,7 @@ class WriteBatch:
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
-        self.indices: list[int] = []  # of the entry that each record is, or _NOT_AN_ENTRY
+        self.indices: list[int] = []  # for each record: its log index, or _NOT_AN_ENTRY
         self.size = 0
         self.any = False
         self.truncations: list[EntryId] = []
@@ -147,7 +147,7 @@ class Journal:
     """The candidate that this node voted for in the current term."""
 
     commit_index: int = _read_only_property("_commit_index")
-    """Highest index known to be committed; at least that of the base."""
+    """Highest index known to be committed; at least that of `log[0]`."""
 
     configuration: Configuration = _read_only_property("_configuration")
     """The configuration in effect, as last set."""
@@ -188,8 +188,8 @@ class Journal:
 
         # The segments, and the open file of the newest one.
         self._segments = recovered.segments
-        self._current = recovered.segments[-1]  # that of `_file`; it joins `_segments` once it is durable
-        self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
+        self._current = recovered.segments[-1]  # the segment in `_file`; a new one joins `_segments` once it is durable
+        self._removed: list[Segment] = []  # with encryption: removed segments that a crash could still bring back
         self._file = recovered.file
         self._salt = recovered.salt
         self._start = recovered.start  # the offset of the first record in `_file`
@@ -296,7 +296,8 @@ class Journal:
     @property
     def key_ids(self) -> list[int]:
         """The encryption key of each segment that is in use, or that a crash could bring back."""
-        return [segment.key_id for segment in dict.fromkeys((*self._removed, *self._segments, self._current))]
+        segments = dict.fromkeys((*self._removed, *self._segments, self._current))  # `_current` may occur twice
+        return [segment.key_id for segment in segments]
 
     @property
     def segment_bytes(self) -> int:
@@ -487,9 +488,11 @@ class Journal:
         """
         needed = self._next_write_bytes + form.ENTRY_OVERHEAD_BYTES + size
         kept_bytes = 0 if kept else self._election_reserve_bytes
-        if not self._files.next_segment_capacity:
+        if not self._files.next_segment_capacity:  # no segment can follow, so the kept part is the end of this one
             return self._offset + needed + kept_bytes <= self._capacity
-        return self._offset + needed <= self._capacity or self._files.next_segment_capacity >= needed + kept_bytes
+        if self._offset + needed <= self._capacity:
+            return True
+        return needed + kept_bytes <= self._files.next_segment_capacity
 
     def switch_to_active_key(self) -> None:
         """Make the next sync begin a new segment, unless the current one is encrypted with the active key.
@@ -522,7 +525,8 @@ class Journal:
         if not self._compacted:
             # The first compaction also removes the old segment files that a crash has left.
             self._compacted = True
-            self._drop_below = self._drop_below or self._segments[0].sequence
+            if not self._drop_below:
+                self._drop_below = self._segments[0].sequence
         self._free_dropped_entries()
 
     def make_room_for_snapshot(self, size: int) -> None:
@@ -631,15 +635,16 @@ class Journal:
         """Begin to write the buffered records. Returns the work that makes them durable, and the state after it."""
         group = self._group
         size = self._next_write_bytes
-        new_segment = self._offset + size > self._capacity or group.begins_segment
-        steps = self._roll_segment(size, reserve) if new_segment else []
+        begins_segment = self._offset + size > self._capacity or group.begins_segment
+        steps = self._roll_segment(size, reserve) if begins_segment else []
         self._group = WriteBatch()
 
         head = form.group_record(self._salt, self._offset, self._durable_offset)
         commit = form.commit_record(self._commit_index) if self._commit_index > self.durable_commit else b""
         data = group.encode(head, commit, self._current.cipher, self._entropy)
 
-        if new_segment:  # written after the rename, because a file that is not a segment yet must hold no records
+        if begins_segment:
+            # The write waits for the rename, because a file that is not a segment yet must hold no records.
             steps.append(partial(self._file.pwrite, data, self._offset))
         else:
             try:
@@ -653,11 +658,13 @@ class Journal:
         self._unmarked = True
         last = self.entries[-1]
         self._written_index = last.index
+
         state = RaftState(self._term, self._voted_for, self._commit_index, self._configuration)
         work = partial(_run_all, [*steps, self._file.sync]) if steps else self._file.sync
-        return work, WrittenBatch(self._offset, last, state, group.truncations, new_segment, len(self._removed))
+        return work, WrittenBatch(self._offset, last, state, group.truncations, begins_segment, len(self._removed))
 
     def _mark_durable(self, written: WrittenBatch) -> None:
+        """Record that the sync of the group `written` has completed."""
         earlier_commit = self.durable_commit
         self._durable = written.state
         self._durable_offset = written.end_offset
@@ -676,10 +683,13 @@ class Journal:
             for segment in self._segments:
                 segment.on_log_truncated(last_kept)
             self.log.on_truncation_written(last_kept.index)
+        # Once a block of the log is complete, older entries may leave memory. Those that this group has committed stay,
+        # because they are about to be applied.
         if self.log.on_group_written(self._durable_offset, written.last_entry.index):
-            self.log.evict(earlier_commit)  # what this group has committed is about to be applied
+            self.log.evict(earlier_commit)
 
     def _index_current_segment(self) -> None:
+        """Tell `log` where on disk the entries of the current segment begin."""
         segment = self._current
         self.log.begin_segment(segment.path, segment.cipher, self._start, segment.base_index)
 
@@ -707,20 +717,21 @@ class Journal:
         Its header holds the term, vote, commit index and configuration as of the last sync. Changes since then are
         still buffered, and are written after the header.
         """
-        header = state_header(0, self._last_synced_entry.id, self._durable)
+        no_flags = 0
+        header = state_header(no_flags, self._last_synced_entry.id, self._durable)
         return self._begin_segment(header, partial(self._files.prepare, room=room, reserve=reserve))
 
     def _begin_segment(
-        self, state: form.SegmentHeader, prepare: Callable[[form.SegmentHeader], NewSegment]
+        self, partial_header: form.SegmentHeader, prepare: Callable[[form.SegmentHeader], NewSegment]
     ) -> list[DiskWork]:
         """Switch to a new file. Returns the steps that must run before any record is written to it."""
         salt = self._entropy(form.SALT_BYTES)
-        header = state._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
+        header = partial_header._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
         with self._fail_journal_on_os_error():
             new = prepare(header)
             self._capacity = new.file.size()
 
-        # The old file may end with an unsynced mark, which the new header calls durable.
+        # The old file may end with an unsynced durability mark, but `previous_end` declares all of that file durable.
         steps: list[DiskWork] = [self._file.sync] if self._offset > self._durable_offset else []
         steps += (self._file.close, partial(self._files.publish, new))
 
@@ -745,17 +756,17 @@ class Journal:
         if segments[0].sequence < self._drop_below:
             obsolete.append(segments.pop(0))
             self._dropped += self.log.drop_first_segment()
-        if segments[0].sequence >= self._drop_below:
+        if segments[0].sequence >= self._drop_below:  # no obsolete segment is left
             self._drop_below = 0
         self._remove_segments(obsolete)
 
     def _remove_segments(self, obsolete: list[Segment]) -> None:
         """Remove the files of the `obsolete` segments, and all older ones."""
         with self._fail_journal_on_os_error():
-            removed = self._files.remove_obsolete(self._segments[0].sequence)
+            has_removed_any = self._files.remove_obsolete(self._segments[0].sequence)
             self._files.preallocate_missing_files()
         # A segment that reappears after a crash is harmless, unless its key has been discarded meanwhile.
-        if removed and self._files.vault.has_keys:
+        if has_removed_any and self._files.vault.has_keys:
             self._removed += obsolete
             self._group.syncs_directory = True
             self._group.any = True

@@ -126,7 +126,7 @@ _crc32c = google_crc32c.value
 _extend_crc32c = google_crc32c.extend
 _pack_crc = _CRC.pack
 
-_NO_SALT: Final = b""  # matches no GROUP record
+_NO_SALT: Final = b""  # matches no GROUP record, so `replay` rejects one within an encrypted group
 
 
 # -- the header
@@ -271,7 +271,8 @@ def _verify_header(data: bytes, path: str) -> int:
     length: int
     _, crc, length = _PREAMBLE.unpack_from(data)
     crc_end = len(MAGIC) + _CRC.size
-    if not _FIXED_FIELDS_END <= length <= len(data) or _crc32c(data[crc_end:length]) != crc:
+    is_length_possible = _FIXED_FIELDS_END <= length <= len(data)
+    if not is_length_possible or _crc32c(data[crc_end:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", CORRUPTION_ADVICE)
     return length
 
@@ -280,7 +281,8 @@ def _decode_fixed_fields(data: bytes, path: str) -> _FixedFields:
     """The fixed fields of a verified header. Raises NewerFormat for an unknown version or flag."""
     fields = _FixedFields(*_HEADER.unpack_from(data, _PREAMBLE.size))
     known_version = ENCRYPTED_VERSION if fields.key_id else FORMAT_VERSION
-    if fields.version != known_version or fields.flags & ~FLAG_STARTS_LOG:
+    unknown_flags = fields.flags & ~FLAG_STARTS_LOG
+    if fields.version != known_version or unknown_flags:
         problem = f"format version {fields.version}, flags {fields.flags}, key {fields.key_id} are not known here"
         raise NewerFormat(path, _PREAMBLE.size, problem, _NEWER_VERSION_ADVICE)
     return fields
@@ -335,7 +337,7 @@ def configuration_record(configuration: Configuration) -> bytes:
 
 
 def _record(kind: int, body: bytes) -> bytes:
-    checksummed = _LENGTH_AND_KIND.pack(1 + len(body), kind) + body
+    checksummed = _LENGTH_AND_KIND.pack(1 + len(body), kind) + body  # the length includes 1 byte for the kind
     return _pack_crc(_crc32c(checksummed)) + checksummed
 
 
@@ -371,7 +373,7 @@ class LogState:
         self.voted_for = header.voted_for
         self.commit_index = header.commit_index
         self.configuration = header.configuration
-        self.truncations: list[EntryId] = []
+        self.truncations: list[EntryId] = []  # the last entry that each replayed truncation has kept
         self.on_group: Callable[[int, int], object] = lambda _offset, _index: None
         self.on_truncation: Callable[[int], None] = lambda _index: None
 
@@ -545,7 +547,8 @@ def find_proof_of_durability(data: bytes, bad: int, salt: bytes) -> int | None:
 
 def find_group(data: bytes, after: int, salt: bytes) -> int | None:
     """The offset of the first intact GROUP record that begins after the offset `after`, or None."""
-    salt_offset = data.find(salt, after + _BODY_OFFSET + 1)
+    earliest_start = after + 1
+    salt_offset = data.find(salt, earliest_start + _BODY_OFFSET)
     while salt_offset >= 0:
         position = salt_offset - _BODY_OFFSET  # the body begins with the salt
         if _is_group_at(data, position, salt):
@@ -589,7 +592,7 @@ def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, LogEntry]:
                 nonce_start = position + _BODY_OFFSET
                 nonce_end = nonce_start + NONCE_BYTES
                 records = cipher.open(data[nonce_start:nonce_end], data[nonce_end:end], group)
-                entries |= decode_entries(records, None)
+                entries |= decode_entries(records, cipher=None)
             position = end
     except (struct.error, BrokenSeal) as error:
         raise ValueError("a malformed record") from error
@@ -632,7 +635,8 @@ Change = LogEntry | Truncation | NewTerm | Commit
 
 def record_at(data: bytes, start: int) -> Record:
     """The record that begins at the offset `start`, which may be beyond the end of `data`."""
-    crc, length, kind = _RECORD.unpack(data[start : start + _RECORD.size].ljust(_RECORD.size, b"\0"))
+    head = data[start : start + _RECORD.size].ljust(_RECORD.size, b"\0")  # missing bytes count as zeros
+    crc, length, kind = _RECORD.unpack(head)
     end = start + _KIND_OFFSET + length
     is_intact = length > 0 and end <= len(data) and _crc32c(data[start + _LENGTH_OFFSET : end]) == crc
     body = data[start + _BODY_OFFSET : end] if is_intact else b""
@@ -645,11 +649,15 @@ def decode_changes(data: bytes, record: Record, cipher: Cipher | None, path: str
         return None
     if record.kind == KIND_GROUP:
         return []
-    if cipher is None:
-        return None if record.kind == KIND_SEALED else _decode_plain_record(record, path)
-    if record.kind != KIND_SEALED:
-        return None
 
+    # All other records are SEALED in an encrypted segment, and none is in a plain one.
+    is_sealed = record.kind == KIND_SEALED
+    if cipher is None:
+        return None if is_sealed else _decode_plain_record(record, path)
+    return _decode_sealed_record(data, record, cipher, path) if is_sealed else None
+
+
+def _decode_sealed_record(data: bytes, record: Record, cipher: Cipher, path: str) -> list[Change] | None:
     group = data[record.start - GROUP_RECORD_BYTES : record.start]
     try:
         plaintext = cipher.open(record.body[:NONCE_BYTES], record.body[NONCE_BYTES:], group)
@@ -666,7 +674,7 @@ def decode_changes(data: bytes, record: Record, cipher: Cipher | None, path: str
 
 def _decode_plain_record(record: Record, path: str) -> list[Change]:
     body = record.body
-    with suppress(struct.error):
+    with suppress(struct.error):  # an intact record with a body of another size is from a newer format, too
         if record.kind == KIND_ENTRY:
             index, term = _ENTRY_ID.unpack_from(body)
             return [LogEntry(body[_ENTRY_ID.size :], index, term)]

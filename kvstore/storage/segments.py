@@ -189,7 +189,8 @@ class SegmentFiles:
         for name in (RESERVE_FILE, SPARE_FILE):
             path = self._path_of(name)
             # A reserve without checksums is better than none, and btrfs may not return its space in time for a new one.
-            if (has_room or name == SPARE_FILE) and self.lacks_checksums(path):
+            may_replace = has_room or name == SPARE_FILE
+            if may_replace and self.lacks_checksums(path):
                 self._disk.remove(path)
             elif self._disk.exists(path):
                 file = self._disk.open(path)
@@ -197,7 +198,8 @@ class SegmentFiles:
                     file.truncate(0)
                 else:
                     # As many bytes as `_read_live_headers` reads for a header.
-                    file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
+                    header_bytes = min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)
+                    file.pwrite(bytes(header_bytes), 0)
                 self.preallocated[name] = file
 
     def lacks_checksums(self, path: str) -> bool:
@@ -208,14 +210,14 @@ class SegmentFiles:
         if not self._disk.is_nocow(path):
             return False
 
-        # The operator may have chosen the attribute for the directory or the mount. Then a new file is no better.
+        # The operator may have set NOCOW for the whole directory or mount. Then a new file is no better.
         probe = self._path_of(_NEXT_FILE)
         try:
             self._disk.open(probe, create=True).close()
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
-            return True
+            return True  # there is no room to find out
         is_inherited = self._disk.is_nocow(probe)
         self._disk.remove(probe)
         return not is_inherited
@@ -235,7 +237,8 @@ class SegmentFiles:
         for name in (RESERVE_FILE, SPARE_FILE):
             if name not in self.preallocated and not self._create(name):
                 return False
-            if self.preallocated[name].size() < self.segment_bytes and not self._allocate(name, self.segment_bytes):
+            is_allocated = self.preallocated[name].size() >= self.segment_bytes
+            if not is_allocated and not self._allocate(name, self.segment_bytes):
                 # A half-allocated file would waste the little space that is left.
                 self.preallocated.pop(name).close()
                 self._disk.remove(self._path_of(name))
@@ -261,9 +264,11 @@ class SegmentFiles:
         changed, if there is no disk space.
         """
         self.preallocate_missing_files()
-        name = SPARE_FILE if SPARE_FILE in self.preallocated else RESERVE_FILE
-        is_allowed = name == SPARE_FILE or reserve
-        if not is_allowed or name not in self.preallocated:
+        if SPARE_FILE in self.preallocated:
+            name = SPARE_FILE
+        elif reserve and RESERVE_FILE in self.preallocated:
+            name = RESERVE_FILE
+        else:
             raise StorageFull("there is no room for another segment of the journal")
 
         segment, head = self._encode_header(header)
@@ -278,7 +283,7 @@ class SegmentFiles:
     def prepare_replacement(self, header: form.SegmentHeader) -> NewSegment:
         """Like `prepare`, for a segment that replaces all others. It is a short one if no whole segment fits."""
         with suppress(StorageFull):
-            return self.prepare(header, 0, reserve=True)
+            return self.prepare(header, room=0, reserve=True)
 
         segment, head = self._encode_header(header)
         path = self._path_of(_NEXT_FILE)
@@ -396,11 +401,12 @@ class RecoveredJournal:
         self.segments = segments
         self.file = file
         self.salt = salt
-        # Offsets in `file`, the last segment: of its first record, and those of `journal_format.ReplayResult`.
-        self.start = 0
-        self.end = 0
+
+        # Offsets in `file`, the last segment.
+        self.start = 0  # where its records begin
+        self.end = 0  # where its valid records end
         self.mark = 0
-        self.last_group = 0
+        self.last_group = 0  # where its last write began
         self.tail = b""
 
     def make_durable(self, segment_bytes: int) -> None:
@@ -455,7 +461,7 @@ def create_first_segment(
     salt = entropy(form.SALT_BYTES)
     initial = RaftState(term=0, voted_for=None, commit_index=1, configuration=Configuration(0, ()))
     header = state_header(form.FLAG_STARTS_LOG, EntryId(index=1, term=0), initial)._replace(salt=salt)
-    new = files.prepare(header, 0, reserve=True)
+    new = files.prepare(header, room=0, reserve=True)
     files.publish(new)
 
     state = form.LogState(header)
@@ -514,6 +520,7 @@ def recover(
                 raise
             end = recovered.end
 
+        # Evicting after each segment keeps a long log from being in memory all at once.
         log.on_group_written(end, state.entries[-1].index)
         log.on_tail_replayed()
         log.evict(min(state.commit_index, state.entries[-1].index))
@@ -525,6 +532,7 @@ def recover(
     if not has_snapshots and state.commit_index < log.first_index:
         problem = f"the segment is missing, and entries {state.commit_index + 1} to {log.first_index} are still needed"
         raise CorruptData(files.path(headers[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
+    # The log begins with a committed entry, even if no record says so.
     state.commit_index = max(state.commit_index, state.entries[0].index)
     if state.commit_index > state.entries[-1].index:
         problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1].index}"
@@ -565,7 +573,7 @@ def _read_live_headers(disk: Disk, files: SegmentFiles, sequences: list[int]) ->
     headers: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
         if headers and sequence != headers[-1].sequence - 1:
-            break
+            break  # a gap in the numbers
 
         path = files.path(sequence)
         file = disk.open(path)
@@ -620,9 +628,11 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
     recovered.end = replayed.end
     recovered.mark = replayed.mark
     recovered.last_group = replayed.last_group
+
     # Usually only megabytes of zeros follow, and comparing them is much faster than stripping them.
-    is_clean = data.endswith(bytes(max(len(data) - replayed.end, 0)))  # a truncated file may end within its header
-    torn = b"" if is_clean else data[replayed.end :].rstrip(b"\0")
+    unused_bytes = max(len(data) - replayed.end, 0)  # a truncated file may end within its header
+    only_zeros_follow = data.endswith(bytes(unused_bytes))
+    torn = b"" if only_zeros_follow else data[replayed.end :].rstrip(b"\0")
     recovered.tail = data[replayed.mark : replayed.end] + bytes(len(torn))
 
 
@@ -630,8 +640,10 @@ def check_not_truncated(data: bytes, records_end: int, allocated_bytes: int, pat
     """Raise CorruptData if the newest segment is shorter than it was, unless it has only lost unused space."""
     if len(data) >= allocated_bytes:
         return
-    # No record begins with this many zeros, so they show where writing stopped.
+
+    # No record begins with GROUP_RECORD_BYTES zeros, so that many show where writing stopped.
     unused = data[records_end:]
-    if len(unused) < form.GROUP_RECORD_BYTES or unused.count(0) != len(unused):
+    ends_in_unused_space = len(unused) >= form.GROUP_RECORD_BYTES and unused.count(0) == len(unused)
+    if not ends_in_unused_space:
         problem = f"this file of {allocated_bytes} bytes is truncated"
         raise CorruptData(path, len(data), problem, form.CORRUPTION_ADVICE)

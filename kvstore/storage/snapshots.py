@@ -125,7 +125,7 @@ class SnapshotStore:
         self._disk = disk
         self._directory = directory
 
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # held while `_latest` is replaced, or its file is opened
         self._opened = False  # whether the directory has been read; methods call `latest` first to ensure that
         self._latest: SnapshotInfo | None = None
         self._damaged: SnapshotInfo | None = None  # the last one found damaged; it counts only while it is `_latest`
@@ -167,13 +167,13 @@ class SnapshotStore:
             problem = f"{error.problem} at offset {error.offset}"
         except OSError as error:
             if error.errno in _TRANSIENT_ERRNOS:
-                return None
+                return None  # the process lacks descriptors or memory, which says nothing about the file
             problem = str(error.strerror)
         else:
             return None
 
         self._damaged = info
-        # The file is also missing if a newer snapshot has just replaced it.
+        # If a newer snapshot has replaced the file meanwhile, the error means nothing, and `is_damaged` is false.
         return f"{info.path}: {problem}" if self.is_damaged else None
 
     def open_latest(self) -> tuple[SnapshotInfo, File] | None:
@@ -210,7 +210,8 @@ class SnapshotStore:
     @property
     def key_ids(self) -> list[int]:
         """The encryption key of the newest snapshot, and of each one that is being written or received."""
-        unfinished = list(self._temporary_keys.values())  # first, because another thread may be finishing one
+        # Read these before the newest, or a snapshot that another thread finishes in between would be missed.
+        unfinished = list(self._temporary_keys.values())
         newest = self.latest()
         return unfinished if newest is None else [*unfinished, newest.key_id]
 
@@ -234,12 +235,13 @@ class SnapshotStore:
     def frames(self, info: SnapshotInfo) -> Generator[bytes, None, None]:
         """Yield the decompressed frames of the snapshot `info`, verifying each checksum. Raises CorruptData."""
 
-        def checked(frames: Iterator[bytes]) -> Generator[bytes, None, None]:
+        def report_errors_of(frames: Iterator[bytes]) -> Generator[bytes, None, None]:
             with self._request_verification_on_error():
                 yield from frames
 
+        # This method is no generator itself, so that the file is opened now, before a newer snapshot can replace it.
         with self._request_verification_on_error():
-            return checked(self.read(info.path))  # opened now, before a newer snapshot can replace the file
+            return report_errors_of(self.read(info.path))
 
     @contextmanager
     def _request_verification_on_error(self) -> Iterator[None]:
@@ -332,6 +334,7 @@ class SnapshotStore:
 
     @reporting_full_disk("a snapshot")
     def _create_temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
+        """Create the file of an unfinished snapshot. Returns it with its path and the id of its encryption key."""
         self.latest()
         path = f"{self.final_path(index, term)}.{origin}{_TEMPORARY_SUFFIX}"
         self.discard(path)
@@ -347,7 +350,7 @@ class _TemporarySnapshot:
         self._store = store
         self._disk = disk
         self._path = path
-        self._file: File | None = file
+        self._file: File | None = file  # None after `commit` or `abort`
         self._output = LargeFileWriter(disk, path, file)
         self._is_unlinked = False
 
@@ -406,7 +409,7 @@ class SnapshotWriter(_TemporarySnapshot):
         term = info.term
         self._info = info._replace(path=store.final_path(index, term))
         self._frames = 0
-        self._crc = 0  # of everything written so far
+        self._crc = 0  # the checksum of everything written so far
         self._has_trailer = False
 
         configuration = msgpack.packb(info.configuration.as_wire())
@@ -428,7 +431,8 @@ class SnapshotWriter(_TemporarySnapshot):
             raise ValueError(f"a frame of {len(frame)} bytes")
         stored = lz4.frame.compress(frame)
         sizes = _FRAME_SIZES.pack(len(stored), len(frame))
-        self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
+        crc = _extend_crc32c(_crc32c(sizes), stored)
+        self._write(_CRC.pack(crc) + sizes + stored)
         self._frames += 1
 
     @reporting_full_disk("a snapshot")
@@ -458,6 +462,7 @@ class SnapshotWriter(_TemporarySnapshot):
     def _write_trailer(self) -> None:
         if not self._has_trailer:
             size = self._output.size + _TRAILER_BYTES
+            # Sizes of 0 tell the trailer from a frame.
             checksummed = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, size, self._crc)
             self._write(_CRC.pack(_crc32c(checksummed)) + checksummed)
             self._has_trailer = True
@@ -543,7 +548,8 @@ class IncomingSnapshot(_TemporarySnapshot):
             # Removing the previous snapshot takes no time while it is open. `OsFile.close` then frees it in a thread.
             if (previous := self._store.latest()) is not None:
                 with suppress(OSError):
-                    open_files.callback(self._disk.open(previous.path).close)
+                    previous_file = self._disk.open(previous.path)
+                    open_files.callback(previous_file.close)
             return self._finish(info._replace(path=self._store.final_path(self._index, self._term)))
 
 
@@ -557,12 +563,14 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
     data = file.pread(_HEADER_BYTES_MAX, 0)
     if data[: len(MAGIC)] != MAGIC:
         raise CorruptData(path, 0, "this does not begin like a snapshot", CORRUPTION_ADVICE)
-    if len(data) < _PREAMBLE.size + _HEADER.size:
+    fixed_fields_end = _PREAMBLE.size + _HEADER.size
+    if len(data) < fixed_fields_end:
         raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
 
     _, crc, length = _PREAMBLE.unpack_from(data)
     crc_end = len(MAGIC) + _CRC.size
-    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[crc_end:length]) != crc:
+    is_length_possible = fixed_fields_end <= length <= len(data)
+    if not is_length_possible or _crc32c(data[crc_end:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", CORRUPTION_ADVICE)
 
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
@@ -571,7 +579,7 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
         raise NewerFormat(path, _PREAMBLE.size, problem, _NEWER_VERSION_ADVICE)
 
     try:
-        configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
+        configuration = Configuration.from_wire(msgpack.unpackb(data[fixed_fields_end:length]))
     except (ValueError, msgpack.UnpackException) as error:
         problem = f"the snapshot's header is malformed: {error}"
         raise CorruptData(path, _PREAMBLE.size, problem, CORRUPTION_ADVICE) from error
@@ -609,10 +617,16 @@ def _read_frames(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
             yield body
         offset += len(frame_header) + stored_size
 
+    _verify_trailer(file, path, offset, frame_header, expected=(frame_count, size, file_crc))
+
+
+def _verify_trailer(file: File, path: str, offset: int, frame_header: bytes, expected: tuple[int, int, int]) -> None:
+    """Raise CorruptData unless the trailer, which begins with `frame_header` at `offset`, has the `expected` fields."""
+    crc, _, plain_size = _FRAME_HEADER.unpack(frame_header)
     trailer = file.pread(_TRAILER.size, offset + len(frame_header))
     if len(trailer) < _TRAILER.size or _extend_crc32c(_crc32c(frame_header[_CRC.size :]), trailer) != crc:
         raise CorruptData(path, offset, "the trailer has a wrong checksum", CORRUPTION_ADVICE)
-    if _TRAILER.unpack(trailer) != (frame_count, size, file_crc) or plain_size:
+    if _TRAILER.unpack(trailer) != expected or plain_size != 0:
         raise CorruptData(
             path, offset, "the trailer does not fit the frames before it, or the file's size", CORRUPTION_ADVICE
         )

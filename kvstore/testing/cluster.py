@@ -67,7 +67,8 @@ async def write_key(
     store: DataStore, op: commands.AnyPut | commands.Delete, level: Level, timeout_s: float
 ) -> WriteAnswer:
     """Submits a put or a delete at any level. Raises KvError."""
-    (result,), acks = await submit_future(store, (op,), level, asyncio.get_running_loop().time() + timeout_s)
+    deadline = asyncio.get_running_loop().time() + timeout_s
+    (result,), acks = await submit_future(store, (op,), level, deadline)
     response = write_answer(op, level, result, acks)
     if isinstance(response, KvError):
         raise response
@@ -89,7 +90,8 @@ class RequestHelpers:
 
     async def open_session(self: DataStore, *, user: str = "", timeout_s: float) -> int:
         """Opens a session and returns its id."""
-        return (await self.write(commands.open_session(user), timeout_s=timeout_s)).result.revision
+        written = await self.write(commands.open_session(user), timeout_s=timeout_s)
+        return written.result.revision  # for this operation, the field holds the session's id
 
     async def get(self: DataStore, key: bytes, *, level: Level, timeout_s: float, **options: Any) -> ReadAnswer:
         """Reads one key with `queries.get(key, **options)`."""
@@ -105,7 +107,7 @@ class RequestHelpers:
 class SimNode(Node, RequestHelpers):
     """A simulated node that reports its state after it applies each log entry."""
 
-    report_digest: Callable[[int, int, int], None]
+    report_digest: Callable[[int, int, int], None]  # takes index, digest and term
     peer_lost_at_s = -math.inf  # when a peer last closed its connection, on this node's clock
 
     def peer_lost(self, name: str) -> None:
@@ -187,7 +189,7 @@ class SimCluster:
 
         `trace` receives one timestamped line per event.
         """
-        self.first_names = tuple(names)
+        self.first_names = tuple(names)  # the founders
         self.names = (*names, *spares)
         self.endpoints = self.first_names  # the hosts to which workloads send their requests
         self.seed = seed
@@ -210,8 +212,8 @@ class SimCluster:
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
-        self.wiped_disks: dict[str, SimDisk] = {}  # the last disk that each has lost
-        self.wiped_at_s: dict[str, float] = {}  # the last time for each
+        self.wiped_disks: dict[str, SimDisk] = {}  # the last disk that each host has lost
+        self.wiped_at_s: dict[str, float] = {}  # when each host was last wiped
 
         self.flags: dict[str, dict[str, Any]] = {name: {} for name in self.names}  # overrides of `config`, by member
         self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
@@ -229,7 +231,7 @@ class SimCluster:
         self._hung_until_s: dict[str, float] = {}
 
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
-        self.periodic_checks = False  # nodes run those of `kv serve`, such as the poll of peers; read at each start
+        self.periodic_checks = False  # whether nodes run the checks of `kv serve`, such as polls; read at each start
         self.redis: ClientServer | None = None  # set it before the nodes start
         self.feature_levels_max: dict[str, int] = {}  # `feature_level_max` by member; read at each start
 
@@ -308,7 +310,7 @@ class SimCluster:
         """
         if name in self.processes:
             return
-        if name in self.twins:  # it replaces the copy without knowing the copy's votes and acknowledgements
+        if name in self.twins:  # the new process displaces its twin, whose votes and acknowledgements it does not know
             self.invariants.record_disk_restore(name, self._highest_term())
 
         self.starts[name] += 1
@@ -348,7 +350,8 @@ class SimCluster:
             "join": "" if is_founder else ",".join(other for other in self.disks if other != host),
             "leader_priority": self.priorities.get(name, self.settings.priority),
         }
-        return replace(_DEFAULT_CONFIG, **flags | self.flags[name])
+        flags.update(self.flags[name])
+        return replace(_DEFAULT_CONFIG, **flags)
 
     async def _join(self, process: SimProcess, config: ServerConfig) -> None:
         while True:
@@ -381,7 +384,7 @@ class SimCluster:
 
         member = LocalMember(config, opened, partial(self._create_node, process, config, opened, rng), rng)
         process.member = member
-        assert process.node is not None
+        assert process.node is not None  # LocalMember has called `_create_node`
         hello = member.hello(f"http://{host}")
         if self.redis is not None:
             hello = hello._replace(redis=self.redis.start(process, process.node))
@@ -396,8 +399,8 @@ class SimCluster:
             self.invariants,
             process.node.engine,
             opened.journal,
-            lambda: [*self.monitors.values(), *self.lost_disks],
-            lambda term: self.note(f"{host} leads term {term}"),
+            disks=lambda: [*self.monitors.values(), *self.lost_disks],
+            on_elected=lambda term: self.note(f"{host} leads term {term}"),
         )
         self.monitors[host] = process.monitor
         process.loop.after = process.monitor.check
@@ -420,7 +423,7 @@ class SimCluster:
         on_members: OnMembers,
     ) -> SimNode:
         host = process.name
-        executor = partial(
+        new_executor = partial(
             SimDiskExecutor,
             process.loop,
             self._offload_rng,
@@ -438,8 +441,8 @@ class SimCluster:
             rng=rng,
             loop=process.loop,
             offload=lambda work: self._offload(process.loop, work),
-            executor=executor(),
-            hints_executor=executor(),
+            executor=new_executor(),
+            hints_executor=new_executor(),
             on_members=on_members,
             on_failure=lambda error: self._process_error(process, error),
             feature_level_max=self.feature_levels_max.get(config.name),
@@ -479,6 +482,7 @@ class SimCluster:
             with loop.thread():
                 blocked_until = loop.blocked_until
                 result = loop.run_in_executor(None, work)
+            # The work has taken no virtual time yet: its disk operations have only moved `loop.now` ahead.
             took_s = loop.now - self.time.now
             loop.blocked_until = blocked_until  # a slow disk delays the thread, not the loop
             if took_s:
@@ -487,7 +491,7 @@ class SimCluster:
                 finish(result)
 
         def finish(result: "asyncio.Future[Any]") -> None:
-            error = result.exception()
+            error = result.exception()  # retrieved in any case, or asyncio would log it
             if future.done():
                 return
             if error is None:
@@ -570,7 +574,8 @@ class SimCluster:
             if self.redis is not None:
                 await self.redis.stop(process)
             while process.closers:
-                process.closers.pop()()
+                closer = process.closers.pop()
+                closer()
             await member.close()
             await node.close()
             self.kill(name)
@@ -608,7 +613,8 @@ class SimCluster:
 
     def _on_sync(self, process: SimProcess) -> None:
         leadership = None if process.node is None else process.node.engine.leadership
-        if not process.loop.in_thread and leadership is not None and leadership.is_current:
+        is_leader = leadership is not None and leadership.is_current
+        if is_leader and not process.loop.in_thread:
             self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))
 
         for hook in process.before_sync:
@@ -646,12 +652,12 @@ class SimCluster:
     def _random_fate(self, name: str) -> Fate:
         """Draw what survives a power loss: nothing or everything in a quarter of all cases each, else a mixture."""
         rng = self._fates[name]
-        extreme = rng.randrange(4)
-        if extreme == 0:
-            return lambda _states: 0
-        if extreme == 1:
+        quarter = rng.randrange(4)
+        if quarter == 0:
+            return lambda _states: 0  # always the oldest state, so nothing unsynced survives
+        if quarter == 1:
             return KEPT
-        return rng.randrange
+        return rng.randrange  # a random state each time
 
     def _crash(self, process: SimProcess, survived: SimDisk) -> None:
         self.crashes_total += 1
@@ -782,6 +788,7 @@ class SimCluster:
         request: Callable[[SimNode], Coroutine[Any, Any, _T]],
         caller: SimLoop | None = None,
     ) -> "asyncio.Future[_T]":
+        """Run `request` on the loop of `process`. The future belongs to the loop `caller`, by default `self.loop`."""
         response: asyncio.Future[_T] = (caller or self.loop).create_future()
         if process is None:
             response.set_exception(CannotConnect(f"{name} does not run"))
@@ -798,7 +805,7 @@ class SimCluster:
 
         def finish(task: "asyncio.Task[_T]") -> None:
             process.waiting.pop(response, None)
-            error = task.exception()
+            error = task.exception()  # retrieved in any case, or asyncio would log it
             if response.done():
                 return
             if error is None:
@@ -838,11 +845,13 @@ class SimCluster:
 
     def linked(self) -> bool:
         """Whether every founder is running and connected to all others."""
-        transports = [self.processes[name].transport for name in self.first_names if name in self.processes]
-        return len(transports) == len(self.first_names) and all(
-            transport is not None and all(name == own or transport.peer(name) for name in self.first_names)
-            for own, transport in zip(self.first_names, transports, strict=True)
-        )
+        for name in self.first_names:
+            process = self.processes.get(name)
+            if process is None or process.transport is None:
+                return False
+            if not all(process.transport.peer(other) for other in self.first_names if other != name):
+                return False
+        return True
 
     def converged(self, names: Sequence[str] | None = None) -> bool:
         """Whether all of `names` (default: the founders) are running, with equal applied index and digest."""

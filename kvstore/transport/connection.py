@@ -82,9 +82,11 @@ class Refusals:
         self._latest.pop(peer, None)
 
     def reason(self, peer: str) -> str | None:
-        """Why either side currently refuses the other. A refused peer redials soon, unless its process has ended."""
+        """Why either side currently refuses the other, or None."""
         refused_at, reason = self._latest.get(peer, (-math.inf, ""))
-        return reason if asyncio.get_running_loop().time() - refused_at < 3 * limits.PEER_REDIAL_S_MAX else None
+        age_s = asyncio.get_running_loop().time() - refused_at
+        # A refused peer keeps dialing. After a few intervals without another refusal, its process has probably ended.
+        return reason if age_s < 3 * limits.PEER_REDIAL_S_MAX else None
 
 
 class RepeatLog:
@@ -162,7 +164,7 @@ class Registry:
         return None if self.other_clusters is None else self.other_clusters.lineage()
 
     def report_other_cluster(self, name: str, greeting: framing.Hello | framing.Refusal) -> None:
-        """`name` belongs to another cluster. With TLS, the caller has checked its certificate."""
+        """Report that `name` belongs to another cluster. With TLS, the caller has checked its certificate."""
         if self.other_clusters is not None:
             self.other_clusters.on_contact(name, greeting.lineage, authenticated=self.tls is not None)
 
@@ -189,7 +191,9 @@ class Registry:
         restored from a copy appears. Replayed handshakes are left to TLS.
         """
         for link in (self.incoming.get(peer.name), self.ready.get(peer.name)):
-            other = None if link is None or link.ended else link.peer
+            if link is None or link.ended:
+                continue
+            other = link.peer
             if other is not None and other.outdates(peer):
                 return (
                     f"{peer.name} runs twice, on a data directory and a copy of it: start {peer.incarnation} at "
@@ -210,7 +214,7 @@ class Registry:
 
         dialed = self.ready.get(peer.name)
         if dialed is not None and dialed.peer is not None and peer.outdates(dialed.peer):
-            dialed.abort()  # to the process before this one
+            dialed.abort()  # it leads to an earlier process of the peer
         self.on_incoming(peer)
         return None
 
@@ -276,7 +280,7 @@ class Link(asyncio.Protocol):
         self._decoder.feed(data)
         if self.peer is None and (greeting := self._first_frame()) is not None:
             self.on_greeting(greeting)
-        if self.peer is not None:
+        if self.peer is not None:  # `on_greeting` may just have set it
             self.read_messages(self.peer)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -378,12 +382,13 @@ class Incoming(Link):
             return
 
         objection = registry.objection(hello)
+        # Tells a dialer that it is not a member (see `framing.Hello`). A log index means nothing in another cluster.
         unlisted_at = 0 if objection == ANOTHER_CLUSTER else registry.unlisted_at(peer)
         if objection:
             self._refuse(hello, objection, unlisted_at)
         elif outdated := registry.outdated(peer):
             self._refuse(hello, outdated, unlisted_at, is_outdated=True)
-        elif conflict := registry.replace_incoming(self, peer):
+        elif conflict := registry.replace_incoming(self, peer):  # without a conflict, this registers the link
             self._refuse(hello, conflict, unlisted_at)
         else:
             if hello.dialed == registry.hello.address:
@@ -417,15 +422,16 @@ class Incoming(Link):
     def _on_reporter_hello(self, hello: framing.ReporterHello) -> None:
         """Accept a busy reporter if its node's process is connected, and so has passed all other checks."""
         registry = self.registry
+        # These aborts do not count as refusals: one happens whenever the node's own connection has just ended.
         node_link = registry.incoming.get(hello.name)
-        if (
-            registry.certificate_mismatch(self, hello.name, dialed=False)
-            or node_link is None
-            or node_link.ended
-            or node_link.peer is None
-            or (hello.cluster_id, hello.start) != (registry.hello.cluster_id, node_link.peer.start)
-        ):
-            self.abort()  # not counted as a refusal: it happens whenever the node's own connection has just ended
+        wrong_certificate = registry.certificate_mismatch(self, hello.name, dialed=False)
+        if wrong_certificate or node_link is None or node_link.ended or node_link.peer is None:
+            self.abort()
+            return
+
+        is_of_same_process = hello.cluster_id == registry.hello.cluster_id and hello.start == node_link.peer.start
+        if not is_of_same_process:
+            self.abort()
             return
 
         node_link.abort_reporter()
@@ -444,8 +450,8 @@ class Incoming(Link):
         name = peer.name
         deliver = self.registry.events.peer_message
         decoder = self._decoder
-        more = True
-        while more and not self.ended:
+        more_follows = True
+        while more_follows and not self.ended:
             try:
                 payload = decoder.next_payload()
                 if payload is None:
@@ -460,7 +466,7 @@ class Incoming(Link):
                 self.on_bad_frame("a busy reporter has sent another message than a report")
                 return
             self.registry.stats.frames_in += 1
-            more = decoder.more
+            more_follows = decoder.more
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
 
@@ -468,7 +474,7 @@ class Incoming(Link):
                 self._end_pause()
                 self._deliver_during_pause(message, limits.PEER_PAUSE_S_MAX)
             else:
-                deliver(name, message, more)
+                deliver(name, message, more_follows)
 
     def _deliver_during_pause(self, pause: messages.Pause, remaining_s: float) -> None:
         """Deliver the paused peer's keepalive now, and repeatedly for `remaining_s`."""
@@ -489,7 +495,7 @@ class Incoming(Link):
         super().connection_lost(exc)
 
     def _repeat_keepalive(self) -> None:
-        """Deliver the keepalive again if enough of the incomplete frame after it has arrived since the last time."""
+        """Deliver the last keepalive again while a large frame arrives, so that its sender does not seem silent."""
         if self._keepalive is not None and self.bytes_pending - self._repeated_at_bytes >= limits.KEEPALIVE_EVERY_BYTES:
             self._repeated_at_bytes = self.bytes_pending
             self.registry.events.peer_message(self.name, self._keepalive)
@@ -499,7 +505,8 @@ class Incoming(Link):
             return
         del self.registry.incoming[self.name]
         # A timeout is no evidence that the peer's process has ended.
-        if unexpected and (exc is None or isinstance(exc, ConnectionError)):
+        closed_by_peer = unexpected and (exc is None or isinstance(exc, ConnectionError))
+        if closed_by_peer:
             self.registry.events.peer_lost(self.name)
 
 
@@ -552,7 +559,7 @@ class Outgoing(Link):
         else:
             self._on_hello(greeting)
 
-        # Last, because an empty node that now waits for this peer must not consider itself removed.
+        # This comes last: an empty node that the greeting has made wait for this peer must not consider itself removed.
         if greeting.unlisted_at:
             self.registry.events.peer_reports_unlisted(greeting.unlisted_at, greeting.lineage)
 
@@ -574,7 +581,7 @@ class Outgoing(Link):
             return
 
         if peer.address == str(Address(*self._dialer.address)):
-            peer = peer._replace(found=True)  # at the address that it advertises
+            peer = peer._replace(found=True)  # it was reached at the address that it advertises
         self.complete_handshake(peer)
         if remote := self.transport.get_extra_info("peername"):
             self.remote = remote[:2]  # host and port; IPv6 has two more fields
@@ -586,26 +593,23 @@ class Outgoing(Link):
             self.on_bad_frame("received unexpected data after the handshake")
 
     def abort(self) -> None:
-        self._not_ready()
+        self._remove_from_ready()
         super().abort()
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
-        self._not_ready()
-        # The connection may have ended before the handshake because the peer has rejected this node's certificate.
-        if (
-            self.peer is None
-            and self.registry.tls is not None
-            and (reason := self.registry.tls.rejected(exc, self.name))
-        ):
-            self.registry.refusals.record(self.name, reason)
-            self.registry.log.warn("peer_refuses_us", self.name, reason=reason)
-
+        self._remove_from_ready()
         if self.peer is not None:
             self.registry.refusals.clear(self.name)
             self.registry.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)
             self.registry.events.peer_disconnected(self.name)
+        elif self.registry.tls is not None:
+            # The connection has ended before the handshake, perhaps because the peer rejects this node's certificate.
+            reason = self.registry.tls.rejected(exc, self.name)
+            if reason:
+                self.registry.refusals.record(self.name, reason)
+                self.registry.log.warn("peer_refuses_us", self.name, reason=reason)
 
-    def _not_ready(self) -> None:
+    def _remove_from_ready(self) -> None:
         if self.registry.ready.get(self.name) is self:
             del self.registry.ready[self.name]
 
@@ -630,6 +634,7 @@ class Probe(Link):
 
 def peer_of(hello: framing.Hello) -> Peer:
     """The sender of `hello`."""
+    # Only a node with a `feature_level_max` sends `features_known`. Its `features` is then the level it holds.
     return Peer(
         hello.name,
         hello.identity,

@@ -85,9 +85,12 @@ def _non_string_kind(contents: Contents, name: bytes) -> int | None:
 
 
 def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
-    """Apply OP_ATOMIC_BATCH: all steps in order if every guard holds, otherwise none."""
+    """Apply OP_ATOMIC_BATCH: all steps in order if every guard holds, otherwise none.
+
+    The third field of an APPLIED result is 1 if the steps were applied, and 0 if a guard has failed (AB1).
+    """
     if not all(holds(contents, guard) for guard in guards):
-        return OpResult(APPLIED, contents.revision, 0)  # 0: a guard has failed (AB1)
+        return OpResult(APPLIED, contents.revision, 0)
     if _exceeds_budget(contents, to_apply):
         return OpResult(TOO_LARGE, 0, len(to_apply))
     refusal = _capacity_refusal(contents, stamp[STAMP_MS], to_apply)
@@ -121,9 +124,9 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
     budget = work.Budget()
     estimator = Estimator(contents)
     for step in to_apply:
-        cost = STEP_EFFECTS[type(step)].work
-        if cost is not _free:  # a batch has tens of thousands of puts and deletes
-            budget.spend(cost(estimator, step))
+        work_of = STEP_EFFECTS[type(step)].work
+        if work_of is not _free:  # saves two calls for each put or delete, of which there may be tens of thousands
+            budget.spend(work_of(estimator, step))
             if budget.exceeded:
                 return True
     return False
@@ -155,6 +158,7 @@ def _new_events(contents: Contents, to_apply: Sequence[Step]) -> list[tuple[byte
             if not step.action.must_exist:
                 created.add(name)
             has_stream = name in created or contents.streams.get(name) is not None
+            # At lower feature levels, even an event that will find no stream needs room.
             if has_stream or contents.feature_level < ABSENT_STREAM_NEEDS_NO_ROOM:
                 events.append((name, step.action))
     return events
@@ -170,6 +174,7 @@ def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepRe
 
 
 def _apply(executor: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
+    """Apply the steps in order, and return the (error code, value) of each. One that fails does not stop the rest."""
     results: list[StepResult] = []
     for step in to_apply:
         try:
@@ -211,7 +216,7 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     if name is None:
         return deleted_count
     if lease in contents.collections.handouts:
-        _BatchExecutor(contents, stamp).return_handouts(steps.Return((), (lease,)))
+        _BatchExecutor(contents, stamp).return_handouts(steps.Return(names=(), handouts=(lease,)))
         return deleted_count
     delete_non_string(contents, name, stamp[STAMP_MS])
     return deleted_count + 1
@@ -220,7 +225,7 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
 class _BatchExecutor:
     """Applies the steps of one atomic batch.
 
-    There is one method for each kind of step.
+    There is one method for each kind of step. It returns the step's value, which the step's class documents.
     """
 
     def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
@@ -244,7 +249,7 @@ class _BatchExecutor:
         contents = self._contents
         for key, string in self._strings.items():
             if string is not None and string.lease:
-                # First, so that a key's own lease does not end while RENAME moves it.
+                # Attach before anything is deleted, so that a key's own lease does not end while RENAME moves it.
                 contents.leases.attach(string.lease, key)
 
         revision = contents.revision + 1
@@ -274,7 +279,7 @@ class _BatchExecutor:
 
     def _delete_string(self, revision: int, key: bytes, old: PackedRecord | None) -> None:
         if old is None:
-            return  # the batch has created it too
+            return  # the batch has both created and deleted the string
         if key in self._overwritten or not self._has_feature(VALUE_STAMPS):
             changes.write_tombstone(self._contents, revision, key, old, self._stamp)
         else:  # the source of a rename: its tombstone keeps the stamp of its value (SM7 of `machine`)
@@ -297,6 +302,7 @@ class _BatchExecutor:
         return _PendingString(value, ttl_ms=ttl_ms)
 
     def _kind(self, name: bytes) -> int | None:
+        """Like `kind_of`, but including the changes of strings that are not written yet."""
         if name in self._strings:
             return _non_string_kind(self._contents, name) if self._strings[name] is None else STRING
         return kind_of(self._contents, name)
@@ -309,6 +315,7 @@ class _BatchExecutor:
         return None if collection is None else cast(C, self._collections.writable(collection, name))
 
     def _get_or_create(self, name: bytes, cls: type[C]) -> C:
+        """Like `_existing_collection`, but an absent one is returned empty. It exists only after `_store`."""
         collection = self._existing_collection(name, cls)
         return cls() if collection is None else collection
 
@@ -341,7 +348,8 @@ class _BatchExecutor:
         (name,) = step.names
         pinned = name in self._guarded and self._may_be_lock(name)
         self._collections.delete(name)
-        if step.ttl_ms != steps.KEEP_TTL or type(step) is steps.Replace:  # otherwise it is an edit
+        # A Put with KEEP_TTL is an edit, such as APPEND, which may leave the value as it is.
+        if step.ttl_ms != steps.KEEP_TTL or type(step) is steps.Replace:
             self._overwritten.add(name)
 
         if step.ttl_ms == steps.KEEP_TTL:
@@ -361,6 +369,7 @@ class _BatchExecutor:
         if self._kind(name) in (None, STRING):
             return self.put(step)
 
+        # The name holds a collection or a stream, whose deadline the string inherits with KEEP_TTL.
         deadline = self._deadlines.others.get(name)
         self.put(step)
         delete_non_string(self._contents, name, self._stamp[STAMP_MS])
@@ -389,6 +398,7 @@ class _BatchExecutor:
         return self._remove_key(name)
 
     def _remove_key(self, name: bytes) -> int:
+        """Remove the key `name`, of any type. Returns 1 if it existed, otherwise 0."""
         kind = self._kind(name)
         if kind == STRING:
             self._strings[name] = None
@@ -438,7 +448,9 @@ class _BatchExecutor:
         kind = self._kind(source)
         if kind is None:
             raise _StepError(steps.NO_SUCH_KEY)
-        if source == target or (step.only_if_absent and self._kind(target) is not None):
+        if source == target:
+            return 0
+        if step.only_if_absent and self._kind(target) is not None:
             return 0
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
@@ -519,10 +531,12 @@ class _BatchExecutor:
         return None
 
     def _pop(self, source: Collection, count: int, *, left: bool) -> tuple[Any, ...]:
+        """Remove `count` elements from one end. Those of a sorted set are returned as (member, score, member, ...)."""
         positions = range(count) if left else range(len(source) - count, len(source))
         if isinstance(source, List):
             self._count_result_bytes(source.slice(positions))
             return tuple(source.pop(count, left=left))
+
         assert isinstance(source, SortedSet)
         entries = source.slice(positions)
         if not left:
@@ -553,7 +567,7 @@ class _BatchExecutor:
         if deadline is not None and self._deadlines.has_passed(deadline):
             return False
 
-        self._put_back(*handout)
+        self._put_back(handout.name, handout.kind, handout.left, handout.elements)
         if deadline is not None:
             self._deadlines.restore(handout.name, deadline)
         return True
@@ -648,6 +662,7 @@ class _BatchExecutor:
         return self._put_fields(step.name, Set, dict.fromkeys(step.elements, b""), only_new=True)
 
     def _put_fields(self, name: bytes, cls: type[Hash], fields: dict[bytes, bytes], only_new: int) -> int:
+        """Write into a hash, or a set (a hash with empty values). Returns the number of new fields."""
         target = self._get_or_create(name, cls)
         new = {field: value for field, value in fields.items() if field not in target.fields}
         _check_capacity(target, len(new))
@@ -726,6 +741,7 @@ class _BatchExecutor:
         return self._step_result(change_stream(self._contents, self._stamp[STAMP_MS], name, step.action))
 
     def consume(self, step: steps.Consume) -> OpResult:
+        # The size of a result is known only after the change, so one step may overdraw the limit, and the next fails.
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
         context = self._contents.stream_context(self._stamp[STAMP_MS])
@@ -747,9 +763,9 @@ class _BatchExecutor:
         return 0
 
 
-def _parse_and_increment(old: bytes, amount: int, not_an_integer: int) -> int:
+def _parse_and_increment(old: bytes, amount: int, parse_error_code: int) -> int:
     if _INTEGER_PATTERN.fullmatch(old) is None or int(old) not in _INT64_RANGE:
-        raise _StepError(not_an_integer)
+        raise _StepError(parse_error_code)
     if int(old) + amount not in _INT64_RANGE:
         raise _StepError(steps.OVERFLOW)
     return int(old) + amount
@@ -791,7 +807,7 @@ class StepEffect(Generic[S]):
     """Its share of the batch's budget (AB6). Part of the log format."""
 
     changes: Callable[[Contents, S], int]
-    """About how many keys or elements it changes. It only decides when the leader appends it."""
+    """About how many keys or elements the step changes. This only affects when the leader appends the batch."""
 
 
 def _free(_estimator: Estimator, _step: Step) -> int:
