@@ -48,7 +48,7 @@ _logger = structlog.get_logger()
 # Otherwise it is sent at once, as it is to a follower that waits for a read index or a forwarded write.
 COMMIT_DELAY_S_MAX = 0.01
 _NEVER = float("inf")  # as a deadline; `-_NEVER` is a time before any other
-_MAJORITY_AGE_S_MAX = 1e6
+_MAJORITY_AGE_S_MAX = 1e6  # an older confirmation, or none at all, is sent as unknown
 
 _get_match_index = attrgetter("match")
 _get_has_room = attrgetter("room")
@@ -86,7 +86,7 @@ class Leadership:
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
 
         self.thrifty = ThriftyReplication(context)
-        self._seq = 0  # of the last append or snapshot chunk, to any follower
+        self._seq = 0  # the number of the last append or snapshot chunk to any follower; the next has `_seq + 1`
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
 
         # `replicate` decides from these when to send a new commit index.
@@ -97,9 +97,9 @@ class Leadership:
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
 
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # sent in appends; see `kvstore.raft.staleness`
-        self._frees_room = False  # sent as `Append.reserve`
+        self._frees_room = False  # the disks are full, so followers may use their reserve (`Append.reserve`)
         self._keepalive_received_s = -_NEVER
-        self.cannot_commit = False  # why this leadership ends (R16)
+        self.cannot_commit = False  # set if this leader steps down because it cannot commit (R16)
 
     def end(self) -> None:
         """End this term's leadership: abort snapshot transfers, and fail all waiting reads and level ALL writes."""
@@ -144,6 +144,7 @@ class Leadership:
             if not progress.room or progress.snapshot is not None:
                 return False
 
+        # The fast path handles only successful appends and read replies, from members in this term.
         for peer, message in inbox:
             if type(message) is AppendReply:
                 if not message.success or not message.room:
@@ -186,7 +187,8 @@ class Leadership:
         if (progress := self.progress.get(peer)) is not None:
             progress.drop_snapshot()
             progress.reconnected(context.journal.last_index, self._seq + 1)
-            # After a reset, its next reply is still a round trip away. Handshakes alone keep no leader in office (R10).
+            # After a reset, the follower's next reply is still a round trip away, so its silence is excused. That needs
+            # a recent message from it: handshakes alone must keep no leader in office (R10).
             if context.now_s - progress.last_message_s <= context.settings.election_s_min:
                 progress.excused_until_s = context.now_s
         self.is_heartbeat_due = True
@@ -214,7 +216,7 @@ class Leadership:
         return self._context.now_s - self.progress[peer].silent_since_s
 
     def busy_followers(self) -> dict[str, float]:
-        """The seconds since the last message of each follower whose busy report is recent, and newer than that."""
+        """For each follower that has lately reported being busy, and sent nothing since: its last message's age."""
         now_s = self._context.now_s
         since_s = now_s - self._context.settings.election_s_min
         return {
@@ -236,6 +238,7 @@ class Leadership:
         context = self._context
         since_s = context.now_s - late_s
         confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
+        # A recent confirmation means that replies are not late. A recent keepalive or busy report explains them.
         if max(confirmed_s, self._keepalive_received_s, *(progress.busy_s for progress in self._voters)) >= since_s:
             return False
         return context.journal.bytes_since(context.core.commit_index) <= LIGHT_LOAD_BYTES_MAX
@@ -279,6 +282,7 @@ class Leadership:
     @property
     def storage_full(self) -> bool:
         """Whether fewer than a majority of the voters have room for more entries."""
+        # Each true value counts one voter: first the others, then this node.
         able_voters: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
         return 2 * able_voters <= self._voters_total
 
@@ -365,7 +369,7 @@ class Leadership:
                 )
             elif progress.match and context.transport.peer(peer) is not None and not self._is_caught_up(progress):
                 log_bytes = context.journal.bytes_since(progress.match)
-                backlogs[peer] = Backlog(0, 0, log_bytes, progress.snapshots_installed)
+                backlogs[peer] = Backlog(0, 0, log_bytes, progress.snapshots_installed)  # no snapshot to send
         return backlogs
 
     def _is_caught_up(self, progress: Progress) -> bool:
@@ -396,7 +400,7 @@ class Leadership:
         for progress in self._voters:
             if progress.match > commit:
                 return True
-        return not self._voters
+        return not self._voters  # the only voter commits by its own sync
 
     # -- sending
 
@@ -437,7 +441,7 @@ class Leadership:
     def _send_to_followers(self, is_commit_due: bool) -> None:
         context = self._context
         is_first_append = True
-        sent_entries_to = 0
+        followers_sent_entries = 0
         for peer, progress in self._followers:
             is_up_to_date = progress.next > self._last_index and progress.snapshot is None
             if is_up_to_date and not self.is_heartbeat_due:
@@ -452,10 +456,10 @@ class Leadership:
             if is_first_append:
                 is_first_append = False
                 self._update_append_fields()
-            sent_entries_to += self._replicate_to(peer, progress, self.is_heartbeat_due)
+            followers_sent_entries += self._replicate_to(peer, progress, self.is_heartbeat_due)
 
         self.is_heartbeat_due = False
-        if sent_entries_to and sent_entries_to == len(self._followers):
+        if followers_sent_entries and followers_sent_entries == len(self._followers):
             self._postpone_heartbeat()
 
     def _update_append_fields(self) -> None:
@@ -485,7 +489,7 @@ class Leadership:
         else:
             sent = self._send_entries(peer, progress, heartbeat)
         if heartbeat and not sent:
-            self._send_append(peer, progress, [], 0)
+            self._send_append(peer, progress, [], 0)  # a heartbeat: no entries, no bytes
         return sent
 
     def _snapshot_may_make_room(self, progress: Progress) -> bool:
@@ -504,15 +508,16 @@ class Leadership:
 
         Returns True if the caller must schedule a Raft step for it to be sent.
         """
-        deferred = False
+        was_deferred = False
         for name, progress in self._followers:
             if peer in (name, None):
-                deferred = deferred or self.thrifty.defers_commit(progress)
+                was_deferred = was_deferred or self.thrifty.defers_commit(progress)
                 progress.has_clients_until_s = self._context.now_s + FOLLOWER_HAS_CLIENTS_S
 
-        if peer is not None and not deferred:
+        # One follower gets a notice directly. Sending to all of them, or ending a deferral, takes a step.
+        if peer is not None and not was_deferred:
             self._send_commit_notice(peer)
-        elif deferred or self._context.core.commit_index > self._sent_commit:
+        elif was_deferred or self._context.core.commit_index > self._sent_commit:
             self.send_commit_at = 0.0  # due at once
             return True
         return False
@@ -547,6 +552,7 @@ class Leadership:
 
         age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
         if prev_index < commit and progress.room and self._may_send(progress):
+            # Committed entries have not been sent to it yet, and they carry the commit index.
             self._majority_age_us = age_us
             self._send_entries(peer, progress, heartbeat=False)
         elif handshake.features < COMMIT_NOTICES:  # an earlier release, which knows only heartbeats
@@ -578,8 +584,9 @@ class Leadership:
         return not self._context.is_sync_backlog(progress.match, progress.next - 1)
 
     def _send_entries(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
+        """Send as many appends with entries as flow control allows. Returns whether any was sent."""
         log = self._context.journal.log
-        if not progress.room:
+        if not progress.room:  # the follower's disk is full, so entries would go into its reserve
             if not self.storage_full:
                 return False  # a majority can do without it, and its reserve is for deletes
             if self._is_far_behind(progress) and self._majority_can_store_deletes():
@@ -643,6 +650,7 @@ class Leadership:
             if progress.snapshot is not None:
                 self._send_chunks(peer, progress.snapshot)
         except (CorruptData, OSError):
+            # The snapshot's file may be damaged.
             self._context.snapshots.request_verification()
             self._retry_snapshot_later(progress)
 
@@ -693,8 +701,9 @@ class Leadership:
             elif progress.snapshot is not None and message.index >= log.first_index:
                 progress.drop_snapshot()  # the log suffices after all
             elif progress.snapshots_installed and self._is_caught_up(progress):
-                progress.snapshots_installed = 0
+                progress.snapshots_installed = 0  # it counts only the snapshots of one attempt to catch up
         elif progress.snapshot is not None:
+            # A follower rejects heartbeats until it has the snapshot. Such a reply can reveal a lost chunk.
             progress.snapshot.resend_if_lost(message.seq)
         elif progress.is_current_rejection(message.seq):
             # Every pipelined append after a rejected one is rejected too. Acting on each would resend the entries
@@ -717,7 +726,7 @@ class Leadership:
             advice="Its data directory was put back from a copy, or its disk has lost what was synced. It may have "
             "forgotten votes too: with another failure, acknowledged writes can be lost.",
         )
-        progress.previous_match = 0
+        progress.previous_match = 0  # report it only once
 
     def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
         """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
@@ -761,8 +770,8 @@ class Leadership:
         context = self._context
         if not self._has_committed_in_term():
             return
-        number = self.reads.start(context.core.commit_index)
-        if number is None:
+        round_number = self.reads.start(context.core.commit_index)
+        if round_number is None:
             return
 
         to_all = context.now_s >= self._round_to_all_at or not self.reads.last_majority
@@ -772,7 +781,7 @@ class Leadership:
             self._repeat_round_at = context.now_s + READ_ROUND_REPEAT_S
         for peer in self.peers:
             if to_all or peer in self.reads.last_majority:
-                context.send(peer, ReadRound(self.term, number))
+                context.send(peer, ReadRound(self.term, round_number))
 
     def repeat_read_round(self) -> None:
         """Resend the last round to all voters, in case a round in flight was lost or went only to some of them."""
@@ -800,7 +809,7 @@ class Leadership:
         return context.core.commit_index
 
     def _has_committed_in_term(self) -> bool:
-        """Until it has, the commit index may miss writes that an earlier leader has acknowledged."""
+        """Whether an entry of this term is committed. Until then, the commit index may miss acknowledged writes."""
         context = self._context
         return rules.has_committed_in_term(rules.term_at(context.journal.entries, context.core.commit_index), self.term)
 
@@ -817,7 +826,7 @@ class Leadership:
     def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied the entry `index` and recorded on disk that it is committed."""
         self.level_all_waiters.append((index, done))
-        self.send_commit_at = 0.0  # send it at once, and request that it be made durable
+        self.send_commit_at = 0.0  # send the commit index at once, and request that it be made durable
 
     def behind(self, index: int) -> list[str]:
         """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""

@@ -32,13 +32,16 @@ Begin = Callable[[Stream], bool]
 
 _log = structlog.get_logger("kvstore.http2")
 
+_WHOLE_CONNECTION: Final = 0  # the stream id of a frame that belongs to no stream
+_FRAME_SIZE_SETTING_MAX: Final = (1 << 24) - 1  # the length of a frame has 24 bits
+
 _OPENING: Final = f.settings(
     {
         f.HEADER_TABLE_SIZE: 0,  # see kvstore.net.http2.headers
         f.MAX_CONCURRENT_STREAMS: limits.HTTP2_STREAMS_MAX,
         f.MAX_HEADER_LIST_SIZE: limits.HTTP2_HEADERS_BYTES_MAX,
     }
-) + f.window_update(0, limits.HTTP2_WINDOW_BYTES - f.WINDOW_BYTES)
+) + f.window_update(_WHOLE_CONNECTION, limits.HTTP2_WINDOW_BYTES - f.WINDOW_BYTES)
 _FLUSH_BYTES: Final = 4 * f.FRAME_BYTES  # more output than this does not wait for the end of the turn
 _BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))  # the payload of a ping of gRPC for Go
 
@@ -108,18 +111,21 @@ class Connection(asyncio.Protocol):
         """Since when requests are held after a stall; None if they are not."""
         self._stall_count = 0  # the number of stalls so far, as of the last hold
 
+        # Handling requests.
         self._serve = serve
-        self._begin_whole = begin
+        self._begin_without_task = begin
         self._lost = lost
         self._decoder = HeaderDecoder(cache)
         self._rates = _Rates()
 
+        # Streams, and their windows.
         self._streams: dict[int, Stream] = {}
         self._new: list[Stream] = []  # not dispatched yet
         self._last_stream_id = 0
         self._receive_window = limits.HTTP2_WINDOW_BYTES
         self._initial_window = f.WINDOW_BYTES  # of each stream, as the client wants it
 
+        # Frames on their way in and out.
         self._rest = b""  # input that is not parsed yet
         self._out: list[bytes] = []  # what goes to the socket together, at the end of this turn of the loop
         self._out_bytes = 0
@@ -127,6 +133,7 @@ class Connection(asyncio.Protocol):
         self._block: _PartialBlock | None = None
         self._probed_at = float("-inf")  # when the last bandwidth probe was acknowledged, or will be
 
+        # The stages of the connection.
         self._has_preface = False
         self._draining = False  # GOAWAY has been sent
         self._closed = False  # nothing more is read or written
@@ -166,7 +173,7 @@ class Connection(asyncio.Protocol):
             return
         self.received_at = self.loop.time()
         self.pinged_at = None
-        if self.received_at > self._stalls.fresh_until_s:
+        if self.received_at > self._stalls.fresh_until_s:  # this input may have waited through a stall
             if self._stalls.is_stale(self.transport):
                 self.abort()
                 return
@@ -198,7 +205,7 @@ class Connection(asyncio.Protocol):
             elif self.is_held(stream):
                 self._new.append(stream)
             else:
-                has_begun = stream.ended and self._begin_whole(stream)  # without a task; see Begin
+                has_begun = stream.ended and self._begin_without_task(stream)
                 if not has_begun:
                     self.answer_by_task(stream)
 
@@ -226,17 +233,20 @@ class Connection(asyncio.Protocol):
         if stall_count > self._stall_count:
             self._stall_count = stall_count
             self.held_since = self.received_at
-            self.write(f.frame(f.PING, 0, 0, self._ping_payload(1)))
+            self._send_ping(self._ping_payload(round_trip=1))
+
+    def _send_ping(self, payload: bytes) -> None:
+        self.write(f.frame(f.PING, 0, _WHOLE_CONNECTION, payload))
 
     def _ping_payload(self, round_trip: int) -> bytes:
-        """It names the stall, because an acknowledgment that has waited through another stall proves nothing."""
+        """A payload that names the stall: an acknowledgment that has waited through another stall proves nothing."""
         return struct.pack(">II", self._stall_count, round_trip)
 
     def _on_ping_acknowledged(self, payload: bytes) -> None:
-        if payload == self._ping_payload(1):
+        if payload == self._ping_payload(round_trip=1):
             # A client may send an acknowledgment ahead of the frames that it has queued (RFC 9113, section 6.7).
-            self.write(f.frame(f.PING, 0, 0, self._ping_payload(2)))
-        elif payload == self._ping_payload(2):
+            self._send_ping(self._ping_payload(round_trip=2))
+        elif payload == self._ping_payload(round_trip=2):
             self.held_since = None
             for stream in self._streams.values():
                 stream.wake_reader()
@@ -272,7 +282,7 @@ class Connection(asyncio.Protocol):
             frames_left -= 1
             offset = payload_start + size
             payload = data[payload_start:offset]
-            stream_id &= f.WINDOW_BYTES_MAX  # without the reserved bit
+            stream_id &= f.WINDOW_BYTES_MAX  # as a mask of 31 bits, which drops the reserved one
             if self._block is not None and (kind != f.CONTINUATION or stream_id != self._block.stream_id):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a header block was not finished")
 
@@ -283,7 +293,8 @@ class Connection(asyncio.Protocol):
             else:
                 self._on_control_frame(kind, stream_id, flags, payload)
 
-        self._rates.frames.count(self.received_at, limits.HTTP2_FRAMES_AT_ONCE_MAX - frames_left)
+        frames_parsed = limits.HTTP2_FRAMES_AT_ONCE_MAX - frames_left
+        self._rates.frames.count(self.received_at, frames_parsed)
         return data[offset:] if offset else data
 
     def _resume_parsing_later(self) -> None:
@@ -294,7 +305,7 @@ class Connection(asyncio.Protocol):
     def _resume_parsing(self) -> None:
         if self.transport is not None and not self._closed:
             self.transport.resume_reading()
-            self.data_received(b"")
+            self.data_received(b"")  # continues with `_rest`
 
     def _on_headers(self, stream_id: int, flags: int, payload: bytes) -> None:
         if flags & (f.PADDED | f.PRIORITY_GIVEN):
@@ -353,12 +364,17 @@ class Connection(asyncio.Protocol):
         stream = self._streams.get(stream_id)
         if stream is None:
             self._rates.empty.count(self.received_at)
-        elif stream.ended or not ends:
-            self._rates.resets.count(self.received_at)
-            stream.reset(f.STREAM_CLOSED if stream.ended else f.PROTOCOL_ERROR)
-            stream.on_client_gone()
+        elif stream.ended:
+            self._reset_for_violation(stream, f.STREAM_CLOSED)
+        elif not ends:
+            self._reset_for_violation(stream, f.PROTOCOL_ERROR)  # trailers must end the request
         else:
             stream.received(b"", 0, ends=True)
+
+    def _reset_for_violation(self, stream: Stream, code: int) -> None:
+        self._rates.resets.count(self.received_at)
+        stream.reset(code)
+        stream.on_client_gone()
 
     def _refuse(self, stream_id: int, code: int) -> None:
         self._rates.resets.count(self.received_at)
@@ -383,8 +399,8 @@ class Connection(asyncio.Protocol):
 
         self._receive_window -= size
         if self._receive_window < limits.HTTP2_WINDOW_BYTES // 2:
-            # What is held for too long is bounded by the windows of the streams, and by the memory budget.
-            self.write(f.window_update(0, limits.HTTP2_WINDOW_BYTES - self._receive_window))
+            # This window reopens at once. The windows of the streams and the memory budget bound the unread data.
+            self.write(f.window_update(_WHOLE_CONNECTION, limits.HTTP2_WINDOW_BYTES - self._receive_window))
             self._receive_window = limits.HTTP2_WINDOW_BYTES
         if not payload and not ends:
             self._rates.empty.count(self.received_at)
@@ -392,28 +408,20 @@ class Connection(asyncio.Protocol):
         stream = self._streams.get(stream_id)
         if stream is not None and not stream.ended:
             stream.received(payload, size, ends=ends)
-        elif self._has_not_begun(stream_id) or not stream_id:
+        elif self._has_not_begun(stream_id) or stream_id == _WHOLE_CONNECTION:
             raise ConnectionFault(f.PROTOCOL_ERROR, f"data of stream {stream_id}, which has not begun")
         elif stream is not None:
-            self._rates.resets.count(self.received_at)
-            stream.reset(f.STREAM_CLOSED)
-            stream.on_client_gone()
+            self._reset_for_violation(stream, f.STREAM_CLOSED)  # data after the end of the request
 
     def _has_not_begun(self, stream_id: int) -> bool:
-        """Whether the client has not opened this stream. After GOAWAY new streams are not recorded, so it may have."""
+        """Whether the client is known not to have opened this stream. After GOAWAY, new streams are not recorded."""
         return stream_id > self._last_stream_id and not self._draining
 
     def _on_control_frame(self, kind: int, stream_id: int, flags: int, payload: bytes) -> None:
         if kind == f.WINDOW_UPDATE:
             self._on_window_update(stream_id, payload)
         elif kind == f.PING:
-            if stream_id or len(payload) != _PING_BYTES:
-                raise ConnectionFault(f.PROTOCOL_ERROR if stream_id else f.FRAME_SIZE_ERROR, "a ping is malformed")
-            if not flags & f.ACK:
-                self._acknowledge_ping(payload)
-            elif self.held_since is not None:
-                self._on_ping_acknowledged(payload)
-            self._rates.pings.count(self.received_at)
+            self._on_ping(stream_id, flags, payload)
         elif kind == f.RST_STREAM:
             self._on_rst_stream(stream_id, payload)
         elif kind == f.SETTINGS:
@@ -422,19 +430,32 @@ class Connection(asyncio.Protocol):
             self._on_continuation(flags, payload)
         elif kind == f.PUSH_PROMISE:
             raise ConnectionFault(f.PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
-        elif kind == f.GOAWAY and not stream_id:
+        elif kind == f.GOAWAY and stream_id == _WHOLE_CONNECTION:
             self.drain()
-        else:  # priorities, and what others have added to the protocol
-            if kind == f.PRIORITY and (not stream_id or len(payload) != _PRIORITY_BYTES):
+        else:  # priorities and extensions of the protocol are ignored
+            if kind == f.PRIORITY and (stream_id == _WHOLE_CONNECTION or len(payload) != _PRIORITY_BYTES):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a priority is malformed")
             self._rates.empty.count(self.received_at)
+
+    def _on_ping(self, stream_id: int, flags: int, payload: bytes) -> None:
+        if stream_id != _WHOLE_CONNECTION:
+            raise ConnectionFault(f.PROTOCOL_ERROR, "a ping is malformed")
+        if len(payload) != _PING_BYTES:
+            raise ConnectionFault(f.FRAME_SIZE_ERROR, "a ping is malformed")
+
+        if not flags & f.ACK:
+            self._acknowledge_ping(payload)
+        elif self.held_since is not None:
+            self._on_ping_acknowledged(payload)
+        self._rates.pings.count(self.received_at)
 
     def _acknowledge_ping(self, payload: bytes) -> None:
         """gRPC for Go probes the bandwidth after each response, as soon as its last probe is acknowledged. Pacing the
         acknowledgments saves both sides a read and a write for most responses.
         """
-        acknowledgment = f.frame(f.PING, f.ACK, 0, payload)
-        if payload == _BANDWIDTH_PROBE and self._probed_at <= self.received_at:
+        acknowledgment = f.frame(f.PING, f.ACK, _WHOLE_CONNECTION, payload)
+        is_delaying_another = self._probed_at > self.received_at
+        if payload == _BANDWIDTH_PROBE and not is_delaying_another:
             self._probed_at = max(self.received_at, self._probed_at + limits.HTTP2_PROBE_INTERVAL_S)
             if self._probed_at > self.received_at:
                 self.loop.call_at(self._probed_at, self.write, acknowledgment)
@@ -445,8 +466,8 @@ class Connection(asyncio.Protocol):
         if len(payload) != _WORD_BYTES:
             raise ConnectionFault(f.FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame is malformed")
 
-        increment = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX
-        if not stream_id:  # the window of the whole connection
+        increment = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX  # without the reserved bit
+        if stream_id == _WHOLE_CONNECTION:
             self.send_window += increment
             if not increment or self.send_window > f.WINDOW_BYTES_MAX:
                 raise ConnectionFault(f.FLOW_CONTROL_ERROR, "no such window")
@@ -461,7 +482,7 @@ class Connection(asyncio.Protocol):
             stream.wake_sender()
 
     def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
-        if not stream_id or len(payload) != _WORD_BYTES or self._has_not_begun(stream_id):
+        if stream_id == _WHOLE_CONNECTION or len(payload) != _WORD_BYTES or self._has_not_begun(stream_id):
             raise ConnectionFault(f.PROTOCOL_ERROR, "a reset is malformed, or of a stream that has not begun")
         self._rates.resets.count(self.received_at)
         stream = self._streams.get(stream_id)
@@ -469,8 +490,12 @@ class Connection(asyncio.Protocol):
             stream.on_client_gone()
 
     def _on_settings(self, stream_id: int, flags: int, payload: bytes) -> None:
-        if stream_id or len(payload) % _SETTING_BYTES or (flags & f.ACK and payload):
-            raise ConnectionFault(f.FRAME_SIZE_ERROR if not stream_id else f.PROTOCOL_ERROR, "settings are malformed")
+        if stream_id != _WHOLE_CONNECTION:
+            raise ConnectionFault(f.PROTOCOL_ERROR, "settings are malformed")
+        is_nonempty_acknowledgment = flags & f.ACK and payload
+        if len(payload) % _SETTING_BYTES or is_nonempty_acknowledgment:
+            raise ConnectionFault(f.FRAME_SIZE_ERROR, "settings are malformed")
+
         self._rates.settings.count(self.received_at)
         if flags & f.ACK:
             return
@@ -484,11 +509,9 @@ class Connection(asyncio.Protocol):
                 for stream in self._streams.values():
                     stream.send_window += increment
                     stream.wake_sender()
-            elif (name == f.ENABLE_PUSH and value > 1) or (
-                name == f.MAX_FRAME_SIZE and not f.FRAME_BYTES <= value < 1 << 24
-            ):
+            elif not _is_valid_setting(name, value):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "no such setting")
-        self.write(f.frame(f.SETTINGS, f.ACK, 0))
+        self.write(f.frame(f.SETTINGS, f.ACK, _WHOLE_CONNECTION))
 
     # -- for streams
 
@@ -538,9 +561,9 @@ class Connection(asyncio.Protocol):
     def next_turn(self) -> None:
         """Resumes the next stream that waits for this connection to accept data."""
         while self.queue and self.can_send(1):
-            stream = next(iter(self.queue))
-            del self.queue[stream]
-            if stream.wake_sender():
+            longest_waiting = next(iter(self.queue))
+            del self.queue[longest_waiting]
+            if longest_waiting.wake_sender():
                 return
 
     def forget(self, stream: Stream) -> None:
@@ -553,7 +576,7 @@ class Connection(asyncio.Protocol):
     def ping(self, now: float) -> None:
         """Sends a keepalive ping."""
         self.pinged_at = now
-        self.write(f.frame(f.PING, 0, 0, bytes(_PING_BYTES)))
+        self._send_ping(bytes(_PING_BYTES))
 
     def drain(self) -> None:
         """Accept no new requests, and close after the last response."""
@@ -592,10 +615,20 @@ class Connection(asyncio.Protocol):
             self.transport.abort()
 
 
+def _is_valid_setting(name: int, value: int) -> bool:
+    """Whether `value` is in the range that the protocol allows, for a setting that this server otherwise ignores."""
+    if name == f.ENABLE_PUSH:
+        return value <= 1
+    if name == f.MAX_FRAME_SIZE:
+        return f.FRAME_BYTES <= value <= _FRAME_SIZE_SETTING_MAX
+    return True
+
+
 def _unpadded(payload: bytes, flags: int) -> bytes:
     """The payload without its padding, whose length is in the first byte."""
     if not flags & f.PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
         raise ConnectionFault(f.PROTOCOL_ERROR, "the padding is longer than the frame")
-    return payload[1 : len(payload) - payload[0]]
+    padding_bytes = payload[0]
+    return payload[1 : len(payload) - padding_bytes]

@@ -74,7 +74,7 @@ class ExpiryClock:
         # What the applied entries show.
         self._term = 0  # of the last applied reading, or of the snapshot that holds it
         self._applied_reading = (0, 0)  # its term and value
-        self._resumed_term = 0  # the last term whose leader has resumed the clock (rule 5)
+        self._last_downtime_term = 0  # the last term whose leader has resumed the clock (rule 5)
 
         # The readings that came directly from leaders since the clock was last resumed (rule 4).
         self._direct_term = 0  # the latest of their terms; 0 if there was no such reading
@@ -84,8 +84,8 @@ class ExpiryClock:
         self._led_term = 0  # 0 on a follower
         self._led_offset_ms = 0.0
         self._log_terms: set[int] = set()  # those whose clocks it may continue (rule 3)
-        self._resumed = False  # whether it continues from an estimate that is not current
-        self._entries_carry_readings = False
+        self._has_lost_time = False  # its best estimate is not current, so it marks its entries `resumed`
+        self._entries_carry_readings = False  # a reading was found among the unapplied entries, or appended since
         self._settled = asyncio.Event()  # clear while it asks the voters
         self._settled.set()
 
@@ -96,6 +96,7 @@ class ExpiryClock:
         if self._led_term:
             return int(self._monotonic() * 1000 + self._led_offset_ms)
 
+        # Follow the latest leader that has sent a reading directly or, if none has, the last applied reading.
         offset_ms = self._estimates[self._direct_term or self._term].offset_ms
         if self._term > self._direct_term:
             # Only entries have come from the latest leader. They may be old, so they do not set the estimate back.
@@ -104,7 +105,11 @@ class ExpiryClock:
 
     def reading_for_workers(self) -> tuple[int, int]:
         """`now_ms`, preceded by the term whose leader's clock it follows."""
-        return self._led_term or self._direct_term or self._term, self.now_ms()
+        if self._led_term:
+            return self._led_term, self.now_ms()
+        if self._direct_term:
+            return self._direct_term, self.now_ms()
+        return self._term, self.now_ms()
 
     # -- estimates
 
@@ -127,11 +132,11 @@ class ExpiryClock:
         self._term = max(self._term, term)
 
         resumed_term = self._state.machine.deadlines.resumed_term
-        if resumed_term == self._resumed_term:
+        if resumed_term == self._last_downtime_term:
             return
 
         # The clock was set back on purpose, so earlier readings no longer show where it should be.
-        self._resumed_term = resumed_term
+        self._last_downtime_term = resumed_term
         self._direct_term = 0
         self._highest_direct = _Estimate()
         if self._led_term and self._led_term == resumed_term:
@@ -181,20 +186,23 @@ class ExpiryClock:
         `unapplied` yields the log entries that are not applied yet, newest first.
         """
         self.on_applied()
-        self._find_last_reading(unapplied)
+        has_unapplied_reading = self._scan_back_to_last_reading(unapplied)
+        self._entries_carry_readings = has_unapplied_reading
 
         self._led_term = term
         self._start_clock()
 
         # Asking delays writes, and lost time matters only to deadlines. Unapplied entries may create some.
-        may_have_deadlines = self._entries_carry_readings or len(self._state.machine.deadlines) > 0
-        if self._resumed and may_have_deadlines:
+        may_have_deadlines = has_unapplied_reading or len(self._state.machine.deadlines) > 0
+        if self._has_lost_time and may_have_deadlines:
             self._settled.clear()
 
-    def _find_last_reading(self, unapplied: Iterable[LogEntry]) -> None:
-        """Take in the last reading of the log, and set `_log_terms` to the terms from there on (rule 3)."""
+    def _scan_back_to_last_reading(self, unapplied: Iterable[LogEntry]) -> bool:
+        """Take in the last reading of the log, and set `_log_terms` to the terms from there on (rule 3).
+
+        Returns whether that reading is in `unapplied`.
+        """
         self._log_terms = set()
-        self._entries_carry_readings = False
         for data, _, term in unapplied:
             self._log_terms.add(term)
             if data[:1] != REGULAR_ENTRY:
@@ -205,18 +213,18 @@ class ExpiryClock:
             if envelope.clock is None:
                 break  # it is from below feature level 8, and so are all earlier entries
 
-            self._entries_carry_readings = True
             self._update_estimate(term, envelope.clock.ms)
-            return
+            return True
 
         # The last reading, if there is any, is applied already.
         self._log_terms |= {self._term, self._state.machine.applied_term}
+        return False
 
     def _start_clock(self) -> None:
         """Continue from the best estimate. If it is current, no voter needs to be asked for a better one."""
         self._led_offset_ms = self._starting_offset_ms()
-        self._resumed = not self._is_current(self._led_offset_ms)
-        if not self._resumed:
+        self._has_lost_time = not self._is_current(self._led_offset_ms)
+        if not self._has_lost_time:
             self.on_reading(self._led_term, self.now_ms())
             self.stop_asking()
 
@@ -257,7 +265,7 @@ class ExpiryClock:
     @property
     def has_unrecorded_downtime(self) -> bool:
         """Whether this leader has restarted the clock after a downtime, and has not recorded that in the log yet."""
-        return bool(self._led_term) and self._resumed and self._resumed_term != self._led_term
+        return bool(self._led_term) and self._has_lost_time and self._last_downtime_term != self._led_term
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
         """The clock value to store in the next log entry, whose operations are `ops`.
@@ -270,7 +278,7 @@ class ExpiryClock:
             if not has_level and not any(op in ops for op in _ENABLE_DEADLINES_OPS):
                 return None
             self._entries_carry_readings = True
-        return new_tuple(ClockReading, (self.now_ms(), self._resumed))
+        return new_tuple(ClockReading, (self.now_ms(), self._has_lost_time))
 
     def reading_for_followers(self) -> tuple[int, int] | None:
         """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.

@@ -70,7 +70,10 @@ class WatchTarget(NamedTuple):
     @property
     def key_range(self) -> KeyRange:
         """The range that contains the watched keys."""
-        return self.within or (self.key, prefix_end(self.key) if self.prefix else successor(self.key))
+        if self.within:
+            return self.within
+        end = prefix_end(self.key) if self.prefix else successor(self.key)
+        return self.key, end
 
     def simplified(self) -> "WatchTarget":
         """Return this target without its range restriction `within`, if that restriction is redundant.
@@ -184,7 +187,7 @@ class Watch:
         self._queue: list[Event] = []
         self._queue_bytes = 0
         self._account: Account | None = None
-        """Only while the queue is large."""
+        """The queue's share of the memory budget; None while the queue is small (W6)."""
         self._reader: _WaitingReader | None = None
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
@@ -206,7 +209,7 @@ class Watch:
             self._resume()
             return events
         if self.ended is not None:
-            # The changes that were queued when it ended have been delivered since.
+            # The reader may have received queued changes since the watch ended, and must resume after those.
             return self.ended._replace(revision=max(self.ended.revision, self.revision + 1))
 
         if self.progress_due:
@@ -227,9 +230,11 @@ class Watch:
         """Close the watch, and drop its queue. Idempotent."""
         _, delivered = self.queue_length_and_revision
         dropped = self._take_queue()
-        if dropped and self.ended is not None:  # that end assumed that the queue would be delivered
-            self.ended = WatchEnd("closed", delivered + 1)
-        self.end(WatchEnd("closed", delivered + 1))
+        closed = WatchEnd("closed", delivered + 1)
+        if self.ended is None:
+            self.end(closed)
+        elif dropped:
+            self.ended = closed  # the earlier end assumed that the queue would be delivered
 
     def _resume(self) -> None:
         if self.state == "paused" and self.ended is None:
@@ -245,6 +250,7 @@ class Watch:
         return events
 
     def _on_evicted(self, _error: Overloaded) -> None:
+        """Give the queue's memory back to the budget. The dropped events are read from the history again (W6)."""
         first_dropped = self._take_queue()[0].revision
         self._pause(first_dropped - 1)
         if self.ended is not None:
@@ -294,7 +300,7 @@ class Watch:
         if first == len(events):
             return
 
-        end = first  # of the events that fit
+        end = first  # `events[first:end]` fit in the queue
         room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
         room_bytes = self._watches.queue_bytes_max() - self._queue_bytes
         if room > 0 and room_bytes > 0:
@@ -307,11 +313,14 @@ class Watch:
 
         if end < len(events):
             self._pause(events[end].revision - 1)
-        if self.state != "unsynced":  # one large response costs less than many small ones
+        # A watch that is catching up collects more first: one large response costs less than many small ones.
+        if self.state != "unsynced":
             self.wake_reader()
 
-        if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
-            self._account = self._account or self._watches.budget.account("watches", self._on_evicted)
+        # A single event is not charged, however large, because all watches share it (W5).
+        if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:
+            if self._account is None:
+                self._account = self._watches.budget.account("watches", self._on_evicted)
             self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
 
     def end(self, ended: WatchEnd) -> None:
@@ -348,13 +357,16 @@ class _WatchIndex:
         key, prefix, within = watch.watched
         if prefix and (key, prefix) not in self._targets:
             self._prefix_lengths[len(key)] = self._prefix_lengths.get(len(key), 0) + 1
-        self._targets.setdefault((key, prefix), {}).setdefault(within, {})[watch] = None
+        ranges = self._targets.setdefault((key, prefix), {})
+        ranges.setdefault(within, {})[watch] = None
         self.watches[watch] = None
 
     def remove(self, watch: Watch) -> None:
         key, prefix, within = watch.watched
         ranges = self._targets[key, prefix]
-        del self.watches[watch], ranges[within][watch]
+        del self.watches[watch]
+        del ranges[within][watch]
+
         if not ranges[within]:
             del ranges[within]
         if not ranges:
@@ -367,34 +379,39 @@ class _WatchIndex:
     async def dispatch(self, changes: Sequence[RawChange], eligible: Container[Watch]) -> None:
         """Offer `changes` to each matching watch that is in `eligible`. `changes` must consist of whole revisions."""
         events = _LazyEvents(changes)
-        for target, positions in (await self._positions_by_target(changes)).items():
+        positions_by_target = await self._positions_by_target(changes)
+        for target, positions in positions_by_target.items():
             by_key: list[int] = []  # sorted only if a range needs it
             for within, candidates in list(self._targets.get(target, {}).items()):
                 selected = positions
                 if within is not None:
-                    by_key = by_key or sorted(positions, key=events.key_at)
+                    if not by_key:
+                        by_key = sorted(positions, key=events.key_at)
                     selected = events.positions_in_range(by_key, within)
 
                 watches = [watch for watch in candidates if watch in eligible] if selected else []
-                offers_cost = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # of the first slice
+                # This pays for the first slice of offers. `_offer_batch` pays for the others.
+                offers_cost = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)
                 lookups_cost = (len(candidates) + len(selected)) // _LOOKUPS_PER_COST_ITEM
                 await slices.take(1 + offers_cost + lookups_cost)
                 if watches:
-                    await _offer_batch(Batch(await events.events_at(selected)), watches, eligible)
+                    batch = Batch(await events.events_at(selected))
+                    await _offer_batch(batch, watches, eligible)
 
     async def _positions_by_target(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
         """A map from each watched (key, is prefix) pair to the indexes of the matching items in `changes`."""
         matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         targets = self._targets
         lengths = self._prefix_lengths
-        async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_COST_ITEM):
+        cost_per_change = 1 + len(lengths) // _LOOKUPS_PER_COST_ITEM
+        async for part in slices.split(range(len(changes)), weight=cost_per_change):
             for position in part:
                 _, key, _, _, _ = changes[position]
-                if (target := (key, False)) in targets:
-                    matched[target].append(position)
+                if (exact_target := (key, False)) in targets:
+                    matched[exact_target].append(position)
                 for length in lengths:
-                    if length <= len(key) and (target := (key[:length], True)) in targets:
-                        matched[target].append(position)
+                    if length <= len(key) and (prefix_target := (key[:length], True)) in targets:
+                        matched[prefix_target].append(position)
         return matched
 
 
@@ -413,6 +430,7 @@ class _LazyEvents(dict[int, Event]):
         return event
 
     async def events_at(self, positions: list[int]) -> list[Event]:
+        """The events of the changes at `positions`. If there are many, they are created in slices."""
         if len(positions) > limits.SLICE_SMALL_ITEMS_MAX:
             return await slices.each(self.__getitem__, positions, weight=_EVENT_COST_ITEMS)
         slices.spend(_EVENT_COST_ITEMS * len(positions))
@@ -428,17 +446,18 @@ class _LazyEvents(dict[int, Event]):
         `by_key` lists the indexes to choose from, sorted by the keys of their changes.
         """
         start, end = within
-        last = len(by_key) if end is None else bisect_left(by_key, end, key=self.key_at)
-        return sorted(by_key[bisect_left(by_key, start, key=self.key_at) : last])
+        low = bisect_left(by_key, start, key=self.key_at)
+        high = len(by_key) if end is None else bisect_left(by_key, end, key=self.key_at)
+        return sorted(by_key[low:high])
 
 
 async def _offer_batch(batch: Batch, watches: list[Watch], eligible: Container[Watch]) -> None:
-    weight = _OFFER_COST_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
-    at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
-    for first in range(0, len(watches), at_once):
+    cost_per_watch = _OFFER_COST_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
+    watches_per_slice = max(1, limits.SLICE_ITEMS_MAX // cost_per_watch)
+    for first in range(0, len(watches), watches_per_slice):
         if first:  # the caller has paid for the first slice
             await slices.take(limits.SLICE_ITEMS_MAX)
-        for watch in watches[first : first + at_once]:
+        for watch in watches[first : first + watches_per_slice]:
             if watch in eligible:  # it may have been paused or closed meanwhile
                 watch.offer(batch)
 
@@ -509,7 +528,7 @@ class Watches:
             self._tasks.start_unless_running(self._run)
 
     def close(self) -> None:
-        """End all watches. Their clients resume after the revision that this node has reached, however quiet."""
+        """End all watches. Each resumes after the last revision that it was offered, even if none had its keys."""
         for watch in list(self._all):
             watch.end(WatchEnd("closed", watch.offered_revision + 1))
 
@@ -540,7 +559,8 @@ class Watches:
 
     def forget(self, watch: Watch) -> None:
         """Remove a watch that has ended."""
-        self.lagged_total += watch.overflowed
+        if watch.overflowed:
+            self.lagged_total += 1
         self.unregister(watch)
         self._all.pop(watch, None)
         self.awaiting_progress.pop(watch, None)
@@ -565,6 +585,7 @@ class Watches:
 
     async def _run(self) -> None:
         try:
+            # There is work while a watch catches up, or while active watches have not been offered every change.
             while self._unsynced.watches or (self.active and self.dispatched < self.state.machine.revision):
                 await self._dispatch_backlog()
                 if self._unsynced.watches:
@@ -588,7 +609,8 @@ class Watches:
         machine = self.state.machine
         room = WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured < machine.compacted:
-            # An entry that exceeds the bounds of the history by itself must not end the watches that are current.
+            # An entry that is too large for the history is compacted at once. Its changes are set aside, so that it
+            # does not end the watches that are up to date.
             set_aside = machine.changes_set_aside
             if set_aside and _revision_of(set_aside[0]) == self._captured + 1:
                 self._backlog += set_aside
@@ -597,7 +619,8 @@ class Watches:
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes
-            self._captured = _revision_of(changes[-1]) if len(changes) >= room else machine.revision
+            may_have_more = len(changes) >= room
+            self._captured = _revision_of(changes[-1]) if may_have_more else machine.revision
 
     async def _dispatch_backlog(self) -> None:
         self._copy_changes_to_backlog()
@@ -608,13 +631,13 @@ class Watches:
                 self._remove(watch)
             self._skip_to_current_revision()
             for watch in synced:
-                self._insert(watch)
+                self._insert(watch)  # as unsynced, if it is behind now
 
         changes = self._backlog
         self._backlog = []
         self._dispatching = self._captured
         if changes and self._synced.watches:
-            await self._synced.dispatch(changes, self._synced.watches)
+            await self._synced.dispatch(changes, eligible=self._synced.watches)
         self.dispatched = self._dispatching
 
     async def _scan_history(self) -> None:
@@ -629,26 +652,32 @@ class Watches:
         if not waiting:
             return
 
-        ahead = [watch for watch in waiting if watch.position >= self._scanned]
-        if not ahead:
+        in_pass = [watch for watch in waiting if watch.position >= self._scanned]
+        if not in_pass:
             await self._start_scan_pass()
             return
-        begin = min(watch.position for watch in ahead)
+        begin = min(watch.position for watch in in_pass)
         if begin < machine.compacted:
-            await self._end_compacted_watches([watch for watch in ahead if watch.position < machine.compacted])
+            await self._end_compacted_watches([watch for watch in in_pass if watch.position < machine.compacted])
             return
 
         # Each step has a fixed cost per watch, so with more watches a step reads more changes.
-        step = min(limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), WATCH_BACKLOG_CHANGES_MAX)
+        step = min(
+            limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(in_pass), WATCH_BACKLOG_CHANGES_MAX
+        )
         changes = machine.changes(begin, step)
-        end = _revision_of(changes[-1]) if len(changes) >= step else machine.revision
+        may_have_more = len(changes) >= step
+        end = _revision_of(changes[-1]) if may_have_more else machine.revision
         self._scanned = end
-        self._scanning = {watch: None for watch in ahead if watch.position <= end}
-        await self._unsynced.dispatch(changes, self._scanning)
+        self._scanning = {watch: None for watch in in_pass if watch.position <= end}
+        await self._unsynced.dispatch(changes, eligible=self._scanning)
+        await self._finish_scan_step(end)
 
+    async def _finish_scan_step(self, end: int) -> None:
+        """Advance the watches of this step to the revision `end`."""
         async for part in slices.split(list(self._scanning)):
             for watch in part:
-                if watch in self._scanning:
+                if watch in self._scanning:  # it may have been paused or closed meanwhile
                     watch.position = end
                     if end >= self._dispatching:  # it has caught up, and moves to the synced watches
                         self._remove(watch)
@@ -667,7 +696,7 @@ class Watches:
             if len(self._unsynced.watches) <= count_before:
                 break
             await self._dispatch_backlog()
-        self._scanned = 0
+        self._scanned = 0  # every unsynced watch takes part in the new pass
 
     async def _end_compacted_watches(self, watches: list[Watch]) -> None:
         async for part in slices.split(watches, weight=_OFFER_COST_ITEMS):
