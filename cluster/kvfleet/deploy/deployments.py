@@ -98,13 +98,15 @@ class Deployments:
         code = code or await lock_package_code(spec, requirements)
         current = await self._store.current_release_group_or_empty(name)
         if not any(release.app for release in current.values()):
-            return (await self._deploy("", {name: spec}, code))[name]
+            numbers = await self._deploy({name: spec}, code)
+            return numbers[name]
 
         # The service is part of an application, whose other services get the same code.
         shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
         specs = {member: msgspec.structs.replace(release.spec, **shared) for member, release in current.items()}
-        app = next(iter(specs))
-        return (await self._deploy(app, specs | {name: spec}, code))[name]
+        first_service = next(iter(specs))
+        numbers = await self._deploy(specs | {name: spec}, code, app=first_service)
+        return numbers[name]
 
     async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
         """Deploy new releases of several services together, and return their numbers. The application is named after
@@ -117,15 +119,25 @@ class Deployments:
             validate_spec(name, spec)
             if differing := [field for field in SHARED_FIELDS if getattr(spec, field) != getattr(first_spec, field)]:
                 raise BadRequest(f"{differing[0]!r} is the same for all services of an application: set it in [app]")
-        return await self._deploy(app, specs, code or await lock_package_code(first_spec))
+        code = code or await lock_package_code(first_spec)
+        return await self._deploy(specs, code, app=app)
 
-    async def _deploy(self, app: str, specs: Mapping[str, ServiceSpec], code: Code) -> dict[str, int]:
+    async def _deploy(self, specs: Mapping[str, ServiceSpec], code: Code, *, app: str = "") -> dict[str, int]:
+        """Write a release of each service, and return their numbers. `app` is empty for a standalone service."""
         owner, first_spec = next(iter(specs.items()))
         if first_spec.build and code.bundle is None:
             raise BadRequest("'build' needs the files of a project: deploy it with --from")
 
         config = await self.configured(owner)
-        release = Release(first_spec, 0, code.requirements, code.python, config, bundle=code.bundle, app=app)
+        release = Release(
+            first_spec,
+            created_at_ms=0,  # `write` sets the time
+            requirements=code.requirements,
+            python=code.python,
+            config=config,
+            bundle=code.bundle,
+            app=app,
+        )
         group = {name: msgspec.structs.replace(release, spec=spec) for name, spec in specs.items()}
         return await self._store.write(group, archive=code.archive)
 
@@ -133,8 +145,8 @@ class Deployments:
         """Check that the caller has permission to deploy the service, without changing anything. Raises Forbidden."""
         exists = txn.exists(self._store.services.key(name))
         steps = [
-            self._store.services.step(name, Service(0, 0)),
-            self._store.releases.step(release_key(name, 0), Release(ServiceSpec(), 0)),
+            self._store.services.step(name, Service(release=0, replicas=0)),
+            self._store.releases.step(release_key(name, 0), Release(ServiceSpec(), created_at_ms=0)),
         ]
         # The comparisons contradict each other, so the store checks the permissions and writes nothing.
         await self._client.txn([exists, ~exists], steps)
@@ -165,6 +177,7 @@ class Deployments:
         if number is None:
             group = _replace_in_each_release(group, config=await self.configured(name))
 
+        # Each service keeps the number of instances of the release that serves now.
         for member, release in group.items():
             service = (await self._store.service(member)).row
             rollout = await self._store.rollout(member)
@@ -185,19 +198,17 @@ class Deployments:
         base = await find_release(self._client, release_key(name, current))
         base_group = {} if base is None else await self._store.release_group(name, base)
 
-        complete = {
-            deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.SUCCESS
-        }
-        earlier = sorted((complete | {rollout.good}) - {0, current}, reverse=True)
+        earlier = sorted(_complete_releases(rollout) - {0, current}, reverse=True)  # 0 stands for no release
         for number in earlier:
-            if (release := await find_release(self._client, release_key(name, number))) is not None:
-                earlier_group = await self._store.release_group(name, release)
-                if earlier_group.keys() != base_group.keys() or not all(
-                    have_same_code(earlier_group[member], base_group[member]) for member in base_group
-                ):
-                    return number
+            release = await find_release(self._client, release_key(name, number))
+            if release is None:
+                continue
+            earlier_group = await self._store.release_group(name, release)
+            if not _groups_have_same_code(earlier_group, base_group):
+                return number
 
-        if current != (await self._store.service(name)).row.release:
+        newest_has_failed = current != (await self._store.service(name)).row.release
+        if newest_has_failed:
             return current
         if earlier:
             raise NotFound(
@@ -224,15 +235,17 @@ class Deployments:
         versions = await store.settings_versions(owner)
         current = versions.get(await self.configured(owner))
         old_values = {} if current is None else current.values
-        public, steps = await self._public_key_for_secrets(owner, group, old_values, given)
+
+        public_key, steps = await self._public_key_for_secrets(owner, group, old_values, given)
         has_new_key = bool(steps)  # then even unchanged secrets must be encrypted again
         may_skip = if_changed and not has_new_key
         if may_skip and current is not None and await asyncio.to_thread(is_unchanged_by, current, given):
             return 0, 0
 
-        configuration = apply_changes(owner, old_values, given, public)
+        configuration = apply_changes(owner, old_values, given, public_key)
         fingerprint = "" if current is None else current.fingerprint
-        if if_changed and public is not None:
+        sets_secrets = public_key is not None
+        if if_changed and sets_secrets:
             fingerprint = await asyncio.to_thread(secrets_fingerprint, configuration, given)
         configuration = msgspec.structs.replace(configuration, fingerprint=fingerprint)
 
@@ -244,8 +257,9 @@ class Deployments:
             numbers = await store.write(_replace_in_each_release(group, config=number), settings=settings)
             return number, numbers[name]
 
-        # The service is not deployed, so only the settings are written. With the new one, FLEET_RELEASES_KEPT stay.
-        outdated = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
+        # The service is not deployed, so only the settings are written.
+        old_versions_kept = limits.FLEET_RELEASES_KEPT - 1  # the new version takes one place
+        outdated = list(versions)[:-old_versions_kept][:DELETIONS_PER_TXN_MAX]
         steps += [txn.Delete(store.configurations.key(release_key(owner, version))) for version in outdated]
         if not (await self._client.txn(number_is_unused, steps)).succeeded:
             raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(name))
@@ -276,7 +290,8 @@ class Deployments:
             host: reader.current_key for host, reader in readers.items() if reader.current_key == reader.trusted_key
         }
         if readers and not trusted_keys:
-            raise BadRequest(f"{min(readers)} {NEW_KEY.format(name=owner, host=min(readers))}")
+            untrusted_host = min(readers)  # every reader's key has changed; the message names one
+            raise BadRequest(f"{untrusted_host} {NEW_KEY.format(name=owner, host=untrusted_host)}")
         row = new_service_key(owner, trusted_keys)
         return row.public, [self._store.keys.step(owner, row)]
 
@@ -285,12 +300,14 @@ class Deployments:
         live host has the key.
         """
         alive = {entry.key async for entry in hosts_table(self._client).scan()}
-        if any(
-            host in alive and (key.public in status.service_keys or key.readers.get(host) == status.public_key)
-            for host, status in (await find_statuses(self._client)).items()
-        ):
-            return False
-        return not alive.isdisjoint(await self._store.secret_readers(owner, group))
+        for host, status in (await find_statuses(self._client)).items():
+            has_key = key.public in status.service_keys
+            can_decrypt_key = key.readers.get(host) == status.public_key
+            if host in alive and (has_key or can_decrypt_key):
+                return False
+
+        readers = await self._store.secret_readers(owner, group)
+        return any(host in alive for host in readers)
 
     async def configurations(self, name: str) -> Mapping[int, Configuration]:
         """All retained versions of a service's settings, the newest last."""
@@ -301,7 +318,8 @@ class Deployments:
         newest version; 0 if it has no settings.
         """
         if group := await self._store.current_release_group_or_empty(name):
-            return next(iter(group.values())).config
+            owner_release = next(iter(group.values()))
+            return owner_release.config
         return max(await self.configurations(name), default=0)
 
     async def reconfigure(self, name: str, number: int) -> int:
@@ -326,12 +344,12 @@ class Deployments:
     async def changed_hosts(self, name: str) -> list[str]:
         """The hosts that cannot read the service's secrets because their public key has changed; see `trust`."""
         release = await self._store.newest_release(name)
-        if release is None or not (trusted_keys := release.readers):
+        if release is None or not release.readers:
             return []
         return [
             host
             for host, status in (await find_statuses(self._client)).items()
-            if status.public_key and trusted_keys.get(host, status.public_key) != status.public_key
+            if status.public_key and host in release.readers and release.readers[host] != status.public_key
         ]
 
     # -- instances
@@ -367,11 +385,11 @@ class Deployments:
         """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound, BadRequest."""
         await self._store.service(name)  # raises NotFound
         await require_agent_version(self._client, "kv stop")
-        # the rollout drops an autoscaled service's instance count once it is stopped
+        # Once an autoscaled service is stopped, its rollout drops the instance count. So the row keeps a copy.
         rollout = await self._store.rollout(name)
 
         def stopped(row: Service) -> Service:
-            row = row.started()
+            row = row.started()  # the counts below would be 0 for a row that is stopped already
             _, serving_replicas = serving_target(row, rollout)
             held = serving_replicas if row.held else 0
             return msgspec.structs.replace(row, replicas=desired_replicas(row, rollout), held=held, stopped=True)
@@ -399,7 +417,7 @@ class Deployments:
         spec = await self.spec(name)
         rollout = await self._store.rollout(name)
         bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
-        validate_spec(name, with_scaling_range(spec, Service(0, 0, **bounds)))
+        validate_spec(name, with_scaling_range(spec, Service(release=0, replicas=0, **bounds)))
         await require_agent_version(self._client, "scaling")
 
         def autoscaled(row: Service) -> Service:
@@ -427,26 +445,30 @@ class Deployments:
         """
         store = self._store
         key = self._store.services.key(validate_service_name(name))
-        first, *others = await store.current_release_group_or_empty(name) or [name]
-        if first == name and others:
+        group = await store.current_release_group_or_empty(name)
+        owner, *others = list(group) or [name]
+        if owner == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
 
         with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
             await self._client.delete(LOG_REQUESTS_PREFIX + name)
 
-        while True:  # uses raw records, so that a damaged row is deleted too
+        while True:
+            # Read the raw record, so that a damaged row is deleted too.
             record = await self._client.get(key)
             steps: list[txn.Step] = [txn.Delete(key), txn.DeleteRange(prefix=store.releases.key(f"{name}/"))]
             # Delete only what exists: each prefix needs a separate permission.
             for prefix in (store.configurations.key(f"{name}/"), f"{BUNDLES_PREFIX}{name}/".encode()):
-                steps += [txn.DeleteRange(prefix=prefix) async for _ in self._client.scan(prefix=prefix, limit=1)]
+                first_rows = [row async for row in self._client.scan(prefix=prefix, limit=1)]
+                if first_rows:
+                    steps.append(txn.DeleteRange(prefix=prefix))
             if await self._client.get(store.keys.key(name)) is not None:
                 steps.append(txn.Delete(store.keys.key(name)))
 
             unchanged = txn.mod_revision(key) == (0 if record is None else record.mod_revision)
             result = await self._client.txn([unchanged], steps)
             if not result.succeeded:
-                continue
+                continue  # the service has changed since it was read
 
             deleted = any(isinstance(outcome, txn.DeleteDone) and outcome.deleted for outcome in result.results)
             if not deleted and not await store.is_being_removed(name):
@@ -470,7 +492,7 @@ class Deployments:
         async with self._client.watch(key) as changes:
             if await self._client.get(key) is not None:
                 async for event in changes:
-                    if event.record is None:
+                    if event.record is None:  # the controller deletes the rollout last
                         return
 
     # -- progress
@@ -511,7 +533,8 @@ class Deployments:
                         event = await anext(changes)
                     removed = event.record is None
                     entry = None if event.record is None else rollouts.entry(event.key, event.record)
-                except TimeoutError:  # a deployment that never began leaves no trace
+                except TimeoutError:
+                    # If the service is removed before it has a rollout, the watch sees no deletion.
                     removed = entry is None and await self._client.get(self._store.services.key(name)) is None
                 if removed:
                     at_ms = wall_ms()
@@ -549,8 +572,11 @@ class Deployments:
         services of the same deployment are included.
         """
         traffic = (await self._store.rollout(name)).traffic
-        watch = "" if traffic is None or traffic.candidate != number else traffic.describe_watch()
-        waits = [f"the watch: {watch}; 'kv deploy promote {name}' ends it"] if watch else []
+        waits = []
+        if traffic is not None and traffic.candidate == number:
+            watch = traffic.describe_watch()
+            if watch:
+                waits.append(f"the watch: {watch}; 'kv deploy promote {name}' ends it")
 
         releases = {(name, number)}
         if (release := await find_release(self._client, release_key(name, number))) is not None:
@@ -574,7 +600,8 @@ async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) 
     """
     if requirements is None:
         requirements = await lock(spec.package, python=spec.python or PYTHON) if spec.package else ""
-    return Code(requirements, spec.python or (PYTHON if requirements else ""))
+    default_python = PYTHON if requirements else ""  # without packages, no particular version is needed
+    return Code(requirements, spec.python or default_python)
 
 
 def _was_fully_deployed(rollout: Rollout, number: int) -> bool:
@@ -585,10 +612,19 @@ def _was_fully_deployed(rollout: Rollout, number: int) -> bool:
     """
     if number < rollout.good and all(number < deployment.release for deployment in rollout.deployments):
         return True
-    complete = (
+    return number in _complete_releases(rollout)
+
+
+def _complete_releases(rollout: Rollout) -> set[int]:
+    """The numbers of the releases whose deployment has succeeded, and `rollout.good`, which is 0 if none has."""
+    succeeded = {
         deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.SUCCESS
-    )
-    return number in (rollout.good, *complete)
+    }
+    return succeeded | {rollout.good}
+
+
+def _groups_have_same_code(first: ReleaseGroup, second: ReleaseGroup) -> bool:
+    return first.keys() == second.keys() and all(have_same_code(first[member], second[member]) for member in second)
 
 
 def _replace_in_each_release(group: ReleaseGroup, **fields: Any) -> dict[str, Release]:

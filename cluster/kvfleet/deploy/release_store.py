@@ -51,7 +51,7 @@ ReleaseGroup = Mapping[str, Release]
 
 CONCURRENT_CHANGE_MESSAGE: Final = "{} was changed concurrently; check its current state and try again"
 NOT_DEPLOYED_MESSAGE: Final = "no service {!r} is deployed"
-DELETIONS_PER_TXN_MAX: Final = 50  # in one transaction, which has a limited number of steps
+DELETIONS_PER_TXN_MAX: Final = 50  # a transaction has a limited number of steps
 
 _STILL_STOPPING_MESSAGE: Final = (
     "{} was removed, and its instances are still stopping; deploy it when they have stopped"
@@ -154,8 +154,10 @@ class ReleaseStore:
         status = _deployment_status(rollout, number)
 
         # The command may not have run if the deployment is pending, or has failed with no release to go back to.
-        may_be_due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
-        return not may_be_due or (await self.base_release(owner)).repeated
+        failed_without_fallback = status in _FAILED_STATUSES and not rollout.good
+        if status is DeploymentStatus.PENDING or failed_without_fallback:
+            return (await self.base_release(owner)).repeated
+        return True
 
     async def settings_owner(self, name: str) -> str:
         """The name under which the settings of the service `name` are stored: the first service of its application, or
@@ -186,14 +188,17 @@ class ReleaseStore:
         application are omitted. Raises NotFound, NotARow.
         """
         owner = release.owner(name)
+        members = list(release.members) or [name]  # a standalone service lists no members
+        owner_first = sorted(members, key=lambda member: member != owner)
+
         group = {}
-        for member in sorted(release.members or [name], key=lambda member: member != owner):  # the owner first
+        for member in owner_first:
             if member == name:
                 group[member] = release
             elif await self.settings_owner(member) == owner:
                 group[member] = await self.release(member, release.members[member])
             else:
-                continue
+                continue  # the service has left the application
 
             with suppress(NotFound, NotARow):
                 _, service, rollout = await self._base_release_rows(member)
@@ -213,12 +218,15 @@ class ReleaseStore:
 
         # Without `readers`, a host does not refuse a release merely because it cannot read the secrets yet.
         releases = {name: msgspec.structs.replace(release, readers={}) for name, release in group.items()}
-        releases = releases or {owner: Release(ServiceSpec(), 0)}
-        return {
-            host: SecretReader(status.public_key, trusted_keys.get(host, status.public_key))
-            for host, status in (await find_statuses(self._client)).items()
-            if status.public_key and not all(status.refuses(host, name, release) for name, release in releases.items())
-        }
+        if not releases:
+            releases = {owner: Release(ServiceSpec(), created_at_ms=0)}
+
+        readers = {}
+        for host, status in (await find_statuses(self._client)).items():
+            if status.public_key and not all(status.refuses(host, name, release) for name, release in releases.items()):
+                trusted_key = trusted_keys.get(host, status.public_key)  # a host's first key is trusted
+                readers[host] = SecretReader(status.public_key, trusted_key)
+        return readers
 
     # -- writing
 
@@ -268,7 +276,8 @@ class ReleaseStore:
 
         for name, release in group.items():
             change = await self._describe_change(owner, replaced.get(name), release, configuration, cause)
-            token = token_sha256(configuration) if name == owner else ""  # an application calls others by its name
+            # Only the owner gets a token, because all services of an application call others under its name.
+            token = token_sha256(configuration) if name == owner else ""
             new_release = msgspec.structs.replace(release, change=change, token_sha256=token, **shared_fields)
             compare += self._service_unchanged_comparisons(name, service_entries[name])
             steps += await self._release_write_steps(name, numbers[name], new_release, service_entries[name], promoted)
@@ -320,7 +329,8 @@ class ReleaseStore:
                 raise BadRequest(
                     f"{name!r} is a service of the application {current_owner!r}: deploy it with that, or remove it"
                 )
-            if name != owner and current_owner == name and len(await self.current_release_group_or_empty(name)) > 1:
+            joins_application = name != owner and current_owner == name
+            if joins_application and len(await self.current_release_group_or_empty(name)) > 1:
                 raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
 
         if missing := [name for name in replaced if name not in group]:
@@ -358,13 +368,15 @@ class ReleaseStore:
             failed = {
                 deployment.release for deployment in rollout.deployments if deployment.status is DeploymentStatus.FAILED
             }
-            keys = [release_key(name, number) for number in {rollout.good, service.release} - failed - {0}]
-            releases = [await find_release(self._client, key) for key in keys]
+            live_numbers = {rollout.good, service.release} - failed - {0}  # 0 stands for no release
+            releases = [await find_release(self._client, release_key(name, number)) for number in live_numbers]
             routes += [(name, release.spec.route) for release in releases if release is not None]
         return routes
 
     async def _read_configuration(self, owner: str, release: Release) -> Configuration | None:
-        entry = await self.configurations.get(release_key(owner, release.config)) if release.config else None
+        if not release.config:
+            return None
+        entry = await self.configurations.get(release_key(owner, release.config))
         return None if entry is None else entry.row
 
     async def _describe_change(
@@ -403,20 +415,22 @@ class ReleaseStore:
         return {name: number + 1 for name, number in highest.items()}
 
     def _service_unchanged_comparisons(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
-        if before is None:
+        if before is None:  # the name must still be free; a rollout would be that of a service that is being removed
             return [~txn.exists(self.services.key(name)), ~txn.exists(self.rollouts.key(name))]
         return [self.services.unchanged(before)]
 
     async def _release_write_steps(
         self, name: str, number: int, release: Release, before: Entry[Service] | None, promoted: bool
     ) -> list[txn.Step]:
+        """The steps that store `release`, and make it the desired one. `before` is the service's current row."""
         if len(msgspec.json.encode(release)) > store_limits.VALUE_BYTES_MAX:
             raise BadRequest("the release is too large: it has too many packages, or too long a command")
 
         rollout = await self.rollout(name)
-        serving = Service(0, 0) if before is None else with_serving_replicas(before.row, rollout)
+        serving = Service(release=0, replicas=0) if before is None else with_serving_replicas(before.row, rollout)
+        running = desired_replicas(serving.started(), rollout)  # a stopped service keeps its count
         service = msgspec.structs.replace(
-            service_row_for(number, release.spec, desired_replicas(serving.started(), rollout)),
+            service_row_for(number, release.spec, running),
             held_range=(serving.min_replicas, serving.max_replicas),
             promoted=number if promoted else 0,
             stopped=serving.stopped,
@@ -433,7 +447,7 @@ class ReleaseStore:
         """
         owner = next(iter(numbers))
         keys: list[bytes] = []
-        retained: list[Release] = []  # only the owner's, since it holds the settings and bundles
+        retained: list[Release] = []  # the owner's remaining releases; empty if the loop skips the owner
         for name, number in reversed([*numbers.items()]):
             if number <= limits.FLEET_RELEASES_KEPT and new_release.bundle is None:
                 continue  # the new release displaces no release and no bundle
@@ -442,7 +456,8 @@ class ReleaseStore:
             outdated = _outdated_releases(stored | {number: new_release}, (await self.rollout(name)).good)
             keys = [self.releases.key(release_key(name, old_number)) for old_number in outdated] + keys
             if name == owner:
-                retained = [new_release, *(stored[old_number] for old_number in stored if old_number not in outdated)]
+                retained = [new_release]
+                retained += [release for old_number, release in stored.items() if old_number not in outdated]
 
         if retained and with_settings:
             keys += await self._unused_settings_keys(owner, retained)
@@ -494,7 +509,8 @@ def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
     """
     newest_first = sorted(releases, reverse=True)
     used_bundles = [releases[number].bundle for number in newest_first if releases[number].bundle is not None]
-    recent_bundles = [*dict.fromkeys(used_bundles)][: limits.FLEET_BUNDLES_KEPT]
+    distinct_bundles = list(dict.fromkeys(used_bundles))
+    recent_bundles = distinct_bundles[: limits.FLEET_BUNDLES_KEPT]
 
     outdated = []
     for number in sorted(releases):
@@ -511,8 +527,10 @@ def _check_route_is_free(name: str, route: str, routes: Sequence[tuple[str, str]
     the two services.
     """
     for other, other_route in routes:
+        if other == name or not other_route:
+            continue
         for pattern in route.split(" "):
-            if other != name and other_route and _normalize_routes(other_route) & _normalize_routes(pattern):
+            if _normalize_routes(other_route) & _normalize_routes(pattern):
                 raise BadRequest(f"the route {pattern!r} belongs to the service {other!r}: change one of them first")
 
 

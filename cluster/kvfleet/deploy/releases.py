@@ -67,8 +67,9 @@ _PYTHON_VERSION: Final = re.compile(r"3\.\d{1,2}")
 _PORT_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,30}")
 _PACKAGE_NAME: Final = re.compile(r"\s*([A-Za-z0-9][A-Za-z0-9._-]*)")
 _PINNED_REQUIREMENT: Final = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[.*?\])?==([^\s;]+)", re.MULTILINE)
-_SUPERSEDED_REASON: Final = re.compile(r"release \d+ came before it ")
+_SUPERSEDED_REASON: Final = re.compile(r"release \d+ came before it ")  # the start of a `Deployment.reason`
 _ROUTE_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted")
+_REFUSALS_SHOWN_MAX: Final = 3
 
 Balance = Literal["roundrobin", "leastconn", "source"]
 
@@ -171,9 +172,11 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
         """
         if self.health:
             return Check(http=self.health, interval_s=2.0)
-        if self.check.kind == "none":
-            return Check(tcp=True, interval_s=2.0) if self.port or self.route else None
-        return self.check
+        if self.check.kind != "none":
+            return self.check
+        if self.port or self.route:
+            return Check(tcp=True, interval_s=2.0)
+        return None
 
     @property
     def exact_port(self) -> bool:
@@ -181,9 +184,15 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
         contains the number. Otherwise, behind HAProxy, an instance takes the first free port from `port` upwards, so
         that it can start while the old instance still runs.
         """
+        if not self.port:
+            return False
+        if not self.route:
+            return True
+
         command = self.command if isinstance(self.command, str) else " ".join(self.command)
-        port_in_command = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
-        return bool(self.port) and (not self.route or port_in_command is not None)
+        command_and_variables = " ".join((command, *self.env.values()))
+        port_as_word = rf"(?<![\w.]){self.port}(?![\w.])"  # 80 matches ":80", but not "8080" or "10.0.0.80"
+        return re.search(port_as_word, command_and_variables) is not None
 
     @property
     def restricted(self) -> bool:
@@ -405,16 +414,21 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"has no label {missing[0]}"
         if release.spec.restricted and self.no_firewall:
             return f"cannot close its ports to clients other than its callers: {self.no_firewall}"
-        if release.python and release.python not in (self.python, *self.pythons) and not self.uv:
-            return f"has Python {', '.join(self.pythons) or self.python or '?'}, not {release.python}"
+        can_provide_python = release.python in (self.python, *self.pythons) or self.uv
+        if release.python and not can_provide_python:
+            installed = ", ".join(self.pythons) or self.python or "?"
+            return f"has Python {installed}, not {release.python}"
         return self.lacks_secrets(host, name, release)
 
     def lacks_secrets(self, host: str, name: str, release: Release) -> str:
         """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
-        if release.readers and not self.public_key:
+        if not release.readers:
+            return ""
+        if not self.public_key:
             return "cannot read its secrets without the package cryptography (install it, and restart the agent)"
+
         trusted_key = release.readers.get(host)
-        if not release.readers or trusted_key == self.public_key:
+        if trusted_key == self.public_key:
             return ""
         if trusted_key is None:
             return "cannot read its secrets before the next deployment"
@@ -467,14 +481,23 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
         """Create the deployment record of a release, with `at_ms` as its creation time."""
-        return cls(number, release.version, status, at_ms, at_ms, reason, (), release.deployed_by, release.change)
+        return cls(
+            number,
+            release.version,
+            status,
+            created_at_ms=at_ms,
+            updated_at_ms=at_ms,
+            reason=reason,
+            deployed_by=release.deployed_by,
+            change=release.change,
+        )
 
 
 class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The deployment state of a service.
 
     `deployments`: its deployments, the newest last.
-    `good`: the number of the last release that was deployed completely.
+    `good`: the number of the last release that was deployed completely; 0 if there is none.
     `given_up`: maps each instance that kept crashing, and so is replaced on another host, to the host where it crashed.
         It is cleared by the next deployment.
     `previous`: the release that was complete before `good`. It is cleared by the next deployment.
@@ -506,7 +529,7 @@ def desired_replicas(service: Service, rollout: Rollout) -> int:
     """How many instances of the newest release should run."""
     if service.stopped:
         return 0
-    if not service.max_replicas:
+    if not service.max_replicas:  # the service is not autoscaled
         return service.replicas
     replicas = service.replicas if rollout.scaled is None else rollout.scaled.replicas
     return max(service.min_replicas, min(replicas, service.max_replicas))
@@ -528,14 +551,16 @@ def scaling_policy(service: Service, rollout: Rollout, spec: ServiceSpec) -> Sca
     number of instances. None if the service is stopped, or its number of instances is fixed.
     """
     service = with_serving_replicas(service, rollout)
-    return with_scaling_range(spec, service).scaling if service.max_replicas and not service.stopped else None
+    if service.stopped or not service.max_replicas:
+        return None
+    return with_scaling_range(spec, service).scaling
 
 
 def with_scaling_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
     """A copy of `spec` with the `min_replicas` and `max_replicas` of `service`. `kv scale` may have changed them since
     the deployment.
     """
-    unscaled = ScalingPolicy(0, 0)
+    unscaled = ScalingPolicy(min_replicas=0, max_replicas=0)
     bounds = {"min_replicas": service.min_replicas, "max_replicas": service.max_replicas}
     policy = msgspec.structs.replace(spec.scaling or unscaled, **bounds)
     return msgspec.structs.replace(spec, scaling=None if policy == unscaled else policy)
@@ -605,7 +630,7 @@ async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, 
     instances = instances_table(client)
     statuses = statuses_table(client)
 
-    while True:
+    while True:  # try again if the host's rows change between the reads and the write
         if await client.get(alive_key) is not None:
             raise MembershipRefused(f"the agent of {host} is alive; first stop it on that host with 'kv agent --stop'")
         record = await client.get(instances.key(host))
@@ -657,8 +682,11 @@ def is_task_id(task_id: str, assigned: Assigned) -> bool:
     """Whether `task_id` is a valid id for an instance of the service and release in `assigned`. The controller
     generates such ids in the form SERVICE-RELEASE-N.
     """
-    number = task_id.removeprefix(f"{assigned.service_name}-{assigned.release}-")
-    return number != task_id and number.isascii() and number.isdecimal() and "/" not in task_id
+    prefix = f"{assigned.service_name}-{assigned.release}-"
+    if not task_id.startswith(prefix) or "/" in task_id:
+        return False
+    number = task_id.removeprefix(prefix)
+    return number.isascii() and number.isdecimal()
 
 
 def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
@@ -668,8 +696,9 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     if spec.health and spec.check.kind != "none":
         raise BadRequest("'health' is shorthand for 'check'; give only one of them")
 
-    parse_routes(spec.route)
-    if " " in spec.route and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
+    parse_routes(spec.route)  # raises BadRequest
+    has_several_routes = " " in spec.route
+    if has_several_routes and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
         raise BadRequest(f"the routes of a service have at most {limits.FLEET_TEXT_CHARS_MAX} characters together")
 
     if spec.python and not _PYTHON_VERSION.fullmatch(spec.python):
@@ -679,26 +708,46 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     if len(spec.ports) > limits.FLEET_EXTRA_PORTS_MAX or not all(map(_PORT_NAME.fullmatch, spec.ports)):
         raise BadRequest(f'ports has at most {limits.FLEET_EXTRA_PORTS_MAX} names in lower case, as in ["metrics"]')
 
-    if not spec.route and (options := [name for name in _ROUTE_OPTIONS if getattr(spec, name)]):
-        raise BadRequest(f"{options[0]!r} needs a 'route'")
+    route_options = [option for option in _ROUTE_OPTIONS if getattr(spec, option)]
+    if route_options and not spec.route:
+        raise BadRequest(f"{route_options[0]!r} needs a 'route'")
+
     _check_callers(spec)
-
-    if spec.scaling is not None:
-        check_policy(spec.scaling)
-        if spec.single and spec.scaling.max_replicas:
-            raise BadRequest("a 'single' service cannot be scaled")
-        if spec.scaling.response_time_threshold_ms and not spec.route:
-            raise BadRequest("'response_time_threshold_ms' needs a 'route': HAProxy measures it")
-
-    check = spec.wanted_check or Check()
-    if check.command:
-        raise BadRequest("a command check is allowed only in the agent's configuration file, not in a deployment")
-    # A made-up instance shows whether the registry would accept the real ones.
-    validate_instance(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
-
+    _check_scaling(spec)
+    _check_registration(name, spec)
     _check_ranges(spec)
     _check_strategy(spec)
     return spec
+
+
+def _check_scaling(spec: ServiceSpec) -> None:
+    if spec.scaling is None:
+        return
+    check_policy(spec.scaling)
+    if spec.single and spec.scaling.max_replicas:
+        raise BadRequest("a 'single' service cannot be scaled")
+    if spec.scaling.response_time_threshold_ms and not spec.route:
+        raise BadRequest("'response_time_threshold_ms' needs a 'route': HAProxy measures it")
+
+
+def _check_registration(name: str, spec: ServiceSpec) -> None:
+    """Check, with a made-up instance, that the registry would accept the service's instances."""
+    check = spec.wanted_check or Check()
+    if check.command:
+        raise BadRequest("a command check is allowed only in the agent's configuration file, not in a deployment")
+
+    example = ServiceInstance(
+        id="a",
+        service_name=name,
+        host="",
+        port=spec.port or 1,  # without a `port`, the host will choose one
+        created_at_ms=0,
+        tags=spec.tags,
+        weight=spec.weight,
+        metadata=spec.metadata,
+        check=check,
+    )
+    validate_instance(example)
 
 
 def _check_ranges(spec: ServiceSpec) -> None:
@@ -749,6 +798,6 @@ def no_eligible_host_message(name: str, release: Release, hosts: Iterable[tuple[
     reasons = [f"{host} {why}" for host, status in sorted(hosts) if (why := status.refuses(host, name, release))]
     if not reasons:
         return "no host runs it: no agent is alive"
-    if len(reasons) > 3:
-        reasons = [*reasons[:3], "..."]
+    if len(reasons) > _REFUSALS_SHOWN_MAX:
+        reasons = [*reasons[:_REFUSALS_SHOWN_MAX], "..."]
     return "no host runs it: " + "; ".join(reasons)

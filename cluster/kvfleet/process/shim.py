@@ -38,11 +38,15 @@ _STATUS_FILE: Final = "status"
 _LOCK_FILE: Final = "lock"
 _LEASE_FILE: Final = "lease"
 _PIPE_BYTES: Final = 1 << 20
+_READ_BYTES: Final = 1 << 16
 _BACKOFF_S_MIN: Final = 0.5
 _BACKOFF_S_MAX: Final = 60.0
 _BACKOFF_RESET_AFTER_S: Final = 10.0
 _MEMORY_CHECK_INTERVAL_S: Final = 1.0
 _LEASE_CHECK_INTERVAL_S: Final = 0.2
+_ORPHAN_CHECK_INTERVAL_S: Final = 0.2
+_KILL_AGAIN_AFTER_S: Final = 1.0
+_IDLE_POLL_S: Final = 3600.0
 _EXIT_CANNOT_START: Final = 127
 _EXIT_SIGNAL_BASE: Final = 128
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -64,11 +68,12 @@ class RotatingLog:
     def write(self, data: bytes) -> None:
         while len(data) > (room := self._bytes_max - self._size):
             # Cut at the end of the line that fills the file.
-            cut = data.find(b"\n", max(0, room - 1)) + 1
-            if not cut:
-                # That line has not ended yet. It may grow the file to twice its size.
-                if self._size + len(data) < 2 * self._bytes_max:
-                    break
+            newline = data.find(b"\n", max(0, room - 1))
+            if newline != -1:
+                cut = newline + 1
+            elif self._size + len(data) < 2 * self._bytes_max:
+                break  # a line that has not ended yet may grow the file to twice its size
+            else:
                 cut = len(data)
             self._append(data[:cut])
             data = data[cut:]
@@ -145,10 +150,10 @@ class Shim:
         self._status = {
             "task": task["digest"],
             "shim": process_identity(os.getpid()),
-            "process": None,
-            "since_ms": 0,
+            "process": None,  # the identity of the main process, while it runs
+            "since_ms": 0,  # when the service last started, or began to wait for a restart
             "exits": 0,
-            "last": "",
+            "last": "",  # why the service last ended
         }
 
     def run(self) -> None:
@@ -189,12 +194,15 @@ class Shim:
         if self._task["lease"] and not self._shutting_down and lease_left_s(self._directory) <= self._task["stop_s"]:
             self._shut_down("its lease has expired, so this host may no longer run it")
 
-        if self._pid and self._kill_at is not None and now >= self._kill_at:
-            self._kill_all()
-        if self._pid and self._kill_at is None and not self._shutting_down:
-            self._enforce_memory_limit()
+        if self._pid:
+            if self._kill_at is not None and now >= self._kill_at:
+                self._kill_all()
+            elif self._kill_at is None and not self._shutting_down:
+                self._enforce_memory_limit()
+            return
 
-        if not self._pid and not self._shutting_down and self._start_at is not None and now >= self._start_at:
+        start_is_due = self._start_at is not None and now >= self._start_at
+        if start_is_due and not self._shutting_down:
             self._start()
 
     def _enforce_memory_limit(self) -> None:
@@ -206,10 +214,11 @@ class Shim:
 
     def _poll_timeout_ms(self) -> int:
         due_at = self._kill_at if self._pid else self._start_at
-        pause_s = due_at - time.monotonic() if due_at else 3600.0
+        pause_s = due_at - time.monotonic() if due_at else _IDLE_POLL_S
 
-        if self._exit_code is not None:  # no signal arrives when an orphan leaves orphans of its own
-            pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
+        only_orphans_remain = self._exit_code is not None
+        if only_orphans_remain:  # no signal arrives when an orphan leaves orphans of its own
+            pause_s = min(pause_s, _ORPHAN_CHECK_INTERVAL_S)
         if self._pid and self._task["memory_bytes_max"]:
             pause_s = min(pause_s, _MEMORY_CHECK_INTERVAL_S)
         if self._task["lease"]:
@@ -234,47 +243,38 @@ class Shim:
         signal_group(self._pid, signal.SIGKILL)
         for pid in descendants(os.getpid())[1:]:  # the first is the shim itself
             signal_process(pid, signal.SIGKILL)
-        self._kill_at = time.monotonic() + _MEMORY_CHECK_INTERVAL_S
+        self._kill_at = time.monotonic() + _KILL_AGAIN_AFTER_S
 
     def _start(self) -> None:
         """Fork the service's process, record it, and only then let it execute its program (rule 2).
 
         Two pipes order this: the child reports `ready` once it has its own session, and waits for `go`.
         """
-        ready, set_ready = os.pipe()
-        go, set_go = os.pipe()
+        ready_reader, ready_writer = os.pipe()
+        go_reader, go_writer = os.pipe()
         pid = os.fork()
         if pid == 0:
-            os.close(set_go)
-            signal.set_wakeup_fd(-1)
-            for number in (
-                signal.SIGTERM,
-                signal.SIGCHLD,
-                signal.SIGHUP,
-                signal.SIGINT,
-                signal.SIGPIPE,
-                signal.SIGXFSZ,
-            ):
-                signal.signal(number, signal.SIG_DFL)
+            os.close(go_writer)
+            _restore_default_signals()
             os.setsid()
-            os.write(set_ready, b".")
-            if os.read(go, 1) != b".":
+            os.write(ready_writer, b".")
+            if os.read(go_reader, 1) != b".":
                 os._exit(_EXIT_CANNOT_START)  # the shim died before recording this process
             execute(self._task, self._input)
 
-        os.close(set_ready)
-        os.close(go)
-        os.read(ready, 1)
+        os.close(ready_writer)
+        os.close(go_reader)
+        os.read(ready_reader, 1)
         self._pid = pid
         self._started_at = time.monotonic()
         self._start_at = None
         self._status |= {"process": process_identity(pid), "since_ms": time.time_ns() // 1_000_000}
         if self._write_status():
-            os.write(set_go, b".")
+            os.write(go_writer, b".")
         else:
             self._shut_down("its status cannot be written")
-        os.close(ready)
-        os.close(set_go)
+        os.close(ready_reader)
+        os.close(go_writer)
 
     def _reap(self) -> None:
         """Reap the child processes that have exited. The service counts as ended once its last process has exited."""
@@ -288,14 +288,14 @@ class Shim:
         if self._exit_code is None:
             return
 
-        # A process that has become root by itself cannot be signalled, and is not waited for.
+        # Signal 0 only tests whether a process can be signalled. One that has become root cannot, and is not awaited.
         orphans = {pid for pid in children(os.getpid()) if signal_process(pid, 0)}
         if not orphans:
             signal_group(self._pid, signal.SIGKILL)
             self._on_exit(self._exit_code)
         elif self._kill_at is None:  # a crash: no leftover process may hold a port or a lock at the next start
             self._kill_all()
-        else:
+        else:  # the service is being stopped: each orphan gets the stop signal once (rule 4)
             for pid in orphans - self._signalled:
                 signal_process(pid, self._task["stop_signal"])
             self._signalled |= orphans
@@ -303,7 +303,15 @@ class Shim:
     def _on_exit(self, code: int) -> None:
         """Record the end of the service, and plan its restart. A negative `code` is the signal that ended it."""
         self._copy_output()
-        reason = self._stop_reason or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
+        if code >= 0:
+            ending = f"ended with status {code}"
+            shell_code = code
+        else:
+            signal_number = -code
+            ending = f"ended by {signal_name(signal_number)}"
+            shell_code = _EXIT_SIGNAL_BASE + signal_number
+        reason = self._stop_reason or ending
+
         if time.monotonic() - self._started_at >= _BACKOFF_RESET_AFTER_S:
             self._backoff_s = _BACKOFF_S_MIN
 
@@ -316,7 +324,7 @@ class Shim:
 
         if self._task.get("once") and not self._shutting_down:
             self._shutting_down = True
-            self._status |= {"last": reason, "code": code if code >= 0 else _EXIT_SIGNAL_BASE - code}
+            self._status |= {"last": reason, "code": shell_code}
         elif self._shutting_down:
             self._log.write_shim_message(reason)
         else:
@@ -334,9 +342,9 @@ class Shim:
         """Copy the service's output from the pipe to the log. One call copies at most the pipe's capacity, so that
         endless output cannot block supervision.
         """
-        for _ in range(16):
+        for _ in range(_PIPE_BYTES // _READ_BYTES):
             try:
-                self._log.write(os.read(self._output, _PIPE_BYTES // 16))
+                self._log.write(os.read(self._output, _READ_BYTES))
             except BlockingIOError:
                 return
 
@@ -354,6 +362,13 @@ class Shim:
         return True
 
 
+def _restore_default_signals() -> None:
+    """In the forked child, undo the signal handling of the shim and of Python, which the service would inherit."""
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGTERM, signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+
+
 def write_record(path: str, content: bytes) -> None:
     """Replace a file of less than one block, whose readers ignore trailing spaces. Raises OSError."""
     try:
@@ -363,7 +378,7 @@ def write_record(path: str, content: bytes) -> None:
     except OSError:
         if not os.path.exists(path):
             raise
-        with open(path, "r+b") as file:  # this needs no new block
+        with open(path, "r+b") as file:  # the disk may be full, and overwriting needs no new block (rule 8)
             file.write(content.ljust(os.path.getsize(path)))
 
 
@@ -393,7 +408,7 @@ def execute(task: dict[str, Any], output: int) -> NoReturn:
         os.umask(0o022)
         os.execvpe(task["command"][0], task["command"], task["env"])
     except (OSError, ValueError) as error:
-        reason = (error.strerror or error) if isinstance(error, OSError) else error
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
         os.write(2, f"[agent] cannot start {task['command'][0]}: {reason}\n".encode())
     finally:
         os._exit(_EXIT_CANNOT_START)
@@ -451,7 +466,7 @@ def memory_bytes(pid: int, limit: int) -> int:
 def descendants(pid: int) -> list[int]:
     """The pids of a process and all its descendants."""
     tree = [pid]
-    for parent in tree:
+    for parent in tree:  # the loop also visits the pids that it appends
         tree += children(parent)
     return tree
 
@@ -480,7 +495,10 @@ def pss_bytes(pid: int) -> int:
     """The proportional set size (PSS) of a process, in bytes; its RSS if the PSS cannot be read."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as rollup:
-            return next((int(line.split()[1]) << 10 for line in rollup if line.startswith("Pss:")), 0)
+            for line in rollup:
+                if line.startswith("Pss:"):  # as in "Pss: 1234 kB"
+                    return int(line.split()[1]) * 1024
+            return 0
     except OSError:  # another user's process needs CAP_SYS_PTRACE, which containers lack
         return rss_bytes(pid)
 
@@ -516,7 +534,7 @@ def is_zombie(pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat:
             state = stat.read().rpartition(")")[2].split()[0]  # field 3 in proc(5)
-            return state in "ZXx"
+            return state in "ZXx"  # zombie or dead
     except OSError:
         return True
 
@@ -535,8 +553,8 @@ def main(directory: str) -> None:
         return
 
     devnull = os.open(os.devnull, os.O_RDWR)
-    for number in range(3):
-        os.dup2(devnull, number)
+    for standard_stream in range(3):
+        os.dup2(devnull, standard_stream)
     kill_leftovers(directory, time.sleep)
     adopt_orphans()
     Shim(directory, task).run()

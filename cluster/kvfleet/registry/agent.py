@@ -160,9 +160,8 @@ class Agent:
         self._state = _read_json_file(self._directory / _STATE_FILE, AgentState) or self._state
         if (saved := _read_json_file(self._directory / _REGISTRY_FILE, SavedRegistry)) is not None:
             self._saved_at_ms = saved.at_ms
-            hosts = saved.hosts
-            placed = saved.placed
-            self.registry.update(hosts, placed, saved.revision, {*hosts, *placed})
+            all_hosts = {*saved.hosts, *saved.placed}
+            self.registry.update(saved.hosts, saved.placed, saved.revision, all_hosts)
 
         for instance in self._state.instances.values():
             self._start_check(instance)
@@ -170,8 +169,8 @@ class Agent:
         self._instance_rows.on_change(self._on_change)
 
         for work, every_s in (
-            (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),
-            (self._renew_lease, limits.FLEET_LEASE_S / 3),
+            (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),  # how often silent hosts are looked for
+            (self._renew_lease, limits.FLEET_LEASE_S / 3),  # the lease survives one missed renewal
             (self._publish, limits.FLEET_PUBLISH_S_MIN),
             (self._retry_save, _SAVE_REGISTRY_INTERVAL_S),
             (self._save_registry, _SAVE_REGISTRY_INTERVAL_S),
@@ -246,8 +245,8 @@ class Agent:
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
         if before is not None and _is_same_registration(before, instance):
-            await self._retry_save()
-            return next(registered for registered in self.instances if registered.id == instance.id)
+            await self._retry_save()  # the first registration may not have reached the disk (rule 1)
+            return self._with_current_health(instance.id)
 
         same_address = before is not None and (before.host, before.port) == (instance.host, instance.port)
         instance = msgspec.structs.replace(
@@ -282,7 +281,10 @@ class Agent:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=reason)
         await self._save_and_publish()
-        return next(registered for registered in self.instances if registered.id == instance_id)
+        return self._with_current_health(instance_id)
+
+    def _with_current_health(self, instance_id: str) -> ServiceInstance:
+        return next(instance for instance in self.instances if instance.id == instance_id)
 
     def beat(self, instance_id: str, problem: str | None = None) -> None:
         """Record a heartbeat of an instance that has a TTL check. If `problem` is given, record a failed check instead.
@@ -338,13 +340,15 @@ class Agent:
                     await beat.wait()
                 beat.clear()
             except TimeoutError:
-                for _ in range(instance.check.fall):  # the TTL is the grace period already
+                # The TTL was the grace period, so record at once all the failures that make an instance unhealthy.
+                for _ in range(instance.check.fall):
                     self._record_check(instance.id, f"no heartbeat for {instance.check.ttl_s:g} s")
 
     def _record_check(self, instance_id: str, problem: str | None) -> None:
         if problem:
             problem = self.redact(self._state.instances[instance_id], problem)
-        if self._health[instance_id].record(problem):
+        status_changed = self._health[instance_id].record(problem)
+        if status_changed:
             self._changed.set()
 
     def _remove_instance(self, instance_id: str) -> None:
@@ -366,6 +370,7 @@ class Agent:
         if lease_alive:
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
 
+        # The cache usually saves a read. It may lag, so the store is asked before anything is written.
         cached = self._hosts.get(self.name)
         if lease_alive and self._is_host_row_current(cached):
             return
@@ -384,7 +389,8 @@ class Agent:
         if not lease_alive:
             lease = await self._client.grant(limits.FLEET_LEASE_S)
         unchanged = txn.mod_revision(table.key(self.name)) == (0 if stored is None else stored.revision)
-        if (await self._client.txn([unchanged], [table.step(self.name, self._host_row(), lease=lease)])).succeeded:
+        put_row = table.step(self.name, self._host_row(), lease=lease)
+        if (await self._client.txn([unchanged], [put_row])).succeeded:
             self._state.lease = lease
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
             await self._save_and_publish()
@@ -395,6 +401,7 @@ class Agent:
         """
         if entry is None or entry.lease != self._state.lease:
             return False
+        # The start time is ignored, so that a mere restart changes nothing in the store (rule 4).
         return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host_row()
 
     async def _publish(self) -> None:
@@ -403,7 +410,7 @@ class Agent:
         """
         await self._changed.wait()
         self._changed.clear()
-        self._update_registry({}, {}, {self.name})
+        self._update_registry(hosts={}, placed={}, changed={self.name})  # local queries need not wait for the store
         if not self._watching or not self._state.lease:
             return  # `_watch_store` and `_renew_lease` set `_changed` again
 
@@ -424,7 +431,7 @@ class Agent:
             events = change_events(self.name, None if entry is None else entry.row, row)
             result = await self._writer.write([holds_lease, unchanged], [table.step(self.name, row)], events)
         except (KvError, LocalError):
-            self._changed.set()
+            self._changed.set()  # so that the next call tries again
             raise
 
         if result.succeeded:
@@ -484,25 +491,31 @@ class Agent:
         """The maximum staleness of `registry`, in seconds."""
         if self._watching:
             return max(self._hosts.age_s(), self._instance_rows.age_s())
-        return max(0.0, (wall_ms() - self._saved_at_ms) / 1000) if self._saved_at_ms else float("inf")
+        if not self._saved_at_ms:
+            return float("inf")
+        return max(0.0, (wall_ms() - self._saved_at_ms) / 1000)
 
     async def _watch_store(self) -> None:
+        """Start watching the store unless that is done, and forget the hosts that have been silent for too long."""
         if not self._watching:
-            await self._hosts.begin()
-            try:
-                await self._instance_rows.begin()
-            except BaseException:
-                await self._hosts.end()
-                raise
-            self._watching = True
-            if self._instance_rows.revision < self._state.published.revision:
-                self._state.published = LastWrite()  # a different store, or one that was restored
-            self._on_change(
-                {*self.registry.hosts, *self.registry.silent, *self._hosts, *self._instance_rows, self.name}
-            )
-
+            await self._start_watching()
         for host in self.registry.expire_silent_hosts():
             log.warning("host forgotten", host=host, silent_s=limits.FLEET_HOST_EXPIRY_S)
+
+    async def _start_watching(self) -> None:
+        """Load both caches from the store, and bring `registry` up to date with them."""
+        await self._hosts.begin()
+        try:
+            await self._instance_rows.begin()
+        except BaseException:
+            await self._hosts.end()
+            raise
+        self._watching = True
+
+        if self._instance_rows.revision < self._state.published.revision:
+            self._state.published = LastWrite()  # a different store, or one that was restored
+        all_hosts = {*self.registry.hosts, *self.registry.silent, *self._hosts, *self._instance_rows, self.name}
+        self._on_change(all_hosts)
 
     def _on_change(self, changed: set[str]) -> None:
         if not self._watching:
@@ -545,10 +558,10 @@ class Agent:
 
         index = self.registry.index
         snapshot = SavedRegistry(
-            {name: entry.row for name, entry in self._hosts.items()},
-            {name: entry.row for name, entry in self._instance_rows.items()},
-            max(self._hosts.revision, self._instance_rows.revision),
-            wall_ms() - int(1000 * self.age_s()),
+            hosts={name: entry.row for name, entry in self._hosts.items()},
+            placed={name: entry.row for name, entry in self._instance_rows.items()},
+            revision=max(self._hosts.revision, self._instance_rows.revision),
+            at_ms=wall_ms() - int(1000 * self.age_s()),
         )
         await self._write_file(_REGISTRY_FILE, snapshot)
         self._saved_index = index

@@ -30,7 +30,7 @@ _READER_COUNT: Final = 4
 _FILL_BATCH_ELEMENTS: Final = 2_000
 _TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
-"""Elements in one command; half of what it may have, since some take two arguments."""
+"""The most elements in one command. This is about half the limit on arguments, since some elements take two."""
 _POP_ELEMENTS_MAX: Final = 100_000
 """A pop of more elements would exceed the bound on its reply."""
 _ELEMENTS_MAX: Final = 1_000_000
@@ -105,39 +105,42 @@ def _fill_pipelines(template: str, size: int) -> Iterator[list[Command]]:
     for first in range(0, size, _FILL_BATCH_ELEMENTS):
         numbers = range(first, min(first + _FILL_BATCH_ELEMENTS, size))
         if template.startswith("each "):
-            yield [
-                _expand_template(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers
-            ]
+            per_element = template.removeprefix("each ")
+            yield [_expand_template(per_element, size, range(number, number + 1)) for number in numbers]
         else:
             yield [_expand_template(template, size, numbers)]
 
 
+async def _fill_in_transactions(client: RedisClient, template: str, size: int) -> None:
+    """Write `size` elements. The commands are grouped in transactions, so that they share commits."""
+    for commands in _fill_pipelines(template, size):
+        for first in range(0, len(commands), _TRANSACTION_COMMANDS):
+            batch = commands[first : first + _TRANSACTION_COMMANDS]
+            await pipeline(client, [(b"MULTI",), *batch, (b"EXEC",)])
+
+
 def _collection_operation(
-    name: str, sizes: tuple[int, int], fill: Sequence[str], reads: Sequence[str], writes: Sequence[str]
+    name: str, *, typical_size: int, size_max: int, fill: Sequence[str], reads: Sequence[str], writes: Sequence[str]
 ) -> Operation:
     """Build a heavy operation from three lists of command templates.
 
     `fill` writes the data. Several clients then send each of `reads` at once, and one client sends `writes`. Above the
     typical size, the server may refuse a command as too large.
     """
-    typical_size, size_max = sizes
 
     async def send(client: RedisClient, template: str, size: int) -> None:
         try:
             await client.one(*_expand_template(template, size), timeout_s=TIMEOUT_S)
         except KvError as error:
-            if size <= typical_size or not isinstance(error, TooLarge):
+            is_allowed_refusal = size > typical_size and isinstance(error, TooLarge)
+            if not is_allowed_refusal:
                 raise WrongReply(f"{template}: {error}") from error
 
     @asynccontextmanager
     async def load(target: Target, size: int) -> AsyncIterator[Run]:
         async with empty_database(target) as writer:
             for template in fill:
-                for commands in _fill_pipelines(template, size):
-                    for first in range(0, len(commands), _TRANSACTION_COMMANDS):  # batched, to share commits
-                        await pipeline(
-                            writer, [(b"MULTI",), *commands[first : first + _TRANSACTION_COMMANDS], (b"EXEC",)]
-                        )
+                await _fill_in_transactions(writer, template, size)
 
             async def run() -> None:
                 with ExitStack() as stack:
@@ -149,8 +152,9 @@ def _collection_operation(
 
             yield run
 
-    covers = dict.fromkeys(template.removeprefix("each ").split()[0] for template in (*fill, *reads, *writes))
-    return Operation(name, "redis", tuple(covers), typical_size, size_max, load)
+    command_names = [template.removeprefix("each ").split()[0] for template in (*fill, *reads, *writes)]
+    distinct_names = tuple(dict.fromkeys(command_names))
+    return Operation(name, "redis", distinct_names, typical_size, size_max, load)
 
 
 def _split_commands(text: str) -> list[str]:
@@ -159,71 +163,83 @@ def _split_commands(text: str) -> list[str]:
 
 _HASH_OPERATION: Final = _collection_operation(
     "redis-hash",
-    (200_000, _ELEMENTS_MAX),
-    ["HSET h m#,v"],
-    _split_commands(
+    typical_size=200_000,
+    size_max=_ELEMENTS_MAX,
+    fill=["HSET h m#,v"],
+    reads=_split_commands(
         "HGETALL h; HKEYS h; HVALS h; HMGET h m#; HRANDFIELD h {part} WITHVALUES; HSCAN h 0 MATCH *7 COUNT 10000"
     ),
-    _split_commands("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
+    writes=_split_commands("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
 )
 _LIST_OPERATION: Final = _collection_operation(
     "redis-list",
-    (100_000, 900_000),
-    ["RPUSH l m#"],
-    _split_commands("LRANGE l 0 -1; LPOS l absent COUNT 0; LINDEX l {part}"),
-    _split_commands(
+    typical_size=100_000,
+    size_max=900_000,
+    fill=["RPUSH l m#"],
+    reads=_split_commands("LRANGE l 0 -1; LPOS l absent COUNT 0; LINDEX l {part}"),
+    writes=_split_commands(
         """LPUSH l m#; LPUSHX l m#; RPUSHX l m#; LSET l {part} x; LINSERT l BEFORE absent x; LREM l 0 x; LPOP l {part};
         RPOP l {part}; LMPOP 1 l LEFT COUNT {part}; BLMPOP 1 1 l LEFT COUNT {part}; LTRIM l {part} -1; UNLINK l"""
     ),
 )
 _SET_OPERATION: Final = _collection_operation(
     "redis-set",
-    (100_000, _ELEMENTS_MAX),
-    ["SADD s m#", "SADD t m#"],
-    _split_commands(
+    typical_size=100_000,
+    size_max=_ELEMENTS_MAX,
+    fill=["SADD s m#", "SADD t m#"],
+    reads=_split_commands(
         """SMEMBERS s; SMISMEMBER s m#; SRANDMEMBER s {part}; SSCAN s 0 MATCH *7 COUNT 10000; SINTER s t; SUNION s t;
         SDIFF s t; SINTERCARD 2 s t"""
     ),
-    _split_commands("SREM s m#; SPOP s {part}"),
+    writes=_split_commands("SREM s m#; SPOP s {part}"),
 )
 _SET_STORE_OPERATION: Final = _collection_operation(
     "redis-set-store",
-    (10_000, _POP_ELEMENTS_MAX),
-    ["SADD s m#", "SADD t m#"],
-    [],
-    _split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent; ZINTERSTORE u 2 s t"),
+    typical_size=10_000,
+    size_max=_POP_ELEMENTS_MAX,
+    fill=["SADD s m#", "SADD t m#"],
+    reads=[],
+    writes=_split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent; ZINTERSTORE u 2 s t"),
 )
 _SORTED_SET_OPERATION: Final = _collection_operation(
     "redis-sorted-set",
-    (100_000, _ELEMENTS_MAX),
-    ["ZADD z 0,m#"],
-    _split_commands(
+    typical_size=100_000,
+    size_max=_ELEMENTS_MAX,
+    fill=["ZADD z 0,m#"],
+    reads=_split_commands(
         """ZRANGE z 0 -1 WITHSCORES; ZREVRANGE z 0 -1; ZRANGEBYSCORE z -inf +inf; ZREVRANGEBYSCORE z +inf -inf;
         ZRANGEBYLEX z - +; ZREVRANGEBYLEX z + -; ZCOUNT z -inf +inf; ZLEXCOUNT z - +; ZMSCORE z m#;
         ZRANDMEMBER z {part} WITHSCORES; ZSCAN z 0 MATCH *7 COUNT 10000"""
     ),
-    _split_commands(
+    writes=_split_commands(
         """ZREMRANGEBYLEX z - ({bound}; ZADD z 1,m#; ZREM z m#; ZADD z 1,m#; ZREMRANGEBYSCORE z 1 1; ZPOPMIN z {part};
         ZPOPMAX z {part}; ZMPOP 1 z MIN COUNT {part}; BZMPOP 1 1 z MIN COUNT {part}; ZREMRANGEBYRANK z 1 {part}"""
     ),
 )
 # The most expensive single command: to remove more than half, the rest is copied instead.
 _LARGE_REMOVAL: Final = _collection_operation(
-    "redis-large-removal", (100_000, _ELEMENTS_MAX), ["ZADD z 0,m#"], [], ["ZREMRANGEBYRANK z 1 {half}"]
+    "redis-large-removal",
+    typical_size=100_000,
+    size_max=_ELEMENTS_MAX,
+    fill=["ZADD z 0,m#"],
+    reads=[],
+    writes=["ZREMRANGEBYRANK z 1 {half}"],
 )._replace(wait_s_max=10.0)
 _STRING_OPERATION: Final = _collection_operation(
     "redis-strings",
-    (10_000, limits.REDIS_KEYS_MAX),
-    ["MSET k#,v"],
-    _split_commands("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
-    _split_commands("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
+    typical_size=10_000,
+    size_max=limits.REDIS_KEYS_MAX,
+    fill=["MSET k#,v"],
+    reads=_split_commands("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
+    writes=_split_commands("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
 )
 _BITMAP_OPERATION: Final = _collection_operation(
     "redis-bitmap",
-    (1_000_000, 8 * limits.VALUE_BYTES_MAX - 1),
-    [],
-    [],
-    [
+    typical_size=1_000_000,
+    size_max=8 * limits.VALUE_BYTES_MAX - 1,
+    fill=[],
+    reads=[],
+    writes=[
         *_split_commands("SETBIT b {all} 1; BITCOUNT b; BITPOS b 1; BITOP NOT c b; GETRANGE b 0 -1; SUBSTR b 0 -1"),
         "BITOP XOR d" + " b c" * 8,
         "BITFIELD b" + " INCRBY u16 {half} 1" * (_ARGUMENTS_MAX // 2),
@@ -232,10 +248,11 @@ _BITMAP_OPERATION: Final = _collection_operation(
 )
 _STREAM_OPERATION: Final = _collection_operation(
     "redis-stream",
-    (10_000, 100_000),
-    ["each XADD x 1-1# text v"],
-    _split_commands("XRANGE x - +; XREVRANGE x + -; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL COUNT 0"),
-    _split_commands(
+    typical_size=10_000,
+    size_max=100_000,
+    fill=["each XADD x 1-1# text v"],
+    reads=_split_commands("XRANGE x - +; XREVRANGE x + -; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL COUNT 0"),
+    writes=_split_commands(
         """XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 10000 STREAMS x >; XPENDING x g - + 10000;
         XAUTOCLAIM x g d 0 0 COUNT 10000; XCLAIM x g c 0 1-1#; XACK x g 1-1#; XGROUP DESTROY x g; XDEL x 1-1#;
         XTRIM x MAXLEN 0"""
@@ -300,7 +317,8 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
             clients = await connect_many(target, workers, stack)
 
             async def push() -> None:
-                while b"blocked_clients:%d\r" % workers not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
+                all_blocked = b"blocked_clients:%d\r" % workers
+                while all_blocked not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
                     await asyncio.sleep(0.1)
                 await pipeline(producer, [_expand_template("RPUSH jobs m#", workers)])
 
@@ -339,7 +357,7 @@ async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
 
             async def is_applied(client: RedisClient) -> bool:
                 try:
-                    await pipeline(client, [(b"LREM", b"l", b"1", b"mxxxxxxx")])
+                    await pipeline(client, [(b"LREM", b"l", b"1", b"mxxxxxxx")])  # no element matches
                 except KvError as error:
                     if "OVERLOADED" not in error.detail:
                         raise
@@ -347,7 +365,8 @@ async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
                 return True
 
             async def run() -> None:
-                expect_equal("any LREM was applied", any(await run_concurrently(map(is_applied, searchers))), True)
+                applied = await run_concurrently(map(is_applied, searchers))
+                expect_equal("any LREM was applied", any(applied), True)
 
             yield run
 
@@ -359,11 +378,13 @@ async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
         await pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
 
         async def read(client: RedisClient) -> None:
-            expect_equal("bytes", sum(map(len, await pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
+            values = await pipeline(client, [(b"GET", b"large")] * 4)
+            expect_equal("bytes", sum(map(len, values)), 4_000_000)
 
         async def run() -> None:
             with ExitStack() as stack:
-                await run_concurrently(map(read, await connect_many(target, clients, stack)))
+                readers = await connect_many(target, clients, stack)
+                await run_concurrently(map(read, readers))
 
         yield run
 
@@ -459,9 +480,9 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
             with ExitStack() as stack:
                 writer = stack.enter_context(closing(target.access.redis(target.redis)))
                 subscriber = await Subscriber.open(target, stack)
-                await subscriber.send(_expand_template("SUBSCRIBE c#", count), count)
+                await subscriber.send(_expand_template("SUBSCRIBE c#", count), replies=count)
                 await pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
-                await subscriber.send((b"UNSUBSCRIBE",), count)
+                await subscriber.send((b"UNSUBSCRIBE",), replies=count)
 
                 await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), replies=1)
                 await pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
@@ -490,7 +511,7 @@ async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run
 
 
 # The two numbers of each operation are its typical and its largest size.
-# One address may have 3,072 connections.
+# No operation has more than 3,000 clients, because one address may have 3,072 connections.
 OPERATIONS: Final = (
     _HASH_OPERATION,
     Operation("redis-scan-pages", "redis", ("HSCAN",), 200_000, _ELEMENTS_MAX, _scan_pages),
