@@ -64,6 +64,8 @@ _BASE64_PREFIX: Final = "whsec_"
 _BATCH_SIZE: Final = 100
 _CONSUME_WAIT_S: Final = 10.0
 _RETRY_S: Final = 2.0
+_LEADERSHIP_CHECK_INTERVAL_S: Final = 1.0
+_DOUBLINGS_MAX: Final = 30  # keeps the power in `backoff_s` from overflowing
 
 
 class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -107,14 +109,15 @@ def validate_webhook(webhook: Webhook) -> Webhook:
     """Validate and return a webhook. Raises BadRequest."""
     try:
         parts = urlsplit(webhook.url)
-        valid = parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc and parts.port != 0
+        has_credentials = "@" in parts.netloc
+        valid = parts.scheme in ("http", "https") and parts.hostname and not has_credentials and parts.port != 0
     except ValueError:  # an invalid port or IPv6 address
         valid = False
     if not valid:
         raise BadRequest("the URL of a webhook must begin with http:// or https://, and have no password")
 
     try:
-        signature_headers(webhook.secret, "", b"", 0)
+        _signing_key(webhook.secret)
     except ValueError:
         raise BadRequest("a secret that begins with whsec_ must continue in base64") from None
 
@@ -135,7 +138,7 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
     secret is kept.
     """
     webhooks = webhooks_table(client)
-    existing = await webhooks_table(client).get(name)
+    existing = await webhooks.get(name)
     try:
         await client.add_group(webhook.stream, consumer_group_name(name), after=after)
     except GroupExists:
@@ -186,8 +189,9 @@ class AllowedNetworks:
 
     def allows(self, address: str) -> bool:
         """Whether events may be sent to this address."""
-        ip = ipaddress.ip_address(address.partition("%")[0])
-        ip = getattr(ip, "ipv4_mapped", None) or ip
+        without_zone, _, _ = address.partition("%")  # as in "fe80::1%eth0"
+        ip = ipaddress.ip_address(without_zone)
+        ip = getattr(ip, "ipv4_mapped", None) or ip  # "::ffff:10.0.0.1" is judged as "10.0.0.1"
         if self._networks:
             return any(ip in network for network in self._networks)
         return not (ip.is_link_local or ip.is_multicast or ip.is_unspecified)
@@ -197,8 +201,9 @@ class AllowedNetworks:
         not allowed.
         """
         family, kind, protocol, _, sockaddr = address
-        if not self.allows(sockaddr[0]):
-            raise PermissionError(f"this host may not send events to {sockaddr[0]}")
+        ip = sockaddr[0]
+        if not self.allows(ip):
+            raise PermissionError(f"this host may not send events to {ip}")
         return socket.socket(family, kind, protocol)
 
 
@@ -225,6 +230,7 @@ class WebhookDispatcher(ElectedWorker):
                     self._changed.clear()
                     webhooks = self._valid_webhooks()
 
+                    # Stop the senders of webhooks that have changed or are gone.
                     for name, (entry, task) in list(senders.items()):
                         if webhooks.get(name) != entry:
                             task.cancel()
@@ -232,13 +238,14 @@ class WebhookDispatcher(ElectedWorker):
                             del senders[name]
                             self._set_problem(name, "")
 
+                    # Start a sender for each webhook that has none.
                     for name, entry in webhooks.items():
                         if name not in senders:
                             sender = WebhookSender(
                                 self._client, session, election, name, entry.row, self._host, self._set_problem
                             )
                             senders[name] = entry, self._senders.start(sender.run())
-                    await self._wait_for_change(1.0)
+                    await self._wait_for_change(_LEADERSHIP_CHECK_INTERVAL_S)
             finally:
                 await self._senders.stop()
                 self.problems.clear()
@@ -248,9 +255,10 @@ class WebhookDispatcher(ElectedWorker):
         """The webhooks that pass validation, by name. For each invalid webhook, the error is recorded as its
         problem.
         """
+        for removed_name in self.problems.keys() - self._webhooks.keys():
+            self._set_problem(removed_name, "")
+
         usable = {}
-        for name in self.problems.keys() - self._webhooks.keys():
-            self._set_problem(name, "")
         for name, entry in self._webhooks.items():
             try:
                 validate_webhook(entry.row)
@@ -270,7 +278,10 @@ class WebhookDispatcher(ElectedWorker):
             self.problems[name] = problem
         else:
             del self.problems[name]
+        self._summarize_problems()
 
+    def _summarize_problems(self) -> None:
+        """Set `problem` to the first of `problems`, and to their number if there are several."""
         self.problem = ""
         if self.problems:
             first_name, first_problem = next(iter(self.problems.items()))
@@ -313,15 +324,15 @@ class WebhookSender:
         self._group = consumer_group_name(name)
         self._host = host
         self._set_problem = partial(set_problem, name)
-        self._dead_letters_bounded = False
+        self._dead_letters_bounded = False  # whether this sender has tried to limit the dead-letter stream's size
 
     async def run(self) -> None:
         """Send events until cancelled, or until the receiver responds with 410 (Gone)."""
-        faults = 0
+        internal_errors = 0
         while True:
             try:
                 await self._send(await self._next_batch())
-                faults = 0
+                internal_errors = 0
             except ReceiverGone:
                 self._set_problem(
                     "the receiver responded with 410 (Gone); add the webhook again to resume, or remove it"
@@ -333,8 +344,8 @@ class WebhookSender:
             except Exception as error:
                 log.exception("internal error", webhook=self._name)
                 self._set_problem(f"internal error in the agent: {type(error).__name__}")
-                faults += 1
-                await asyncio.sleep(backoff_s(faults))
+                internal_errors += 1
+                await asyncio.sleep(backoff_s(internal_errors))
 
     async def _next_batch(self) -> list[Event]:
         """The next events to send, oldest first. Events that were fetched but never acknowledged come first: a previous
@@ -352,9 +363,9 @@ class WebhookSender:
 
     async def _send(self, events: list[Event]) -> None:
         """Send `events` in order, retrying each until it is accepted or becomes a dead letter."""
-        accepted: list[str] = []
+        accepted: list[str] = []  # the ids that the receiver has accepted, and that are not yet acknowledged
         for event in events:
-            deliveries: int | None = event.deliveries
+            deliveries: int | None = event.deliveries  # None once the event is given up
             while deliveries is not None:
                 # Stop if deposed: the new leader may already have sent this event, and later ones.
                 self._election.check()
@@ -387,7 +398,7 @@ class WebhookSender:
 
         await asyncio.sleep(max(backoff_s(deliveries), requested_s))
         self._election.check()
-        # Counts the attempt in the store, for the next leader.
+        # Claiming the event again counts the attempt in the store, where the next leader finds it.
         claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])
         return claimed[0].deliveries if claimed else None
 
@@ -400,9 +411,10 @@ class WebhookSender:
         """Append an undeliverable event to the dead-letter stream, and acknowledge the event in the same
         transaction.
         """
+        dead_letter_stream = self._webhook.stream + DEAD_LETTER_SUFFIX
         if not self._dead_letters_bounded:
             with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
-                await ensure_bounded_stream(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
+                await ensure_bounded_stream(self._client, dead_letter_stream)
             self._dead_letters_bounded = True
 
         details = {"deadid": event.id, "deadgroup": self._group, "deadreason": reason[:500], "deadtries": str(tries)}
@@ -412,9 +424,7 @@ class WebhookSender:
         while True:
             self._election.check()
             try:
-                await self._commit_as_leader(
-                    [txn.Append(self._webhook.stream + DEAD_LETTER_SUFFIX, letter), acknowledge]
-                )
+                await self._commit_as_leader([txn.Append(dead_letter_stream, letter), acknowledge])
                 break
             except TooLarge:  # omit the event's fields: it is still in its stream, and the letter has its id
                 letter = {**details}
@@ -453,22 +463,27 @@ class WebhookSender:
         if response.status == HTTPStatus.GONE:
             raise ReceiverGone
         if not 200 <= response.status < 300:
-            raise DeliveryFailed(
-                f"answered {response.status}", retry_after_s(response.headers.get("Retry-After", ""), time.time())
-            )
+            after_s = retry_after_s(response.headers.get("Retry-After", ""), time.time())
+            raise DeliveryFailed(f"answered {response.status}", after_s)
 
 
 def backoff_s(deliveries: int) -> float:
     """The pause after this many failed deliveries: exponential backoff with jitter, up to a limit."""
-    longest = min(limits.WEBHOOK_PAUSE_S_MIN * 2.0 ** min(deliveries - 1, 30), limits.WEBHOOK_PAUSE_S_MAX)
+    doublings = min(deliveries - 1, _DOUBLINGS_MAX)
+    longest = min(limits.WEBHOOK_PAUSE_S_MIN * 2.0**doublings, limits.WEBHOOK_PAUSE_S_MAX)
     return random.uniform(longest / 2, longest)
+
+
+def _signing_key(secret: str) -> bytes:
+    """The bytes of a stored secret. Raises ValueError if its base64 is invalid."""
+    if secret.startswith(_BASE64_PREFIX):
+        return base64.b64decode(secret.removeprefix(_BASE64_PREFIX))
+    return secret.encode()
 
 
 def signature_headers(secret: str, event_id: str, body: bytes, now_s: int) -> dict[str, str]:
     """The Standard Webhooks signature headers, which prove who has sent `body`, and when."""
-    key = secret.removeprefix(_BASE64_PREFIX)
-    raw = base64.b64decode(key) if key != secret else secret.encode()
-    digest = hmac.digest(raw, f"{event_id}.{now_s}.".encode() + body, hashlib.sha256)
+    digest = hmac.digest(_signing_key(secret), f"{event_id}.{now_s}.".encode() + body, hashlib.sha256)
     signature = f"v1,{base64.b64encode(digest).decode()}"
     return {"webhook-id": event_id, "webhook-timestamp": str(now_s), "webhook-signature": signature}
 

@@ -60,7 +60,7 @@ log = structlog.get_logger("kvfleet")
 _RETRY_AFTER_FORBIDDEN_S: Final = 30.0
 _SINGLETON_STOP_MARGIN_S: Final = 2.0
 _KEY_SHARING_INTERVAL_S: Final = 5.0
-_DEPLOYED_INSTANCE_ID: Final = re.compile(r".+-\d+-\d+")
+_DEPLOYED_INSTANCE_ID: Final = re.compile(r".+-\d+-\d+")  # SERVICE-RELEASE-N
 _ID_CONFLICT_MESSAGE: Final = (
     "the agent's configuration file has an instance with this id; deploy again to get another id"
 )
@@ -89,7 +89,9 @@ class AssignmentSync:
         self.problem = ""
         """Why this host does not follow the store."""
         self.reporters: list[Callable[[HostStatus], HostStatus]] = []
-        """Each adds its measurements to the host's status. With one, a host that runs no services has a status, too."""
+        """Functions that add measurements to the host's status. If there is one, the host publishes a status even if
+        it may run no services.
+        """
 
         self._client = client
         self._agent = agent
@@ -144,8 +146,9 @@ class AssignmentSync:
         state = self._file.state
 
         for task_id in local:
-            state.ending.pop(task_id, None)
-        for task_id in local.keys() & state.run.tasks.keys():
+            state.ending.pop(task_id, None)  # the id now belongs to the local instance
+        if conflicting_ids := local.keys() & state.run.tasks.keys():
+            task_id = conflicting_ids.pop()
             raise InvalidSettings(
                 f"[service.{local[task_id].service_name}]: {task_id} is an instance of "
                 f"{state.run.tasks[task_id].service_name}, which is deployed here; rename this service"
@@ -177,14 +180,16 @@ class AssignmentSync:
         """Build a task that runs `command` in the serving release of a service. Returns None if this host does not have
         that release. Raises BadRequest, OSError.
         """
-        keys = [
-            task.key
-            for task in sorted(self._file.state.run.tasks.values(), key=lambda task: task.release)
-            if task.service_name == service
-        ]
-        # The oldest that is prepared (""): a newer one is still being deployed, and may fail.
-        key = next((key for key in keys if self._preparer.results.get(key) == ""), None)
-        return None if key is None else self._preparer.command_task(key, command)
+        # Take the oldest prepared release: a newer one is still being deployed, and may fail.
+        oldest_first = sorted(self._file.state.run.tasks.values(), key=lambda assigned: assigned.release)
+        for assigned in oldest_first:
+            if assigned.service_name == service and self._is_prepared(assigned):
+                return self._preparer.command_task(assigned.key, command)
+        return None
+
+    def _is_prepared(self, assigned: Assigned) -> bool:
+        """Whether the preparation of an instance's release has ended without an error."""
+        return self._preparer.results.get(assigned.key) == ""
 
     def _redact(self, instance: ServiceInstance, problem: str) -> str:
         state = self._file.state
@@ -198,7 +203,9 @@ class AssignmentSync:
             apply_error = await self._run_and_catch_error(self._apply_assignments)  # with or without the store
             publish_error = "" if pull_error else await self._run_and_catch_error(self._publish_status)
 
-            problem = pull_error or apply_error or publish_error or (_RESTORED_STORE_MESSAGE if self._restored else "")
+            problem = pull_error or apply_error or publish_error
+            if not problem and self._restored:
+                problem = _RESTORED_STORE_MESSAGE
             if problem and problem != self.problem:
                 log.warning("deployments", problem=problem)
             self.problem = problem
@@ -233,7 +240,7 @@ class AssignmentSync:
             await self._logs.start_watching()
             await self._one_offs.start_watching()
             await self._row_cache.begin()
-            # It may be another store, with lower revisions.
+            # The saved revision may be from another store, whose revisions were higher.
             state.revision = min(state.revision, self._row_cache.revision)
             self._watching = True
 
@@ -261,7 +268,7 @@ class AssignmentSync:
         row = entry.row
         await self._fetch_releases({*row.prepare, *row.jobs, *(task.key for task in row.tasks.values())})
 
-        # An id is the name of a directory on this host.
+        # The ids are validated, because each becomes the name of a directory on this host.
         tasks = {
             task_id: task
             for task_id, task in row.tasks.items()
@@ -269,9 +276,9 @@ class AssignmentSync:
         }
         self._id_conflicts = {task_id: task for task_id, task in tasks.items() if task_id in self._local}
         tasks = {task_id: task for task_id, task in tasks.items() if task_id not in self._local}
-        state.ending = {
-            task_id: task for task_id, task in (state.ending | state.run.tasks).items() if task_id not in tasks
-        }
+
+        previous_tasks = state.ending | state.run.tasks
+        state.ending = {task_id: task for task_id, task in previous_tasks.items() if task_id not in tasks}
         state.run = HostRun(
             tasks,
             prepare=tuple(key for key in row.prepare if key in state.releases),
@@ -291,15 +298,10 @@ class AssignmentSync:
         """
         table = releases_table(self._client)
         state = self._file.state
-        stale = sorted(keys - state.releases.keys())
-        cached = sorted(keys & state.releases.keys())
-        for start in range(0, len(cached), store_limits.TXN_OPS_MAX):
-            batch = cached[start : start + store_limits.TXN_OPS_MAX]
-            unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in batch]
-            if not (await self._client.txn(unchanged)).succeeded:
-                stale += batch
+        missing = sorted(keys - state.releases.keys())
+        stale = await self._possibly_stale_releases(sorted(keys & state.releases.keys()))
 
-        for key in stale:
+        for key in missing + stale:
             entry = None
             with suppress(NotARow):
                 entry = await table.get(key)
@@ -315,6 +317,18 @@ class AssignmentSync:
                 self._preparer.discard(key)
             state.releases[key] = entry.row
             state.revisions[key] = entry.revision
+
+    async def _possibly_stale_releases(self, keys: list[str]) -> list[str]:
+        """Compare cached releases with the store, in batches. Returns all keys of each batch in which one differs."""
+        table = releases_table(self._client)
+        state = self._file.state
+        stale: list[str] = []
+        for start in range(0, len(keys), store_limits.TXN_OPS_MAX):
+            batch = keys[start : start + store_limits.TXN_OPS_MAX]
+            unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in batch]
+            if not (await self._client.txn(unchanged)).succeeded:
+                stale += batch
+        return stale
 
     # -- on this host
 
@@ -348,8 +362,8 @@ class AssignmentSync:
         runnable = dict(self._local)
         file_errors = {}
         for task_id, assigned in state.run.tasks.items():
-            if self._preparer.results.get(assigned.key) != "":
-                continue  # its release is not prepared
+            if not self._is_prepared(assigned):
+                continue
             single = state.releases[assigned.key].spec.single
             if single and not may_start and not self._runner.is_running(task_id):
                 continue
@@ -393,16 +407,17 @@ class AssignmentSync:
         for add_report in self.reporters:
             status = add_report(status)
 
-        published = self._agent.lease, status  # with another lease the row may be missing
+        # The status is written again under each new lease, because the row may be missing by then.
+        lease_and_status = (self._agent.lease, status)
         has_status = status.services or self.reporters
-        if published == self._published or not self._agent.lease or not has_status:
+        if lease_and_status == self._published or not self._agent.lease or not has_status:
             return
 
         table = statuses_table(self._client)
         holds_lease = txn.lease(hosts_table(self._client).key(self._agent.name)) == self._agent.lease
         try:
             if (await self._client.txn([holds_lease], [table.step(self._agent.name, status)])).succeeded:
-                self._published = published
+                self._published = lease_and_status
         except Forbidden:
             # Before 0.7 a HAProxy-only host did not need this permission. Avoid flooding the audit log.
             if not status.services:
@@ -429,13 +444,12 @@ class AssignmentSync:
 
         task_dir = self._runner.supervisor.task_dir
         other_ids = {*self._local, *(instance.id for instance in self._agent.instances)} - deployed.keys()
+        taken_ids = sorted(instance_id for instance_id in other_ids if _DEPLOYED_INSTANCE_ID.fullmatch(instance_id))
         return msgspec.structs.replace(
             self._status,
             prepared=dict(self._preparer.results),
             tasks=tasks,
-            taken=tuple(
-                sorted(instance_id for instance_id in other_ids if _DEPLOYED_INSTANCE_ID.fullmatch(instance_id))
-            ),
+            taken=tuple(taken_ids),
             said=self._logs.responses(deployed, task_dir) | self._followers.batches(deployed, task_dir),
             heard=state.revision,
             jobs=self._one_offs.statuses(),
@@ -453,13 +467,16 @@ class AssignmentSync:
                 await self._file.save()
 
     async def _share_service_keys(self) -> None:
-        if (now := asyncio.get_running_loop().time()) >= self._keys_shared_at + _KEY_SHARING_INTERVAL_S:
-            self._keys_shared_at = now
-            self._keys.forget_removed_services({self._file.state.owner(key) for key in self._file.state.releases})
-            handed = dict(await self._keys.seal_for_new_readers())
-            self._status = msgspec.structs.replace(
-                self._status, service_keys=self._keys.public_service_keys, handed=handed
-            )
+        """Every few seconds, update the service keys in the status: those held here, and those for other hosts."""
+        now = asyncio.get_running_loop().time()
+        if now < self._keys_shared_at + _KEY_SHARING_INTERVAL_S:
+            return
+        self._keys_shared_at = now
+
+        owners_in_use = {self._file.state.owner(key) for key in self._file.state.releases}
+        self._keys.forget_removed_services(owners_in_use)
+        handed = dict(await self._keys.seal_for_new_readers())
+        self._status = msgspec.structs.replace(self._status, service_keys=self._keys.public_service_keys, handed=handed)
 
 
 def _revision_or_zero(entry: Entry[HostRun] | None) -> int:

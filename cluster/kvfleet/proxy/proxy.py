@@ -110,7 +110,8 @@ class HealthCheckResults:
     def status(self) -> ProxyStatus:
         """The health check results, by instance, for the host's status."""
         up = sorted({state.instance_id for state in self._slots.values() if state.check == ""})
-        return ProxyStatus(tuple(up), {state.instance_id: state.check for state in self._slots.values() if state.check})
+        failures = {state.instance_id: state.check for state in self._slots.values() if state.check}
+        return ProxyStatus(tuple(up), failures)
 
 
 class Proxy:
@@ -163,10 +164,10 @@ class Proxy:
         none.
         """
         if not self._text:
-            self._write_config(self._render_config((), {}))
+            self._write_config(self._render_config(backends=(), slots={}))
 
         program = Program(
-            command=(self._program, "-W", "-db", "-f", str(self._file)),
+            command=(self._program, "-W", "-db", "-f", str(self._file)),  # master-worker mode, in the foreground
             user=pwd.getpwuid(os.geteuid()).pw_name,
             directory=str(self._directory),
         )
@@ -203,8 +204,9 @@ class Proxy:
         applied_inputs = (0, 0, 0)  # the change counters (`inputs`) at the last update
         update_at = 0.0  # an update is due even without a change, to free the slots of missing servers
         while True:
-            # keep the file on disk until the agent has current data
-            if not self._agent.is_registry_current or (self._agent.has_registry and not self._deployed.loaded):
+            # The file on disk stays as it is until the agent has current data.
+            awaits_deployed_services = self._agent.has_registry and not self._deployed.loaded
+            if not self._agent.is_registry_current or awaits_deployed_services:
                 await asyncio.sleep(_POLL_S)
                 continue
 
@@ -223,31 +225,32 @@ class Proxy:
                 if self._is_starting():
                     await asyncio.sleep(_POLL_S)
                 else:
-                    await asyncio.sleep(self._record_failure(str(error)))
+                    self._record_failure(str(error))
+                    await asyncio.sleep(_RETRY_S)
                 continue
             except Exception as error:  # HAProxy must not be left with old servers for ever
                 full_sync = True
                 problem = f"internal error in the agent: {type(error).__name__}"
                 if problem != self.problem:
                     log.exception("internal error")
-                await asyncio.sleep(self._record_failure(problem))
+                self._record_failure(problem)
+                await asyncio.sleep(_RETRY_S)
                 continue
-            await self._registry.wait("", registry_index, limits.FLEET_PROXY_POLL_S)
+            await self._registry.wait("", registry_index, limits.FLEET_PROXY_POLL_S)  # "" stands for any service
 
-    def _record_failure(self, problem: str) -> float:
-        """Count a failed update and log its `problem`. Returns the seconds to wait before the next attempt."""
+    def _record_failure(self, problem: str) -> None:
+        """Count a failed update, and log its `problem`."""
         self.failures += 1
         self.requests.current = {}
         if self.problem != problem:
             log.warning("haproxy", problem=problem)
         self.problem = problem
-        return _RETRY_S
 
     def _is_starting(self) -> bool:
         """Whether HAProxy is being started for the first time."""
         status = self._runner.supervisor.status(HAPROXY_TASK_ID)
-        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTUP_GRACE_S
-        return HAPROXY_TASK_ID not in self._runner.problems and not status.exits and not started
+        is_past_startup = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTUP_GRACE_S
+        return HAPROXY_TASK_ID not in self._runner.problems and not status.exits and not is_past_startup
 
     async def _poll_stats(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -288,8 +291,9 @@ class Proxy:
             self.requests.routes[name] = route.label
             members = backend_members(service, route, self._resolver.resolve)
             members = with_traffic_weights(members, self._analyzer.traffic(name), route)
-            checked = members.values() or [registered.instance for registered in service.instances]
-            backend = Backend(name, route, common_health_check(checked))
+            # A backend without members takes its health check from the instances that are registered.
+            checked_instances = members.values() or [registered.instance for registered in service.instances]
+            backend = Backend(name, route, common_health_check(checked_instances))
             backends.append(backend)
             slots[name] = self._assign_slots(name, members)
 
@@ -298,7 +302,8 @@ class Proxy:
                 for registered in service.instances
             }
             for number, server in enumerate(slots[name], 1):
-                if server.state == "ready" and (member := members.get(server)):
+                member = members.get(server)
+                if member and server.state == "ready":
                     for server_name in backend.server_names(number):
                         instances[name, server_name] = member
                         hosts[name, server_name] = host_names[member.host, member.port]
@@ -317,7 +322,7 @@ class Proxy:
         keeps its slot for a moment, because after a restore of the store it soon reappears.
         """
         now = asyncio.get_running_loop().time()
-        before = self._slots.get(name) or [Server()] * BACKEND_SLOTS_MIN
+        before = self._slots.get(name) or [Server()] * BACKEND_SLOTS_MIN  # `Server()` is an empty slot
         wanted = {member.address: member for member in members}
         for server in before:
             key = name, *server.address
@@ -352,7 +357,7 @@ class Proxy:
             self._write_error = f"{self._file} cannot be written: {error.strerror}"
             if needs_reload:
                 await self._update_loaded_slots(slots)
-                # No checks are reported then, so no deployment completes without its routes and access rules.
+                # Raising keeps checks from being reported, so no deployment completes without routes and access rules.
                 raise ProxyUnavailable(self._write_error) from None
 
         before = {} if full_sync else self._slots  # compared with nothing, every slot counts as changed
@@ -371,14 +376,13 @@ class Proxy:
 
         _, stats, _ = await self._api.stats()
         existing = {(row.backend, row.server) for row in stats}
-        await self._api.execute(
-            command
-            for backend, servers in self._slots.items()
-            for number, server in enumerate(servers, 1)
-            for name in slot_names(number)
-            if (backend, name) in existing
-            for command in slot_commands(f"{backend}/{name}", server)
-        )
+        commands: list[str] = []
+        for backend, servers in self._slots.items():
+            for number, server in enumerate(servers, 1):
+                for name in slot_names(number):
+                    if (backend, name) in existing:
+                        commands += slot_commands(f"{backend}/{name}", server)
+        await self._api.execute(commands)
 
     async def _reload(self, digest: str) -> None:
         """Make HAProxy reload its configuration file, unless it already runs the configuration with this `digest`. The
@@ -404,10 +408,11 @@ class Proxy:
 
     async def _validate_config(self, text: str) -> None:
         """Have HAProxy check the configuration `text`. Raises ProxyUnavailable if HAProxy rejects it."""
-        new = self._file.with_suffix(".new")
-        write_atomically(new, text, mode=0o600)
+        candidate = self._file.with_suffix(".new")
+        write_atomically(candidate, text, mode=0o600)
+        check_command = (self._program, "-c", "-f", str(candidate))
         process = await asyncio.create_subprocess_exec(
-            *(self._program, "-c", "-f", str(new)),
+            *check_command,
             cwd=self._directory,
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,

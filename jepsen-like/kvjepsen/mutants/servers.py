@@ -1,4 +1,8 @@
-"""Server mutants: each breaks one guarantee of a `kv` node, and a run of the harness must detect it."""
+"""Server mutants: each breaks one guarantee of a `kv` node, and a run of the harness must detect it.
+
+A mutant is a context manager that patches only this process. `kvjepsen.programs.mutant_server` starts a node inside
+one. `MUTANTS` lists the workloads and faults that should expose each mutant. It does not pick a seed.
+"""
 
 import sys
 import zlib
@@ -57,6 +61,15 @@ from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 from kvstore.util.slices import Budget
 
+# Bugs that affect only some writes select them by hash or revision, so that all replicas select the same ones.
+_LOST_ONE_IN: Final = 40
+_SWAPPED_ONE_IN: Final = 40
+_DROPPED_ONE_IN: Final = 40
+
+_LOST_TAIL_ENTRIES: Final = 3
+_STARTUP_SYNCS: Final = 40
+_STOCK_FAULTS: Final = ("power", "kill-leader", "isolate-leader")
+
 # Redis mutants: each breaks one guarantee in docs/guides/redis.md, and a run over that protocol must detect it.
 
 
@@ -86,7 +99,8 @@ def lost_job() -> Patch:
     """One push in forty is acknowledged but not applied."""
 
     def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
-        original(self, [element for element in elements if zlib.crc32(element) % _LOST_ONE_IN], left=left)
+        survivors = [element for element in elements if zlib.crc32(element) % _LOST_ONE_IN != 0]
+        original(self, survivors, left=left)
 
     original = List.push
     return mock.patch.object(List, "push", push)
@@ -109,19 +123,6 @@ def redis_get_served_locally() -> Patch:
 
 
 # Mutants of the node itself.
-#
-# A mutant is a context manager that patches only this process. `kvjepsen.programs.mutant_server` starts a node inside
-# one. `MUTANTS` lists the workloads and faults that should expose each mutant. It does not pick a seed.
-
-
-# Bugs that affect only some writes select them by hash of key and value, so that all replicas select the same ones.
-_LOST_ONE_IN: Final = 40
-_SWAPPED_ONE_IN: Final = 40
-_DROPPED_ONE_IN: Final = 40
-_LOST_TAIL_ENTRIES: Final = 3
-_STARTUP_SYNCS: Final = 40
-
-_STOCK_FAULTS: Final = ("power", "kill-leader", "isolate-leader")
 
 
 class MutantSpec(NamedTuple):
@@ -157,7 +158,7 @@ def lost_write() -> Patch:
     ) -> Any:
         version = original(contents, revision, key, value, old, *others, **options)
         if old is not None and _is_affected(key, value, _LOST_ONE_IN):
-            contents.records.put(key, old)
+            contents.records.put(key, old)  # undo the write
         return version
 
     original = changes.write
@@ -170,10 +171,10 @@ def lost_tail() -> Patch:
     def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
         journal = original(*arguments, **keywords)
         first = journal.entries[0].index
-        last = journal.last_index
-        if keywords.get("segment_bytes") and last - _LOST_TAIL_ENTRIES > first:
-            journal._commit_index = min(journal._commit_index, last - _LOST_TAIL_ENTRIES)
-            journal.truncate(last - _LOST_TAIL_ENTRIES + 1)
+        last_kept = journal.last_index - _LOST_TAIL_ENTRIES
+        if keywords.get("segment_bytes") and last_kept > first:
+            journal._commit_index = min(journal._commit_index, last_kept)
+            journal.truncate(last_kept + 1)
         return journal
 
     original = Journal.open
@@ -231,7 +232,7 @@ def pages_at_different_revisions() -> Patch:
 
     def cursor(options: Any, page: Any) -> Any:
         next_page = original(options, page)
-        return None if next_page is None else next_page._replace(revision=0)
+        return None if next_page is None else next_page._replace(revision=0)  # 0 means the latest
 
     original = kv._cursor
     return mock.patch.object(kv, "_cursor", cursor)
@@ -241,8 +242,10 @@ def watch_events_dropped() -> Patch:
     """One revision in forty is not delivered to watches that are up to date."""
 
     def offer(self: Watch, batch: Batch) -> None:
-        dropping = self.state == "synced"
-        original(self, Batch([event for event in batch.events if not dropping or event.revision % _DROPPED_ONE_IN]))
+        events = list(batch.events)
+        if self.state == "synced":
+            events = [event for event in events if event.revision % _DROPPED_ONE_IN != 0]
+        original(self, Batch(events))
 
     original = Watch.offer
     return mock.patch.object(Watch, "offer", offer)
@@ -289,11 +292,14 @@ class _DeletedRecord:
 @contextmanager
 def delete_undone() -> Iterator[None]:
     """A deleted key reappears after five more writes."""
+    deleted: list[_DeletedRecord] = []
+    original_write_tombstone = changes.write_tombstone
+    original_write = changes.write
 
     def remember_and_bury(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
             deleted.append(_DeletedRecord(key, old))
-        write_tombstone(contents, revision, key, old, *others)
+        original_write_tombstone(contents, revision, key, old, *others)
 
     def faulty_write(contents: Contents, *arguments: Any, **options: Any) -> Any:
         for entry in list(deleted):
@@ -302,11 +308,8 @@ def delete_undone() -> Iterator[None]:
                 deleted.remove(entry)
                 if contents.records.get(entry.key) is None:
                     contents.records.put(entry.key, entry.record)
-        return write(contents, *arguments, **options)
+        return original_write(contents, *arguments, **options)
 
-    deleted: list[_DeletedRecord] = []
-    write_tombstone = changes.write_tombstone
-    write = changes.write
     with (
         mock.patch.object(changes, "write_tombstone", remember_and_bury),
         mock.patch.object(changes, "write", faulty_write),
@@ -334,7 +337,8 @@ def level_all_misses_one_voter() -> Patch:
     """A write at level ALL is acknowledged while one voter still lacks it."""
 
     def behind(self: Leadership, index: int) -> list[str]:
-        return original(self, index)[1:]
+        lagging_voters = original(self, index)
+        return lagging_voters[1:]
 
     original = Leadership.behind
     return mock.patch.object(Leadership, "behind", behind)
@@ -393,7 +397,7 @@ def older_term_commit() -> Patch:
 @contextmanager
 def published_library() -> Iterator[None]:
     """The published PySyncObj with its default settings, behind this store's HTTP API."""
-    yield
+    yield  # nothing is patched: its `MutantSpec` names another program
 
 
 def _is_affected(key: bytes, value: bytes, one_in: int) -> bool:

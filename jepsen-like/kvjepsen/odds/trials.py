@@ -1,4 +1,8 @@
-"""Runs availability trials on any cluster, within a time budget."""
+"""Runs availability trials on any cluster, within a time budget.
+
+`run_trials` spreads a plan over several clusters. `run_trial` performs one trial, and `assess_health` says whether a
+cluster is ready for the next.
+"""
 
 import asyncio
 import random
@@ -40,8 +44,8 @@ class TrialRunner(Protocol):
         ...
 
 
-PROBLEMS_MAX: Final = 5
-_SETUP_FAILURES_MAX: Final = 2
+PROBLEMS_MAX: Final = 5  # a worker gives up once this many trials of the run have broken their cluster
+_SETUP_FAILURES_MAX: Final = 2  # after this many, a cluster size is given up
 
 
 class TrialFailed(LocalError):
@@ -67,9 +71,12 @@ async def run_trials(
     queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
     await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
+
     # A failed set-up no longer matters if another cluster of that size has run the trials.
-    unfinished = {trial.n for trial in remaining_trials(plan, results)}
-    results.setup_failures += [reasons[-1] for n, reasons in sorted(queue.setup_failures.items()) if n in unfinished]
+    unfinished_sizes = {trial.n for trial in remaining_trials(plan, results)}
+    for n, reasons in sorted(queue.setup_failures.items()):
+        if n in unfinished_sizes:
+            results.setup_failures.append(reasons[-1])
 
 
 def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
@@ -88,10 +95,8 @@ class _TrialQueue:
         self._results = results
         self._on_result = on_result
 
-        done = results.done
-        for trial in plan:
-            if trial.id not in done:
-                self._waiting.setdefault(trial.n, deque()).append(trial)
+        for trial in remaining_trials(plan, results):
+            self._waiting.setdefault(trial.n, deque()).append(trial)
 
     def assign_size(self) -> int | None:
         """Choose the cluster size that most needs another worker, and return it; None if no trial is left.
@@ -106,8 +111,11 @@ class _TrialQueue:
         if not remaining:
             return None
 
-        # Trials with more nodes take longer, and a size with few trials left is not worth another cluster.
-        chosen = max(remaining, key=lambda n: n * len(remaining[n]) / (1 + self._workers[n]))
+        def work_per_worker(n: int) -> float:
+            work = n * len(remaining[n])  # trials with more nodes take longer
+            return work / (self._workers[n] + 1)  # including the worker that asks
+
+        chosen = max(remaining, key=work_per_worker)
         self._workers[chosen] += 1
         return chosen
 
@@ -184,8 +192,9 @@ class Health(NamedTuple):
 def assess_health(views: Sequence[ClusterView | None]) -> Health:
     """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
     answers = [view for view in views if view is not None]
-    if len(answers) < len(views) or not answers:
-        return Health(None, f"{plural(len(views) - len(answers), 'node does', 'nodes do')} not answer")
+    silent_count = len(views) - len(answers)
+    if silent_count or not answers:
+        return Health(None, f"{plural(silent_count, 'node does', 'nodes do')} not answer")
 
     leaders = {(view.leader, view.term) for view in answers}
     leader = answers[0].leader
@@ -294,6 +303,7 @@ async def run_trial(
     order = _nodes_to_try(cluster, trial, fault)
     key_prefix = f"odds/{trial.id}"
     leader = await _place_leader(cluster, trial)
+    # The writes in flight go to these nodes. A trial in which no node fails has no such writes.
     survivors = [name for name in order if name not in trial.failed] if trial.failed else []
 
     async with Tasks("writes in flight") as tasks:
@@ -305,7 +315,7 @@ async def run_trial(
         attempts = await try_each_kind(cluster, order, key_prefix, written["quorum"], DEADLINE_S)
 
         if trial.has_quorum:
-            await in_flight.wait()  # the majority must serve them without the failed nodes
+            await in_flight.wait()  # the majority must finish the writes in flight without the failed nodes
         await cluster.restore(trial.failed, fault)
         await in_flight.wait()
 
@@ -353,7 +363,11 @@ async def wait_healthy(cluster: TrialCluster) -> str:
 async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
     """Move leadership into or out of the nodes that will fail, as the trial says. Return the leader."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
-    wanted = [name for name in cluster.names if (name in trial.failed) == trial.leader_failed]
+    if trial.leader_failed:
+        wanted = [name for name in cluster.names if name in trial.failed]
+    else:
+        wanted = [name for name in cluster.names if name not in trial.failed]
+
     while (leader := await wait_healthy(cluster)) not in wanted:
         if asyncio.get_running_loop().time() >= until:
             raise SetupFailed(
@@ -365,15 +379,19 @@ async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
 
 def _nodes_to_try(cluster: TrialCluster, trial: Trial, fault: NodeFailure) -> list[str]:
     """The nodes that a client tries, rotated so that trials begin at different ones."""
-    # An isolated node is cut off from clients too.
-    reachable = [name for name in cluster.names if fault != "isolate" or name not in trial.failed]
-    turn = (len(trial.failed) + trial.number) % max(len(reachable), 1)
-    return reachable[turn:] + reachable[:turn]
+    reachable = list(cluster.names)
+    if fault == "isolate":  # an isolated node is cut off from clients too
+        reachable = [name for name in reachable if name not in trial.failed]
+    if not reachable:
+        return []
+    first = (len(trial.failed) + trial.number) % len(reachable)
+    return reachable[first:] + reachable[:first]
 
 
 async def _write_at_each_level(cluster: TrialCluster, order: list[str], key_prefix: str) -> dict[str, WriteOutcome]:
     at_all, at_quorum = await asyncio.gather(
-        *(write_with_retries(cluster.attempt, order, level, key_prefix, DEADLINE_S) for level in ("all", "quorum"))
+        write_with_retries(cluster.attempt, order, "all", key_prefix, DEADLINE_S),
+        write_with_retries(cluster.attempt, order, "quorum", key_prefix, DEADLINE_S),
     )
     at_one = await write_with_retries(cluster.attempt, order, "one", key_prefix, DEADLINE_S)
     return {"one": at_one, "quorum": at_quorum, "all": at_all}
@@ -391,8 +409,10 @@ async def verify_writes(cluster: TrialCluster, written: dict[str, WriteOutcome])
             violations.append(f"{level}: {write.key} was acknowledged and is {'gone' if value is None else 'altered'}")
         if write.outcome == "refused" and value is not None:
             violations.append(f"{level}: {write.key} was refused as not applied, and is there")
-        if write.receipt is not None and (state := await _wait_for_receipt(cluster, write.receipt)) != "committed":
-            violations.append(f"{level}: {write.key} has a receipt that says {state}")
+        if write.receipt is not None:
+            state = await _wait_for_receipt(cluster, write.receipt)
+            if state != "committed":
+                violations.append(f"{level}: {write.key} has a receipt that says {state}")
     return violations
 
 
@@ -406,25 +426,27 @@ async def _verify_kinds(
     cluster: TrialCluster, attempts: dict[str, Attempt], key_prefix: str, put: WriteOutcome
 ) -> list[str]:
     """Check that acknowledged writes are present, rejected ones absent, and reads returned the value of `put`."""
-
-    async def violation(kind: str, attempt: Attempt) -> str | None:
+    violations: list[str] = []
+    for kind, attempt in attempts.items():
         acknowledged = attempt.outcome == "acknowledged"
         key = kind_key(key_prefix, kind)
         if kind_of(kind) == READ:
-            stale = acknowledged and put.outcome == "acknowledged" and attempt.value != put.value
-            return f"{kind}: {put.key} was acknowledged, and was then read as {attempt.value!r}" if stale else None
-        if attempt.outcome == "unknown":
-            return None
+            if acknowledged and put.outcome == "acknowledged" and attempt.value != put.value:
+                violations.append(f"{kind}: {put.key} was acknowledged, and was then read as {attempt.value!r}")
+        elif attempt.outcome != "unknown":
+            present = await _is_write_present(cluster, kind, key)
+            if acknowledged and not present:
+                violations.append(f"{kind}: {key} was acknowledged and is gone")
+            if present and not acknowledged:
+                violations.append(f"{kind}: {key} was refused as not applied, and is there")
+    return violations
 
-        if kind_of(kind) == SETTING:
-            present = await _read_with_retries(cluster, key, cluster.setting) == setting_value(key)
-        else:
-            present = await _read_with_retries(cluster, key, partial(cluster.exists, key=key))
-        if present == acknowledged:
-            return None
-        return f"{kind}: {key} was {'refused as not applied, and is there' if present else 'acknowledged and is gone'}"
 
-    return [line for kind, attempt in attempts.items() if (line := await violation(kind, attempt))]
+async def _is_write_present(cluster: TrialCluster, kind: str, key: str) -> bool:
+    if kind_of(kind) == SETTING:
+        value = await _read_with_retries(cluster, key, cluster.setting)
+        return value == setting_value(key)
+    return await _read_with_retries(cluster, key, partial(cluster.exists, key=key))
 
 
 async def _read_with_retries(cluster: TrialCluster, key: str, read: Callable[[str], Awaitable[_T]]) -> _T:
@@ -444,7 +466,7 @@ async def _read_with_retries(cluster: TrialCluster, key: str, read: Callable[[st
 async def _wait_for_receipt(cluster: TrialCluster, receipt: str) -> str:
     """Return the receipt's state once it is no longer pending, or its last state after HEALTHY_S_MAX."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
-    state = "nothing"
+    state = "nothing"  # the result if no node ever responds
     while True:
         for name in cluster.names:
             try:

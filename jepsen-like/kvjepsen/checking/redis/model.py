@@ -39,15 +39,15 @@ _EMPTY: Final[dict[str, Any]] = {
     "string": None,
     "list": (),
     "set": frozenset(),
-    "hash": frozenset(),  # of (field, value)
-    "zset": frozenset(),  # of (member, score)
+    "hash": frozenset(),  # pairs of field and value
+    "zset": frozenset(),  # pairs of member and score
     "stream": ((0, 0), ()),  # the last id, and the events as (id, fields)
 }
-_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,17}")
+_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,17}")  # at most 18 digits, which always fit in 64 bits
 
 
 class Database:
-    """The keys, and the names of those that commands have written, even if they changed nothing."""
+    """One database. `written` collects the keys that commands have written, even if that changed nothing."""
 
     def __init__(self, entries: Iterable[tuple[str, Entry]] = ()) -> None:
         self.entries = dict(entries)
@@ -99,6 +99,7 @@ def _integer(text: str) -> int:
 
 
 def _pairs(words: Iterable[str]) -> list[tuple[str, str]]:
+    """Group words in twos: a, b, c, d becomes (a, b), (c, d)."""
     rest = iter(words)
     return list(zip(rest, rest, strict=False))
 
@@ -108,7 +109,7 @@ def _flat(pairs: Iterable[tuple[str, object]]) -> list[str]:
 
 
 def _between(items: Iterable[Any], start: str, stop: str) -> list[Any]:
-    """Both ends are included, and negative ones count from the end."""
+    """The items from the index `start` to `stop`, both included. Negative indexes count from the end."""
     end = None if int(stop) == -1 else int(stop) + 1
     return list(items)[int(start) : end]
 
@@ -140,14 +141,22 @@ def _renamenx(db: Database, key: str, target: str) -> Reply:
 
 
 def _expire(db: Database, key: str, amount: str, condition: str = "") -> Reply:
-    unmet_condition = "NX" if db.has_ttl(key) else "XX"
-    if key not in db.entries or condition == unmet_condition:
+    if key not in db.entries:
         return 0
-    db.replace(key, db.entries[key]._replace(has_ttl=True) if int(amount) > 0 else None)
+    if condition == "NX" and db.has_ttl(key):
+        return 0
+    if condition == "XX" and not db.has_ttl(key):
+        return 0
+
+    if int(amount) > 0:
+        db.replace(key, db.entries[key]._replace(has_ttl=True))
+    else:
+        db.replace(key, None)
     return 1
 
 
 def _ttl(db: Database, key: str) -> Reply:
+    """As in Redis, -2 means no key and -1 no time to live. The model has no clock, so any time to live is 1."""
     if key not in db.entries:
         return -2
     return 1 if db.has_ttl(key) else -1
@@ -165,10 +174,13 @@ def _persist(db: Database, key: str) -> Reply:
 
 def _set(db: Database, key: str, value: str, *options: str) -> Reply:
     old = db.read(key, "string") if "GET" in options else None
-    unmet_condition = "NX" if key in db.entries else "XX"
-    if unmet_condition in options:
+    if "NX" in options and key in db.entries:
         return old
-    has_ttl = "EX" in options or ("KEEPTTL" in options and db.has_ttl(key))
+    if "XX" in options and key not in db.entries:
+        return old
+
+    keeps_ttl = "KEEPTTL" in options and db.has_ttl(key)
+    has_ttl = "EX" in options or keeps_ttl
     db.replace(key, Entry("string", value, has_ttl))
     return old if "GET" in options else "OK"
 
@@ -180,7 +192,8 @@ def _mset(db: Database, *words: str) -> Reply:
 
 
 def _msetnx(db: Database, *words: str) -> Reply:
-    if db.entries.keys() & words[::2]:
+    keys = words[::2]
+    if any(key in db.entries for key in keys):
         return 0
     _mset(db, *words)
     return 1
@@ -223,7 +236,10 @@ def _incrby(db: Database, key: str, amount: str = "1") -> Reply:
 
 def _push(end: str, db: Database, key: str, *added: str) -> Reply:
     items = db.read(key, "list")
-    db.update(key, "list", added[::-1] + items if end == "LEFT" else items + added)
+    if end == "LEFT":
+        db.update(key, "list", added[::-1] + items)  # each is pushed in turn, so the last one comes first
+    else:
+        db.update(key, "list", items + added)
     return len(items) + len(added)
 
 
@@ -239,9 +255,10 @@ def _lmove(db: Database, source: str, target: str, from_end: str, to_end: str) -
     items = db.read(source, "list")
     if not items:
         return None
-    # The push comes first, so that a list that is rotated never becomes empty and keeps its time to live.
     item = items[0 if from_end == "LEFT" else -1]
-    if source != target or from_end != to_end:
+    stays_in_place = source == target and from_end == to_end
+    if not stays_in_place:
+        # The push comes first, so that a list that is rotated never becomes empty and keeps its time to live.
         _push(to_end, db, target, item)
         _pop(from_end, db, source)
     db.written.add(source)
@@ -288,11 +305,14 @@ def _remove(kind: str, db: Database, key: str, *names: str) -> Reply:
 
 
 def _hmget(db: Database, key: str, *fields: str) -> Reply:
-    return list(map(dict(db.read(key, "hash")).get, fields))
+    values = dict(db.read(key, "hash"))
+    return [values.get(field) for field in fields]
 
 
 def _hsetnx(db: Database, key: str, field: str, value: str) -> Reply:
-    return 0 if field in dict(db.read(key, "hash")) else _merge("hash", db, key, [(field, value)])
+    if field in dict(db.read(key, "hash")):
+        return 0
+    return _merge("hash", db, key, [(field, value)])
 
 
 def _hincrby(db: Database, key: str, field: str, amount: str) -> Reply:
@@ -322,8 +342,9 @@ def _zrange(db: Database, key: str, start: str, stop: str, option: str = "") -> 
 
 
 def _zpopmin(db: Database, key: str) -> Reply:
-    lowest = _ranked(db, key)[:1]
-    _remove("zset", db, key, *dict(lowest))
+    lowest = _ranked(db, key)[:1]  # one pair, or none if the set is empty
+    members = [member for member, _score in lowest]
+    _remove("zset", db, key, *members)
     return _flat(lowest)
 
 
@@ -383,16 +404,18 @@ def _events(db: Database, key: str) -> Any:
     return events
 
 
-def _xadd(db: Database, key: str, wanted: str, *fields: str) -> Reply:
+def _xadd(db: Database, key: str, id_pattern: str, *fields: str) -> Reply:
     """The id has the form `MILLISECONDS-*`, which needs no clock."""
     (last_ms, last_sequence), events = db.read(key, "stream")
-    milliseconds = int(wanted.removesuffix("-*"))
+    milliseconds = int(id_pattern.removesuffix("-*"))
     if milliseconds < last_ms:
         raise CommandFailed("ERR")
 
     sequence = last_sequence + 1 if milliseconds == last_ms else 0
     event_id = f"{milliseconds}-{sequence}"
-    db.update(key, "stream", ((milliseconds, sequence), (*events, (event_id, fields))))
+    last_id = (milliseconds, sequence)
+    new_event = (event_id, fields)
+    db.update(key, "stream", (last_id, (*events, new_event)))
     return event_id
 
 
@@ -402,9 +425,9 @@ def _xrange(db: Database, key: str, start: str, end: str) -> Reply:
 
 
 def _xdel(db: Database, key: str, *ids: str) -> Reply:
-    last, events = db.read(key, "stream")
+    last_id, events = db.read(key, "stream")
     remaining = tuple((event_id, fields) for event_id, fields in events if event_id not in ids)
-    db.update(key, "stream", (last, remaining))
+    db.update(key, "stream", (last_id, remaining))
     return len(events) - len(remaining)
 
 
