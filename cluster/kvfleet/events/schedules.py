@@ -58,6 +58,8 @@ _CRON_MACROS: Final = {
 }
 _CLOCK_JUMP_THRESHOLD_S: Final = 1.0
 _RECHECK_MS: Final = 1_000  # the longest pause between two looks at a schedule
+_CACHE_POLL_S: Final = 0.01
+_PROBLEMS_SHOWN_MAX: Final = 3
 _START_DELAY_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
@@ -126,7 +128,9 @@ def validate_schedule(schedule: Schedule) -> Schedule:
     """
     schedule = msgspec.structs.replace(schedule, cron=_CRON_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
 
-    if (schedule.program is None) == (not schedule.stream):
+    runs_command = schedule.program is not None
+    publishes_event = bool(schedule.stream)
+    if runs_command == publishes_event:  # both, or neither
         raise BadRequest("a schedule must either publish an event or run a command")
     if schedule.program is not None:
         validate_program(schedule.program)
@@ -135,7 +139,7 @@ def validate_schedule(schedule: Schedule) -> Schedule:
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
         raise BadRequest(f"retry must be 0 to {limits.SCHEDULE_RETRY_MAX}")
 
-    # the library also supports a seconds field, which 0.3.0 accepted
+    # The library would accept a sixth field for seconds, as version 0.3.0 of this project did.
     if len(schedule.cron.split()) != _CRON_FIELD_COUNT:
         raise BadRequest(
             f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELD_COUNT} fields, or @hourly, @daily, ..."
@@ -148,13 +152,15 @@ def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> st
     """Explain why none of the live agents can run a schedule. Returns "" if an agent can run it. Also returns "" if
     this cannot be determined, because an agent's version is too old to publish its roles.
     """
-    all_roles = [host.roles for host in hosts]
-    if None in all_roles:
-        return ""
+    all_roles = []
+    for host in hosts:
+        if host.roles is None:
+            return ""
+        all_roles.append(host.roles)
 
-    if not any(roles and roles.events for roles in all_roles):
+    if not any(roles.events for roles in all_roles):
         return "no agent runs schedules: start one with 'events = true' in its file"
-    patterns = [pattern for roles in all_roles if roles for pattern in roles.schedules]
+    patterns = [pattern for roles in all_roles for pattern in roles.schedules]
     if schedule.program is not None and not any(fnmatchcase(name, pattern) for pattern in patterns):
         return f"no agent may run its command: add 'schedules = [\"{name}\"]' to the file of one"
     return ""
@@ -205,8 +211,8 @@ class Scheduler(ElectedWorker):
         self._schedules: Cache[Schedule] = schedules_table(client).cache()
         self._runs: Cache[Run] = last_runs_table(client).cache()
         self._hosts: Cache[Host] = hosts_table(client).cache()
-        self._silent_since: dict[str, float] = {}
-        self._problems: dict[str, str] = {}
+        self._silent_since: dict[str, float] = {}  # by host name
+        self._problems: dict[str, str] = {}  # by schedule name
         # Each schedule's next due time, cached by (schedule, start time): computing it is slow for rare schedules.
         self._next_due: dict[str, tuple[tuple[Schedule, int], int]] = {}
         super().__init__(client, ELECTION_KEY, host, self._schedules, self._runs, self._hosts)
@@ -218,7 +224,7 @@ class Scheduler(ElectedWorker):
         log.info("elected scheduler")
         self._silent_since.clear()
         self._problems.clear()
-        checked_offset_s = 0.0
+        checked_offset_s = 0.0  # far from any real offset, so the first round checks the clock
 
         while not election.lost:
             self._changed.clear()
@@ -229,20 +235,30 @@ class Scheduler(ElectedWorker):
                 await self._check_clock(election, now_ms)
                 checked_offset_s = offset_s
 
-            for name in self._problems.keys() - self._schedules.keys():
-                self._set_problem(name, "")
-            for name in self._next_due.keys() - self._schedules.keys():
-                del self._next_due[name]
+            self._forget_removed_schedules()
+            next_ms = await self._advance_all_schedules(election, now_ms)
+            pause_ms = max(next_ms - self._now_ms(), 1)
+            await self._wait_for_change(pause_ms / 1_000)
 
-            rows = [(name, entry.row) for name, entry in self._schedules.items()]
-            # Step all schedules concurrently: a write that the store does not accept is retried for a while.
-            steps = (self._try_advance_schedule(name, row, election, now_ms) for name, row in rows)
-            next_ms = now_ms + _RECHECK_MS
-            for result in await asyncio.gather(*steps, return_exceptions=True):
-                if isinstance(result, BaseException):
-                    raise result
-                next_ms = min(next_ms, result)
-            await self._wait_for_change(max(next_ms - self._now_ms(), 1) / 1_000)
+    def _forget_removed_schedules(self) -> None:
+        for name in self._problems.keys() - self._schedules.keys():
+            self._set_problem(name, "")
+        for name in self._next_due.keys() - self._schedules.keys():
+            del self._next_due[name]
+
+    async def _advance_all_schedules(self, election: AsyncElection, now_ms: int) -> int:
+        """Advance the schedules, and return when to look at them again. They advance concurrently, because a write
+        that the store does not accept is retried for a while.
+        """
+        advances = [
+            self._try_advance_schedule(name, entry.row, election, now_ms) for name, entry in self._schedules.items()
+        ]
+        next_ms = now_ms + _RECHECK_MS
+        for result in await asyncio.gather(*advances, return_exceptions=True):  # all end before an error is raised
+            if isinstance(result, BaseException):
+                raise result
+            next_ms = min(next_ms, result)
+        return next_ms
 
     async def _try_advance_schedule(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
         """Call `_advance_schedule` for one schedule. An error that affects only this schedule is recorded instead of
@@ -266,7 +282,9 @@ class Scheduler(ElectedWorker):
             self._problems[name] = problem
         else:
             del self._problems[name]
-        self.problem = "; ".join(f"schedule {name}: {why}" for name, why in [*self._problems.items()][:3])
+
+        lines = [f"schedule {schedule_name}: {reason}" for schedule_name, reason in self._problems.items()]
+        self.problem = "; ".join(lines[:_PROBLEMS_SHOWN_MAX])
 
     async def _check_clock(self, election: AsyncElection, now_ms: int) -> None:
         """Raises LocalError if this host's clock is more than SCHEDULE_AHEAD_S_MAX ahead of the store's."""
@@ -283,7 +301,7 @@ class Scheduler(ElectedWorker):
         """
         last = self._runs.get(name)
         if last is None:
-            return await self._start_if_due(name, schedule, None, election, now_ms)
+            return await self._start_if_due(name, schedule, last, election, now_ms)
 
         run = last.row
         if run.state is RunState.RUNNING:
@@ -306,14 +324,16 @@ class Scheduler(ElectedWorker):
         """Start a new run if a due time has come since the `last` run. Returns when to look at the schedule again."""
         after_ms = schedule.since_ms
         if last is not None:
-            # Skip the due times that passed while a command was running.
-            after_ms = max(after_ms, last.row.due_ms, last.row.changed_at_ms if last.row.agent else 0)
+            after_ms = max(after_ms, last.row.due_ms)
+            if last.row.agent:  # a host has run the command: skip the due times that passed meanwhile (SC3)
+                after_ms = max(after_ms, last.row.changed_at_ms)
 
         cache_key = (schedule, after_ms)
         if name in self._next_due:
             cached_key, next_ms = self._next_due[name]
             if cached_key == cache_key and now_ms < next_ms:
                 return next_ms
+
         due_ms = last_due_ms(schedule, after_ms, now_ms)
         if due_ms is None:
             next_ms = next_due_ms(schedule, max(after_ms, now_ms))
@@ -369,12 +389,12 @@ class Scheduler(ElectedWorker):
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_TIMEOUT_S
         )
         if not result.succeeded:
-            election.check()
+            election.check()  # raises if this host is known to have lost the election
             return
 
         log.info("schedule", schedule=name, due_ms=run.due_ms, state=run.state, attempt=run.attempt)
         while self._runs.revision < result.revision and not election.lost:
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(_CACHE_POLL_S)
 
 
 def _should_retry(schedule: Schedule, run: Run) -> bool:

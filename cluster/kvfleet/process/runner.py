@@ -39,7 +39,7 @@ _POLL_S: Final = 0.05
 _PUBLISH_TIMEOUT_S: Final = 2.0
 _HEARTBEAT_INTERVAL_S: Final = 5.0
 _CHECK_TTL_S: Final = 30.0
-_DRAINING_REASON: Final = "ends"
+_DRAINING_REASON: Final = "ends"  # the `maintenance` of an instance that is being drained
 _PORT_RELEASE_WAIT_S: Final = 0.2
 
 
@@ -117,7 +117,7 @@ class Runner:
         store.
         """
         self.set_desired({})
-        while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
+        while self._actions or any(_needs_stopping(status, instance) for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
 
         with suppress(TimeoutError):
@@ -146,29 +146,29 @@ class Runner:
                 self._reconcile()
                 self.problem = ""
             except Exception as error:  # a temporary error, such as a full disk, must not end this loop
-                fault = f"internal error in the agent: {type(error).__name__}"
-                problem = str(error) if isinstance(error, OSError) else fault
+                if isinstance(error, OSError):
+                    problem = str(error)
+                else:
+                    problem = f"internal error in the agent: {type(error).__name__}"
                 if problem != self.problem:
                     log.exception("cannot supervise", problem=problem)
                 self.problem = problem
 
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(limits.FLEET_RECONCILE_S):
                     await self._wakeup.wait()
-            except TimeoutError:
-                pass
 
     def _reconcile(self) -> None:
         """Start the actions that bring the tasks in line with the assignments. Raises OSError."""
         tasks = self.tasks()
         for task_id, (status, instance) in tasks.items():
-            if task_id not in self._desired and (status.state != "ended" or instance is not None):
+            if task_id not in self._desired and _needs_stopping(status, instance):
                 self._start_action(task_id, partial(self._stop_task, task_id, status, instance))
 
         for task_id, assignment in self._desired.items():
             status, instance = tasks.get(task_id, (_ENDED_STATUS, None))
-            settled = status.state != "ended" and self._started_assignments.get(task_id) == assignment
-            if settled and instance is not None and task_id not in self._actions:
+            runs_as_assigned = status.state != "ended" and self._started_assignments.get(task_id) == assignment
+            if runs_as_assigned and instance is not None and task_id not in self._actions:
                 self._update_health(instance, status)
                 if self._has_lost_port(instance, status):
                     log.warning("port taken by another program", task=task_id, port=instance.port)
@@ -217,8 +217,8 @@ class Runner:
                 await self._agent.deregister(task_id)
             raise
 
-        extra = self._choose_extra_ports(assignment, port, registered, status)
-        task = self._build_task(task_id, assignment, port, extra)
+        extra_ports = self._choose_extra_ports(assignment, port, registered, status)
+        task = self._build_task(task_id, assignment, port, extra_ports)
         if status.state in ("running", "waiting") and status.digest != task.digest:
             log.info("task has changed", task=task_id)
             await self._stop_task(task_id, status, registered)
@@ -226,19 +226,28 @@ class Runner:
 
         # An instance without a check gets its heartbeats from `_update_health`, while its process runs.
         check = assignment.check or Check(ttl_s=_CHECK_TTL_S)
-        host = assignment.host or self._agent.address
-        registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
+        new_instance = ServiceInstance(
+            id=task_id,
+            service_name=assignment.service_name,
+            host=assignment.host or self._agent.address,
+            port=port,
+            created_at_ms=0,  # `register` sets the time
+            tags=assignment.tags,
+            weight=assignment.weight,
+            metadata=assignment.metadata | extra_ports,
+            check=check,
+        )
+
         self.supervisor.task_dir(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
-        new_instance = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
         with suppress(OSError):  # rule 5
             await self._agent.register(new_instance, trusted=True)
         if registered is not None and registered.maintenance == _DRAINING_REASON:  # the agent was killed in a drain
             with suppress(OSError):
-                await self._agent.maintain(task_id, "")
+                await self._agent.maintain(task_id, "")  # ends the maintenance
 
         if status.state == "ended":
             if self.before_start is not None:
-                await self.before_start(new_instance, [port, *map(int, extra.values())])
+                await self.before_start(new_instance, [port, *map(int, extra_ports.values())])
             log.info("starting task", task=task_id, port=port)
             self.supervisor.start(task_id, task)
         self._started_assignments[task_id] = assignment
@@ -248,10 +257,11 @@ class Runner:
     ) -> int:
         """Choose a free port for the instance; it keeps its previous port if possible. Raises PortInUse."""
         self.blocked.pop(task_id, None)
-        exact_port = assignment.port if assignment.exact_port else 0
-        current_port = exact_port or (0 if registered is None else registered.port)
-        if current_port and (status.state != "ended" or self.supervisor.orphaned_process(task_id) is not None):
-            return current_port  # its own process may still hold the port
+        exact_port = assignment.port if assignment.exact_port else 0  # 0 if the port may be chosen
+        registered_port = 0 if registered is None else registered.port
+        current_port = exact_port or registered_port
+        if current_port and self._has_process(task_id, status):
+            return current_port  # the port need not be free: the task's own process may still hold it
 
         # The kernel considers the port of a restarting instance free, but no other instance may take it.
         holders = {other.port: other for other in self._agent.instances if other.id != task_id and not other.configured}
@@ -262,14 +272,20 @@ class Runner:
                 previous=current_port,
                 is_usable=lambda port: port not in holders and ports.is_free(port),
             )
+        return self._claim_exact_port(task_id, assignment, holders.get(exact_port))
 
-        holder = holders.get(exact_port)
+    def _has_process(self, task_id: str, status: Status) -> bool:
+        """Whether the task's shim is alive, or has left a process behind."""
+        return status.state != "ended" or self.supervisor.orphaned_process(task_id) is not None
+
+    def _claim_exact_port(self, task_id: str, assignment: Assignment, holder: ServiceInstance | None) -> int:
+        """Return the assignment's port, or raise PortInUse. `holder`: another instance that is registered with it."""
         if holder is not None and holder.service_name == assignment.service_name and self.is_running(holder.id):
             self.blocked[task_id] = holder.id
         address = assignment.host or self._agent.address
         try:
             return ports.choose(
-                exact_port,
+                assignment.port,
                 exact=True,
                 previous=0,
                 is_usable=lambda port: task_id not in self.blocked and ports.is_free(port, address),
@@ -288,10 +304,10 @@ class Runner:
         if status.state != "ended" and all(name in metadata for name in names):
             return {name: metadata[name] for name in names}
 
-        # The metadata of other instances includes their extra ports.
-        taken = {str(port)} | {
-            value for other in self._agent.instances for value in (str(other.port), *other.metadata.values())
-        }
+        taken = {str(port)}
+        for other in self._agent.instances:
+            taken.add(str(other.port))
+            taken.update(other.metadata.values())  # these include its extra ports
 
         def is_usable(candidate: int) -> bool:
             return str(candidate) not in taken and ports.is_free(candidate)
@@ -304,8 +320,10 @@ class Runner:
 
     def _has_lost_port(self, instance: ServiceInstance, status: Status) -> bool:
         """Whether another program has taken the port of an instance that is waiting to be restarted."""
-        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_WAIT_S
-        if not waiting or not ports.is_listening(instance.port) or ports.is_free(instance.port, instance.host):
+        if status.state != "waiting" or wall_ms() - status.since_ms < 1000 * _PORT_RELEASE_WAIT_S:
+            return False
+        is_port_taken = ports.is_listening(instance.port) and not ports.is_free(instance.port, instance.host)
+        if not is_port_taken:
             return False
         # If the status has changed meanwhile, the listener may be the instance's own new process.
         return self.supervisor.status(instance.id) == status
@@ -313,16 +331,17 @@ class Runner:
     def _build_task(self, task_id: str, assignment: Assignment, port: int, extra: Mapping[str, str]) -> Task:
         variables = {"PORT": str(port), "SERVICE_NAME": assignment.service_name, "SERVICE_ID": task_id}
         variables |= {name.upper(): number for name, number in extra.items()}
-        path = assignment.path
-        version = assignment.version
-        task = build_task(assignment.program, variables, user=self._user, path=path, version=version)
+        task = build_task(
+            assignment.program, variables, user=self._user, path=assignment.path, version=assignment.version
+        )
         return msgspec.structs.replace(task, lease=assignment.lease)
 
     def _update_health(self, instance: ServiceInstance, status: Status) -> None:
         """Update an instance's health from the status of its process. After the process exits, the instance is
         unhealthy until a check passes again. An instance without a check is healthy while its process runs.
         """
-        new_exits = status.exits - self._exits.get(instance.id, status.exits)
+        known_exits = self._exits.get(instance.id, status.exits)  # exits before the first look are not counted
+        new_exits = status.exits - known_exits
         if new_exits > 0:
             self.restarts[instance.service_name] += new_exits
             self._agent.record_exit(instance.id, f"its process {status.last}", status.exits)
@@ -341,7 +360,8 @@ class Runner:
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
             with suppress(OSError):  # rule 5
                 await self._agent.maintain(task_id, _DRAINING_REASON)
-            await self._drain(instance.port, _DRAIN_TIMEOUT_S if assignment is None else assignment.drain_s)
+            drain_s = _DRAIN_TIMEOUT_S if assignment is None else assignment.drain_s
+            await self._drain(instance.port, drain_s)
 
         if status.state != "ended":
             log.info("stopping task", task=task_id)
@@ -366,3 +386,8 @@ class Runner:
         for _, task_id in sorted(ended)[: -limits.FLEET_EXITED_TASKS_KEPT]:
             if task_id not in self._desired and task_id not in self._actions:
                 self.supervisor.remove(task_id)
+
+
+def _needs_stopping(status: Status, instance: ServiceInstance | None) -> bool:
+    """Whether something is left of a task: its shim, or its registration."""
+    return status.state != "ended" or instance is not None

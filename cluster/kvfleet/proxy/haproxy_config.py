@@ -75,7 +75,10 @@ _SERVER_LINE: Final = re.compile(r"    server s\d+ (\S+):(\d+) weight (\d+)( dis
 
 
 class Server(NamedTuple):
-    """The server in one slot of a HAProxy backend: its address, its weight, and whether it gets new requests."""
+    """The server in one slot of a HAProxy backend. It gets new requests only in the `state` "ready".
+
+    `Server()` is an empty slot.
+    """
 
     host: str = _EMPTY_SLOT_ADDRESS[0]
     port: int = _EMPTY_SLOT_ADDRESS[1]
@@ -135,11 +138,12 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
     new = [server for address, server in wanted.items() if address not in present]
 
     # A slot that is only now being freed may still have requests, so use the others first.
-    free = sorted(
-        (index for index, server in enumerate(after) if server.address == _EMPTY_SLOT_ADDRESS),
-        key=lambda index: before[index].address != _EMPTY_SLOT_ADDRESS,
-    )
-    while len(free) < len(new):
+    empty = [index for index, server in enumerate(after) if server.address == _EMPTY_SLOT_ADDRESS]
+    already_free = [index for index in empty if before[index].address == _EMPTY_SLOT_ADDRESS]
+    just_freed = [index for index in empty if before[index].address != _EMPTY_SLOT_ADDRESS]
+    free = already_free + just_freed
+
+    while len(free) < len(new):  # double the slots, since each growth costs a reload
         added_count = max(len(after), BACKEND_SLOTS_MIN)
         free += range(len(after), len(after) + added_count)
         after += [Server()] * added_count
@@ -151,6 +155,7 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
 
 def slot_commands(slot: str, server: Server) -> Iterator[str]:
     """The commands of the runtime API that put a server into the slot BACKEND/sN."""
+    # Disabling comes first and enabling last, so that neither sends requests to the wrong address.
     if server.address == _EMPTY_SLOT_ADDRESS or server.state != "ready":
         yield f"set server {slot} state {server.state}"
     yield f"set server {slot} addr {server.host} port {server.port}"
@@ -208,13 +213,20 @@ def parse_server_slots(text: str) -> dict[str, list[Server]]:
 
 def structure_digest(text: str) -> str:
     """A digest of the parts of a configuration file that can only be changed by a reload."""
+    # Cut each server's line after its name, and drop the description, which holds this digest.
     structure = re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text)
     return hashlib.sha256(structure.encode()).hexdigest()[:16]
 
 
-def _route_precedence(host: str, path: str) -> tuple[bool, bool, int]:
+class _BackendRoute(NamedTuple):
+    host: str
+    path: str
+    backend: str
+
+
+def _route_precedence(route: _BackendRoute) -> tuple[bool, bool, int]:
     """A sort key: exact hosts, then wildcards, then routes without a host; and within each, the longest path first."""
-    return not host, host.startswith("*"), -len(path)
+    return not route.host, route.host.startswith("*"), -len(route.path)
 
 
 def _host_port(host: str, port: int) -> str:
@@ -243,13 +255,16 @@ def _render_section(head: str, lines: Iterable[str]) -> str:
 
 
 def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
-    if (plain := frontend.listen) is not None:
+    plain = frontend.listen
+    secure = frontend.listen_tls
+    tls = frontend.tls
+    if plain is not None:
         yield f"bind {_host_port(plain.host, plain.port)}"
-    if (secure := frontend.listen_tls) is not None and (tls := frontend.tls).certificate_list:
+    if secure is not None and tls.certificate_list:
         files = f"crt-list {tls.certificate_list}"
         clients = f" ca-file {tls.client_ca} verify optional" if tls.client_ca else ""
         yield f"bind {_host_port(secure.host, secure.port)} ssl {files}{clients} alpn h2,http/1.1 ssl-min-ver TLSv1.2"
-        yield f"# certificates {tls.digest}"
+        yield f"# certificates {tls.digest}"  # new certificates change `structure_digest`, and so cause a reload
     elif plain is None:
         yield "bind unix@no-certificate.sock mode 600"  # a frontend needs a listener
 
@@ -262,9 +277,9 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
 
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
-    routes = [(pattern, backend.name) for backend in backends for pattern in backend.route.patterns]
-    for pattern, name in sorted(routes, key=lambda route: _route_precedence(*route[0])):
-        yield f"use_backend {name} if {_route_condition(*pattern)}"
+    routes = [_BackendRoute(host, path, backend.name) for backend in backends for host, path in backend.route.patterns]
+    for route in sorted(routes, key=_route_precedence):
+        yield f"use_backend {route.backend} if {_route_condition(route.host, route.path)}"
     yield "default_backend kv.nothing"
 
 
@@ -307,6 +322,7 @@ def _caller_identity_rules(tokens: Mapping[str, str]) -> Iterator[str]:
 
 
 def _caller_acl_rules(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterator[str]:
+    """The HAProxy rules that count the requests of anyone but `callers`, and deny them unless this is a `dry_run`."""
     yield from (f"acl caller var(txn.caller) -m str {caller}" for caller in callers)
     refused = "!caller" if callers else "TRUE"
     yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS_TABLE} if {refused}"
@@ -316,11 +332,13 @@ def _caller_acl_rules(name: str, callers: tuple[str, ...], dry_run: bool) -> Ite
 
 def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
     route = backend.route
-    forwarded = route.balance == "source" and frontend.trusted
-    yield "balance hash var(txn.client)" if forwarded else f"balance {route.balance}"
+    if route.balance == "source" and frontend.trusted:  # the connection's source may be a proxy, not the client
+        yield "balance hash var(txn.client)"
+    else:
+        yield f"balance {route.balance}"
     if route.balance == "source":
         yield "hash-type consistent"
-    if route.sticky:  # its value is a hash of the instance's address, the same on every host
+    if route.sticky:  # the cookie is a hash of the instance's address, the same on every host
         secure = " secure" if route.encrypted else ""
         yield f"cookie kv-{backend.name} insert indirect nocache httponly{secure} dynamic attr SameSite=Lax"
         yield f"dynamic-cookie-key {backend.name}"
@@ -333,7 +351,7 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
         yield from _caller_acl_rules(backend.name, route.callers, route.callers_dry_run)
     if route.body_mib:
         yield from _body_limit_rules(route.body_mib)
-    yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
+    yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"  # rule 2; METH_GET includes HEAD
 
     yield from _health_check_lines(backend.probe)
     if route.errors_max:  # the circuit breaker, with a backup twin for each slot
@@ -368,13 +386,12 @@ def _body_limit_rules(mib: int) -> Iterator[str]:
     """Rules that limit the size of a request body. HAProxy cannot cut off a streamed body, so the request must declare
     its length.
     """
-    yield _deny_rule(
-        413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}"
-    )
-    streamed = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"
-    yield _deny_rule(
-        411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}"
-    )
+    too_large = f"{{ req.hdr_val(content-length) gt {mib << 20} }}"
+    yield _deny_rule(413, f"the request body is larger than {mib} MiB", too_large)
+
+    streamed_http1 = "{ req.hdr(transfer-encoding) -m found }"
+    streamed_http2 = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"
+    yield _deny_rule(411, "the request needs a Content-Length", f"{streamed_http1} || {streamed_http2}")
 
 
 def _health_check_lines(probe: Probe) -> Iterator[str]:

@@ -115,7 +115,7 @@ class ResponseChecker:
         return _compare("a range", returned, rows[: len(returned)] if page["cursor"] else rows)
 
     def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
-        # In etcd, a revision of 0 or less means the latest, and such a limit means none.
+        # In etcd, a revision of 0 or less means the latest.
         revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
         state = self._state_at(revision - _ETCD_REVISION_OFFSET)
         start = b64decode(request["key"])
@@ -124,11 +124,12 @@ class ResponseChecker:
         end = end or start + b"\0"
         in_range = [state[key] for key in sorted(state) if start <= key and (key < end or end == b"\0")]
 
-        selected = (
-            [] if request.get("count_only") else [record for record in in_range if _passes_filters(request, record)]
-        )
+        selected = [] if request.get("count_only") else in_range
+        selected = [record for record in selected if _passes_filters(request, record)]
         selected.sort(key=itemgetter(request.get("sort_target", 0)), reverse=request.get("sort_order") == _DESCEND)
-        limit = max(request.get("limit", 0), 0) or len(selected)
+        limit = request.get("limit", 0)
+        if limit <= 0:  # in etcd, this means no limit
+            limit = len(selected)
         expected = [(record.key, b"" if request.get("keys_only") else record.value) for record in selected[:limit]]
         returned = [(b64decode(record["key"]), b64decode(record.get("value", ""))) for record in page.get("kvs", ())]
         return (

@@ -15,6 +15,8 @@ An unobserved mutation with unknown outcome may explain 3 or 5. The verdict is t
 This checker shares no code with the search, so that they can cross-check each other.
 
 Across keys, revisions must increase in real time, and a read must reflect every revision in an earlier response.
+
+Times are indexes in the history: an operation is invoked at `op.i`, and completes at `op.ended`.
 """
 
 import bisect
@@ -54,10 +56,13 @@ def check(history: History) -> Revisions:
         key_result = check_key(operations)
         if key_result.finding is not None:
             findings.append(key_result.finding)
-        undecided += key_result.verdict is Verdict.UNKNOWN
+        if key_result.verdict is Verdict.UNKNOWN:
+            undecided += 1
     _check_across_keys(history.operations, findings)
 
-    verdict = findings.verdict(0 if undecided else len(by_key))
+    # One undecided key counts as if nothing was checked, so that the verdict cannot be VALID.
+    checked_keys = 0 if undecided else len(by_key)
+    verdict = findings.verdict(checked_keys)
     with_revision = [op for op in history.operations if op.revision is not None and op.outcome != "fail"]
     reads = sum(op.f == "read" for op in with_revision)
     return Revisions(
@@ -119,10 +124,9 @@ class _Revision:
     @property
     def reported_version(self) -> int | None:
         """The version that the mutation returned, or else the first version that a read returned."""
-        versions = [op.version for op in self.reads if op.version is not None]
         if self.mutation is not None and self.mutation.f != "delete" and self.mutation.version is not None:
             return self.mutation.version
-        return versions[0] if versions else None
+        return next((read.version for read in self.reads if read.version is not None), None)
 
 
 class _KeyChecker:
@@ -158,9 +162,11 @@ class _KeyChecker:
             self._add_failed(op)
         elif op.f == "read":
             self._add_read(op)
-        elif op.f not in MUTATIONS or (op.outcome == "ok" and op.revision is None):
+        elif op.f not in MUTATIONS:
             raise _NeedsSearch
         elif op.revision is None:
+            if op.outcome == "ok":
+                raise _NeedsSearch
             self._indeterminate.append(op)
         else:
             entry = self._revisions.setdefault(op.revision, _Revision(op.revision))
@@ -196,7 +202,7 @@ class _KeyChecker:
         A revision that no write reported must come from a mutation with unknown outcome, so match it to one.
         """
         self._order = [_Revision(0), *sorted(self._revisions.values(), key=lambda entry: entry.revision)]
-        unexplained: dict[Any, list[_Revision]] = {}
+        unexplained: dict[Any, list[_Revision]] = {}  # by value, the revisions that only reads have reported
         for entry in self._order:
             self._check_reads(entry)
             if entry.reads and entry.mutation is None:
@@ -205,22 +211,26 @@ class _KeyChecker:
         for value, entries in unexplained.items():
             candidates = [op for op in self._indeterminate if _written_value(op) == value]
             if len(candidates) < len(entries):
-                raise self._unwritten_value_violation(entries[len(candidates)])
-            blind = all(_is_unconditional(op) for op in candidates)
-            self.ambiguous |= len(candidates) > 1 and not blind
+                first_without_write = entries[len(candidates)]
+                raise self._unwritten_value_violation(first_without_write)
+            if len(candidates) > 1 and not all(_is_unconditional(op) for op in candidates):
+                self.ambiguous = True
             # Match the earliest invocation to the lowest revision. If this matching does not fit, none does.
             for entry, op in zip(entries, sorted(candidates, key=lambda op: op.i), strict=False):
                 entry.mutation = op
+        self._collect_unobserved()
 
+    def _collect_unobserved(self) -> None:
+        """Record the mutations with unknown outcome that were matched to no revision."""
         matched_ids = {id(entry.mutation) for entry in self._order}
         unmatched = [op for op in self._indeterminate if id(op) not in matched_ids]
         self._unobserved_max = len(unmatched)
         self._unobserved = [op for op in unmatched if _is_unconditional(op)]  # these can be placed anywhere
 
-        unseen = {_written_value(op) for op in unmatched}
+        unobserved_values = {_written_value(op) for op in unmatched}
         # Among mutations that write the same value, any one may be the unobserved one.
         self._first_unobserved = min(
-            (op.i for op in self._indeterminate if _written_value(op) in unseen), default=NEVER
+            (op.i for op in self._indeterminate if _written_value(op) in unobserved_values), default=NEVER
         )
 
     def _check_reads(self, entry: _Revision) -> None:
@@ -266,20 +276,33 @@ class _KeyChecker:
             version = 0 if entry.value is None else version + 1
             reported = entry.reported_version
             if reported is not None and reported != version:
-                problem = f"version {reported} at revision {entry.revision}, it should be {version}"
-                # An unobserved delete may also precede earlier writes, if they reported no version.
-                restarted_earlier = 1 < reported < version and previous.reported_version is None
-                if reported < 1 or restarted_earlier or not _is_unconditional(op):
-                    self._fail_precondition(problem, previous, op)
-
-                if reported > version:  # unobserved writes were overwritten
-                    writes = reported - version
-                    removals = 0
-                else:  # the key was deleted and written again
-                    writes = reported - 1
-                    removals = 1
-                self._explain_unobserved(writes, removals, ends[position], _Violation(problem, previous.mutation, op))
+                self._explain_version(previous, entry, reported, expected=version, deadline=ends[position])
                 version = reported
+
+    def _explain_version(
+        self, previous: _Revision, entry: _Revision, reported: int, *, expected: int, deadline: int
+    ) -> None:
+        """Explain the unexpected version of `entry` by unobserved mutations between `previous` and `entry`.
+
+        Raises _Violation or _NeedsSearch if that is not possible.
+        """
+        op = entry.mutation
+        assert op is not None
+        problem = f"version {reported} at revision {entry.revision}, it should be {expected}"
+
+        # An unobserved delete may also precede earlier writes, if they reported no version.
+        may_have_restarted_earlier = 1 < reported < expected and previous.reported_version is None
+        # Versions begin at 1. And a mutation placed before a conditional `op` could break its condition.
+        if reported < 1 or may_have_restarted_earlier or not _is_unconditional(op):
+            self._fail_precondition(problem, previous, op)
+
+        if reported > expected:  # unobserved writes were overwritten
+            writes = reported - expected
+            removals = 0
+        else:  # the key was deleted and written again
+            writes = reported - 1
+            removals = 1
+        self._explain_unobserved(writes, removals, deadline, _Violation(problem, previous.mutation, op))
 
     def _explain_unobserved(self, writes: int, removals: int, deadline: int, violation: _Violation) -> None:
         """Account for `writes` writes and `removals` deletes that a jump in versions implies, but that no client saw.
@@ -290,8 +313,10 @@ class _KeyChecker:
         if self._unobserved_max < 0:
             raise violation
 
-        for count, removing in ((writes, False), (removals, True)):
-            fitting = [op for op in self._unobserved if op.i < deadline and (_written_value(op) is None) is removing]
+        in_time = [op for op in self._unobserved if op.i < deadline]
+        fitting_writes = [op for op in in_time if _written_value(op) is not None]
+        fitting_removals = [op for op in in_time if _written_value(op) is None]
+        for count, fitting in ((writes, fitting_writes), (removals, fitting_removals)):
             if len(fitting) < count:
                 raise _NeedsSearch
             # Deadlines increase from call to call, so use the earliest invocations first.
@@ -306,7 +331,7 @@ class _KeyChecker:
 
     def check_real_time_order(self) -> None:
         """Check that revision order agrees with real-time order."""
-        last_invoked: Operation | None = None
+        last_invoked: Operation | None = None  # among the operations that revisions order before the current one
         for entry in self._order[1:]:
             op = entry.mutation
             assert op is not None
@@ -322,6 +347,7 @@ class _KeyChecker:
                     raise _Violation(
                         f"a read shows revision {entry.revision} before a lower one was there", read, last_invoked
                     )
+            # This is a second loop, because the reads of one revision may be in any order.
             for read in entry.reads:
                 if read.i > last_invoked.i:
                     last_invoked = read
@@ -366,7 +392,8 @@ class _KeyChecker:
         begun = []
         latest = -1
         for entry in self._order:
-            latest = max(latest, entry.mutation.i if entry.mutation is not None else -1)
+            if entry.mutation is not None:
+                latest = max(latest, entry.mutation.i)
             begun.append(latest)
             latest = max([latest, *(read.i for read in entry.reads)])
 
@@ -375,7 +402,8 @@ class _KeyChecker:
         for entry in reversed(self._order):
             ends.append(soonest)
             soonest = min([soonest, *(read.ended for read in entry.reads)])
-            soonest = min(soonest, entry.mutation.ended if entry.mutation is not None else NEVER)
+            if entry.mutation is not None:
+                soonest = min(soonest, entry.mutation.ended)
         return begun, ends[::-1]
 
 
@@ -384,12 +412,12 @@ def _check_across_keys(operations: Sequence[Operation], findings: Findings) -> N
     write_by_revision: dict[int, Operation] = {}
     for op in operations:
         if op.f in MUTATIONS and op.outcome != "fail" and op.revision is not None:
-            duplicate = write_by_revision.setdefault(op.revision, op)
-            if duplicate is not op and duplicate.key != op.key:
-                findings.add("repeated revision", f"two writes were given revision {op.revision}", duplicate, op)
+            first_write = write_by_revision.setdefault(op.revision, op)
+            if first_write is not op and first_write.key != op.key:
+                findings.add("repeated revision", f"two writes were given revision {op.revision}", first_write, op)
 
     revision_index = RevisionIndex(operations)
-    known = HighWaterMark(0)
+    known = HighWaterMark(0)  # the highest revision in any response so far
     for op in operations:
         if op.outcome != "ok":
             continue

@@ -42,8 +42,9 @@ from kvjepsen.checking.models import (
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import NEVER
 
-_CLOCK_CHECK_INTERVAL: Final = 512
-_UNOBSERVED: Final = object()
+_CLOCK_CHECK_INTERVAL: Final = 512  # the clock is read once in this many configurations
+_UNOBSERVED: Final = object()  # stands for every value that no call observes
+_NO_CALL: Final = -1
 
 
 class Interval(Protocol):
@@ -103,7 +104,7 @@ def linearize(
     """Search `space` for a linearization from the state `first`. The verdict is UNKNOWN if a bound is exceeded."""
     # For each (done, state), the values of `used` with which it was reached.
     seen: dict[tuple[int, State], list[int]] = {}
-    stack: list[Configuration] = [(0, 0, first, None)]
+    stack: list[Configuration] = [(0, 0, first, None)]  # no call is linearized yet
     deadline = clock() + seconds_max
     reached = 0
     popped = 0
@@ -116,9 +117,9 @@ def linearize(
         if states > states_max:
             return SearchResult(Verdict.UNKNOWN, states=states, reason=f"more than {states_max:,} configurations")
 
-        before, used, state, path = stack.pop()
-        done, frontier, moment = space.advance(before, state)
-        reads_done = done & ~before
+        done_before_reads, used, state, path = stack.pop()
+        done, frontier, moment = space.advance(done_before_reads, state)
+        reads_done = done & ~done_before_reads
         if done == space.all_required:
             return SearchResult(Verdict.VALID, states=states, linearization=space.linearization(path, reads_done))
         reached = max(reached, moment)
@@ -167,6 +168,7 @@ class SearchSpace(Generic[C]):
         Return three values: the new bitmask of linearized calls, the calls that may come next, and the earliest
         completion among the remaining calls.
         """
+        # This is the hot loop, and locals are faster than attributes.
         required = self._required
         before = self._before
         step = self._step
@@ -182,7 +184,7 @@ class SearchSpace(Generic[C]):
             first_remaining = (~done & (done + 1)).bit_length() - 1  # the lowest bit that is not set
             for j in range(first_remaining, count):
                 if invoked[j] > moment:
-                    break
+                    break  # this call, and all later ones, began after a remaining call had completed
                 bit = 1 << j
                 if done & bit:
                     continue
@@ -197,7 +199,7 @@ class SearchSpace(Generic[C]):
 
             if not reads:
                 return done, frontier, moment
-            done |= reads
+            done |= reads  # this may enable more calls
 
     def successors(self, at: Configuration, reads_done: int, frontier: list[int], moment: int) -> list[Configuration]:
         """Return the successor configurations, the most promising last."""
@@ -209,25 +211,26 @@ class SearchSpace(Generic[C]):
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
-            if used >> k & 1 or not self.may_take(k, done, used):
+            bit = 1 << k
+            if used & bit or not self.may_take(k, done, used):
                 continue
             after = step(state, call)
             if after is ILLEGAL or after == state:
                 continue
-            if self.is_result_needed(after, used | 1 << k, frontier, moment):
-                successors.append((done, used | 1 << k, after, (path, reads_done, ~k)))
+            if self.is_result_needed(after, used | bit, frontier, moment):
+                successors.append((done, used | bit, after, (path, reads_done, ~k)))  # see `SearchPath` for `~k`
 
         for j in reversed(frontier):
             after = step(state, required[j])
             if after is not ILLEGAL:
-                successors.append((done | 1 << j, used, after, (path, reads_done, j)))
+                successors.append((done | (1 << j), used, after, (path, reads_done, j)))
         return successors
 
     def linearization(self, path: SearchPath, reads_done: int) -> tuple[C, ...]:
         """Reconstruct the linearization from a path."""
         backwards: list[C] = []
         while True:
-            backwards += [call for j, call in enumerate(self._required) if reads_done >> j & 1]
+            backwards += [call for j, call in enumerate(self._required) if reads_done & (1 << j)]
             if path is None:
                 return tuple(reversed(backwards))
             path, reads_done, taken = path
@@ -239,7 +242,7 @@ class _RegisterSpace(SearchSpace[Call]):
 
     def __init__(self, calls: Sequence[Call], step: Step) -> None:
         required = sorted((call for call in calls if call.required), key=lambda call: call.invoked)
-        self._prune_unobserved = not any(call.version is not None for call in calls)
+        self._prune_unobserved = all(call.version is None for call in calls)  # whether reduction 4 applies
         optional = [call for call in calls if not call.required]
         if self._prune_unobserved:
             optional = _useful_calls(optional, required)
@@ -248,8 +251,10 @@ class _RegisterSpace(SearchSpace[Call]):
         self._previous_identical = _previous_identical_calls(optional)
 
     def may_take(self, k: int, done: int, used: int) -> bool:
-        previous = self._previous_identical[k]  # it must come first: reduction 3
-        return previous < 0 or bool(used >> previous & 1)
+        previous = self._previous_identical[k]
+        if previous == _NO_CALL:
+            return True
+        return bool(used & (1 << previous))  # the identical call must come first: reduction 3
 
     def is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
         """Whether a call that may come next depends on the key's value and is legal in `state`.
@@ -267,7 +272,8 @@ class _RegisterSpace(SearchSpace[Call]):
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
-            if not used >> k & 1 and not call.is_blind_write and step(state, call) is not ILLEGAL:
+            is_used = used & (1 << k)
+            if not is_used and not call.is_blind_write and step(state, call) is not ILLEGAL:
                 return True
         return False
 
@@ -275,7 +281,7 @@ class _RegisterSpace(SearchSpace[Call]):
 def _merge_unobserved_values(optional: list[Call], calls: Sequence[Call]) -> list[Call]:
     """Return the optional calls, with every value that no call observes replaced by one placeholder."""
     if any(call.kind == APPEND for call in calls):
-        return optional
+        return optional  # a value may be observed as a part of a longer one
     observed: set[object] = {call.value for call in calls if call.kind == READ}
     observed |= {call.old for call in calls if call.kind in (CAS, FAILED_CAS)}
     observed.add(None)  # an absent key has its own version, so None stays distinct
@@ -287,9 +293,9 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
 
     The dependence may be indirect, through a chain of other optional calls.
     """
-    wanted: set[object] = set()
-    if not all(_add_required_value(call, wanted) for call in required):
-        return optional  # any value may matter
+    wanted = _needed_values(required)
+    if wanted is None:
+        return optional
 
     useful: list[Call] = []
     remaining = optional
@@ -297,40 +303,41 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
         newly_useful = [call for call in remaining if call.kind == APPEND or call.value in wanted]
         if not newly_useful:
             return useful
-        if not all(_add_required_value(call, wanted) for call in newly_useful):
+        newly_wanted = _needed_values(newly_useful)
+        if newly_wanted is None:
             return optional
+        wanted |= newly_wanted
         useful += newly_useful
         remaining = [call for call in remaining if call not in newly_useful]
 
 
-def _add_required_value(call: Call, wanted: set[object]) -> bool:
-    """Add to `wanted` the value that the key must have for `call` to be legal.
-
-    Return False if the call is legal for too many values to list.
-    """
-    if call.kind in (FAILED_CAS, FAILED_CONDITION, APPEND) or call.condition:
-        return False
-    if call.kind == READ:
-        wanted.add(call.value)
-    elif call.kind == CAS:
-        wanted.add(call.old)
-    elif call.condition == 0:
-        wanted.add(None)
-    return True
+def _needed_values(calls: Sequence[Call]) -> set[object] | None:
+    """The values that the key must have for `calls` to be legal; None if any value may matter."""
+    values: set[object] = set()
+    for call in calls:
+        expects_revision = bool(call.condition)
+        if call.kind in (FAILED_CAS, FAILED_CONDITION, APPEND) or expects_revision:
+            return None
+        if call.kind == READ:
+            values.add(call.value)
+        elif call.kind == CAS:
+            values.add(call.old)
+        elif call.condition == 0:  # the key must be absent
+            values.add(None)
+    return values
 
 
 def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
     """For each call, return a bitmask of the calls that precede it by revision; None if no call has a revision."""
-    with_revision = [j for j, call in enumerate(required) if call.revision is not None]
-    if not with_revision:
+    by_revision: dict[int, list[int]] = {}
+    for j, call in enumerate(required):
+        if call.revision is not None:
+            by_revision.setdefault(call.revision, []).append(j)
+    if not by_revision:
         return None
 
     before = [0] * len(required)
     below = 0  # bitmask of the calls with a lower revision
-    by_revision: dict[int, list[int]] = {}
-    for j in with_revision:
-        by_revision.setdefault(required[j].revision or 0, []).append(j)
-
     for revision in sorted(by_revision):
         group = by_revision[revision]
         mutations = sum(1 << j for j in group if not required[j].is_read_only)
@@ -342,11 +349,11 @@ def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
 
 
 def _previous_identical_calls(optional: Sequence[Call]) -> list[int]:
-    """For each call, return the index of the previous identical call, or -1."""
+    """For each call, return the index of the previous identical call, or `_NO_CALL`."""
     last_index: dict[tuple[object, ...], int] = {}
     previous = []
     for k, call in enumerate(optional):
         signature = (call.kind, call.value, call.old, call.revision, call.version, call.condition)
-        previous.append(last_index.get(signature, -1))
+        previous.append(last_index.get(signature, _NO_CALL))
         last_index[signature] = k
     return previous

@@ -30,7 +30,7 @@ from kvstore.errors import from_problem
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
 _STREAM_KEY: Final = "overload-stream"
-_POOL_CONNECTIONS: Final = 100  # opened together; within the limit on simultaneous handshakes
+_POOL_CONNECTIONS: Final = 100  # this many are opened together, which is within the limit on simultaneous handshakes
 _LEASE_TTL_S: Final = 600
 
 
@@ -54,7 +54,8 @@ class _Api:
 
     async def read(self, method: str, path: str, body: Any = None, accept: str = JSON) -> bytes:
         """Send a request, and return the body of its response."""
-        return await (await self.open(method, path, body, accept)).read()
+        response = await self.open(method, path, body, accept)
+        return await response.read()
 
     async def json(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request, and return its response as parsed JSON."""
@@ -115,7 +116,7 @@ async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
 
         async def run() -> None:
             await client.put(key(0), random.randbytes(100_000))
-            await run_concurrently(_read_events(watch, b"put", 1) for watch in watches)
+            await run_concurrently(_read_events(watch, b"put", count=1) for watch in watches)
 
         yield run
 
@@ -125,11 +126,12 @@ async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
     """Many watchers, each of one key, resume at once from an old revision. Each replays six changes."""
     async with client_with_keys(target) as client, open_api(target) as api:
         start = await current_revision(client) + 1
-        await put_keys(client, [*range(watchers)] * 6)
+        changes_per_key = 6
+        await put_keys(client, list(range(watchers)) * changes_per_key)
 
         async def run() -> None:
             watches = await run_in_batches(watchers, lambda n: api.open("GET", f"/v1/watch?key={key(n)}&from={start}"))
-            await run_concurrently(_read_events(watch, b"put", 6) for watch in watches)
+            await run_concurrently(_read_events(watch, b"put", changes_per_key) for watch in watches)
 
         yield run
 
@@ -141,7 +143,8 @@ async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
         watches = await run_in_batches(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
 
         async def run() -> None:
-            expect_equal("deleted keys", (await api.json("DELETE", f"/v1/kv?prefix={PREFIX}"))["deleted"], count)
+            deletion = await api.json("DELETE", f"/v1/kv?prefix={PREFIX}")
+            expect_equal("deleted keys", deletion["deleted"], count)
             await run_concurrently(_read_events(watch, b"delete", count) for watch in watches)
 
         yield run
@@ -153,7 +156,7 @@ async def large_values(target: Target, count: int) -> AsyncIterator[Run]:
     async with client_with_keys(target) as client:
 
         async def write(writer: int) -> None:
-            for _ in range(writer, count, CLIENTS):
+            for _ in range(writer, count, CLIENTS):  # this writer's share of the `count` writes
                 await client.put(key(writer), random.randbytes(1_000_000))
 
         async def run() -> None:
@@ -168,14 +171,14 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
     async with client_with_keys(target, count), open_api(target) as api:
 
         async def run() -> None:
-            page = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
-            records = (await api.from_all_clients("GET", page))["records"]
+            page_path = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
+            records = (await api.from_all_clients("GET", page_path))["records"]
             expect_equal("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
 
-            await run_concurrently(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
+            await run_concurrently(api.read("GET", page_path, accept=MSGPACK) for _ in range(CLIENTS))
             streamed = (api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2))
-            for lines in await run_concurrently(streamed):
-                expect_equal("lines of a range", lines.count(b"\n"), count)
+            for body in await run_concurrently(streamed):
+                expect_equal("lines of a range", body.count(b"\n"), count)
 
         yield run
 
@@ -191,7 +194,8 @@ async def _prepare_batch(target: Target, count: int) -> AsyncIterator[Run]:
 
             gets = [{"op": "get", "key": key(number)} for number in range(count)]
             read = await api.from_all_clients("POST", "/v1/batch", {"ops": gets})
-            expect_equal("errors", [result for result in written["results"] + read["results"] if "code" in result], [])
+            errors = [result for result in written["results"] + read["results"] if "code" in result]
+            expect_equal("errors", errors, [])
 
         yield run
 
@@ -203,7 +207,8 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 
         async def run() -> None:
             step = {"op": "range", "prefix": PREFIX, "limit": min(count, 5_000)}  # an answer has 1 MiB at most
-            (result,) = (await api.from_all_clients("POST", "/v1/txn", {"then": [step]}))["results"]
+            response = await api.from_all_clients("POST", "/v1/txn", {"then": [step]})
+            (result,) = response["results"]
             expect_equal("keys in the range", result["count"], count)
             await api.json("POST", "/v1/txn", {"then": [{"op": "delete_range", "prefix": PREFIX}]})
 
@@ -216,7 +221,8 @@ async def _prepare_keyspace_requests(target: Target, count: int) -> AsyncIterato
     async with client_with_keys(target, count), open_api(target) as api:
 
         async def run() -> None:
-            expect_equal("keys", (await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}"))["strings"], count)
+            listing = await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}")
+            expect_equal("keys", listing["strings"], count)
             await api.from_all_clients("GET", f"/v1/usage?prefix={PREFIX}")
             dump = await api.from_all_clients("GET", f"/v1/dump?prefix={PREFIX}")
             await api.from_all_clients("POST", "/v1/restore", {"parts": dump["parts"]})
@@ -226,6 +232,7 @@ async def _prepare_keyspace_requests(target: Target, count: int) -> AsyncIterato
 
 
 async def _append_events(api: _Api, streams: list[str]) -> None:
+    """Append one event for each item of `streams`, which may name a stream many times."""
     steps = [{"op": "append", "stream": stream, "fields": {"text": "v" * 32}} for stream in streams]
     for first in range(0, len(steps), limits.TXN_OPS_MAX):
         await api.read("POST", "/v1/txn", {"then": steps[first : first + limits.TXN_OPS_MAX]})
@@ -241,7 +248,8 @@ async def _prepare_stream(target: Target, count: int) -> AsyncIterator[Run]:
         await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
 
         async def run() -> None:
-            expect_equal("events", len((await api.from_all_clients("GET", f"{path}?limit={limit}"))["events"]), limit)
+            page = await api.from_all_clients("GET", f"{path}?limit={limit}")
+            expect_equal("events", len(page["events"]), limit)
 
             consumer = {"group": "g", "consumer": "c", "limit": limit}
             events = (await api.json("POST", f"{path}/consume", consumer))["events"]
@@ -298,7 +306,8 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
         async def run() -> None:
             description = await api.from_all_clients("GET", f"/v1/leases/{lease}")
             expect_equal("keys of a lease", len(description["keys"]), count)
-            expect_equal("deleted keys", (await api.json("DELETE", f"/v1/leases/{lease}"))["deleted"], count)
+            revocation = await api.json("DELETE", f"/v1/leases/{lease}")
+            expect_equal("deleted keys", revocation["deleted"], count)
 
         yield run
 
@@ -334,33 +343,32 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
 async def _scrapes(target: Target, count: int) -> AsyncIterator[Run]:
     """Many clients, which are already connected, request the metrics at once."""
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(open_api(target)) for _ in range(count // _POOL_CONNECTIONS)]
-        for api in clients:
-            await run_concurrently(api.get_without_timeout("/livez") for _ in range(_POOL_CONNECTIONS))
+        pools = [await stack.enter_async_context(open_api(target)) for _ in range(count // _POOL_CONNECTIONS)]
+        for pool in pools:  # concurrent requests make a pool open its connections
+            await run_concurrently(pool.get_without_timeout("/livez") for _ in range(_POOL_CONNECTIONS))
 
         async def run() -> None:
-            await run_concurrently(api.get_without_timeout("/metrics") for api in clients * _POOL_CONNECTIONS)
+            await run_concurrently(
+                pool.get_without_timeout("/metrics") for _ in range(_POOL_CONNECTIONS) for pool in pools
+            )
 
         yield run
 
 
 _WATCH_ROUTE: Final = "GET /v1/watch"
-_STREAM_ROUTES: Final = tuple(
-    f"{method} /v1/streams/{{stream}}{rest}"
-    for method, rest in (
-        ("GET", ""),
-        ("POST", "/consume"),
-        ("GET", "/info"),
-        ("POST", "/acknowledge"),
-        ("PUT", "/bounds"),
-        ("DELETE", ""),
-    )
+_STREAM_ROUTES: Final = (
+    "GET /v1/streams/{stream}",
+    "POST /v1/streams/{stream}/consume",
+    "GET /v1/streams/{stream}/info",
+    "POST /v1/streams/{stream}/acknowledge",
+    "PUT /v1/streams/{stream}/bounds",
+    "DELETE /v1/streams/{stream}",
 )
 _KEYSPACE_ROUTES: Final = ("GET /v1/keys", "GET /v1/usage", "GET /v1/dump", "POST /v1/restore", "DELETE /v1/keys")
 _MAINTENANCE_ROUTES: Final = ("GET /v1/snapshot", "POST /v1/compact", "GET /v1/odds", "GET /debug/trace")
 
 # The two numbers of each operation are its typical and its largest size.
-# One address may have 6,144 connections.
+# No operation has more than 6,000 clients, because one address may have 6,144 connections.
 OPERATIONS: Final = (
     Operation("http-watch-fanout", "http", (_WATCH_ROUTE,), 3_000, 6_000, _watch_fanout),
     Operation("http-watch-resume", "http", (_WATCH_ROUTE,), 600, 6_000, _watch_resume),
