@@ -31,13 +31,15 @@ from kvstore.telemetry.meters import RedisMeter
 
 T = TypeVar("T")
 
-# One row of the table of commands, and what a command may use.
+# A command is one row of a table, and has one or more of these forms:
 #
-# There are three kinds. `pure` ones are functions on the keys (`view`): what they need is read for them, what they
-# change is written for them, and they may stand between MULTI and EXEC. `local` ones are answered at once. `served`
-# ones wait for something, one at a time for each connection; a row may have a pure form too, for transactions.
-# Scripts can call pure forms. A `queued` form is only for transactions, because no guard covers what it reads. A
-# command without either form touches no key, and runs once its transaction is applied.
+# - `pure`: a function on a `View` of the keys. What it needs is read for it, and what it changes is written for it.
+#   Transactions and scripts can call it.
+# - `local`: is answered at once.
+# - `served`: waits for something. A connection runs one such command at a time.
+# - `queued`: like `pure`, but only for transactions, because no guard covers what it reads.
+#
+# A command with neither a `pure` nor a `queued` form touches no key. It runs once its transaction is applied.
 
 
 class Client(Protocol):
@@ -67,8 +69,10 @@ class Client(Protocol):
     def call(
         self, command: Command, arguments: list[bytes], *, nested: bool = False, deadline: Deadline | None = None
     ) -> Call:
-        """The pure form of `command` for this client, authorized at each attempt. `nested`: in a transaction or a
-        script, where popped elements are not handed out. `deadline`: that of the transaction.
+        """The pure form of `command` for this client, authorized at each attempt.
+
+        A `nested` call is part of a transaction or a script. Its popped elements are not handed out, and it has the
+        `deadline` of the transaction.
         """
 
     def on_script_reply(self, command: Command, arguments: list[bytes], reply: Reply) -> None:
@@ -101,7 +105,7 @@ Queued = Callable[[Client, View, list[bytes]], Reply]
 
 
 COLLECTION_GROUPS: Final = frozenset(("list", "hash", "set", "sorted-set"))
-# Apart from the first two, these would change the user, the level or the form of replies within one atomic write.
+# Apart from MULTI and WATCH, these would change the user, the level or the form of replies within one atomic write.
 _NOT_IN_TRANSACTIONS: Final = frozenset(
     ("MULTI", "WATCH", "AUTH", "HELLO", "KV.LEVEL", "SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE")
 )
@@ -120,7 +124,7 @@ class Command(NamedTuple):
     since: str
     summary: str
     differs: str = ""
-    """What is not as in Redis."""
+    """How it differs from the command in Redis."""
     pure: Function | None = None
     local: Local | None = None
     served: Served | None = None
@@ -162,7 +166,7 @@ class Command(NamedTuple):
         if self.keys_in is not None:
             return self.keys_in(arguments)
         first, last, step = self.keys
-        if not first:
+        if not first:  # the command has no keys
             return ()
         count = len(arguments)
         if last < 0:
@@ -172,7 +176,7 @@ class Command(NamedTuple):
     def add_key_prefix(self, arguments: list[bytes], prefix: bytes) -> None:
         """Give the keys among `arguments` the prefix of a database. Raises CommandError for an invalid key.
 
-        The empty key cannot exist, but it can be read.
+        The empty key cannot exist, but it can be read. So it is checked, and refused, only for a write.
         """
         for position in self.key_positions(arguments):
             if (key := prefix + arguments[position]) or self.writes:
@@ -186,6 +190,7 @@ class Command(NamedTuple):
         """What the audit log lists. `arguments` may be malformed."""
         if self.name in ("PUBLISH", "SUBSCRIBE", "PSUBSCRIBE"):
             return list(arguments[1:2] if self.writes else arguments[1:])  # without the message of PUBLISH
+        # `keys_in` relies on a valid number of arguments.
         if self.keys_in is not None and not self.fits(len(arguments)):
             return []
         try:
@@ -225,7 +230,7 @@ class Subscription(Protocol):
 
 
 class Session:
-    """State of one connection. `plain`: the next command is executed as usual, neither queued nor refused."""
+    """The state of one connection."""
 
     def __init__(self, login: Login, address: str, local_address: str, now_s: float) -> None:
         self.id = next(_IDS)
@@ -251,24 +256,25 @@ class Session:
         self.queue: list[tuple[Command, list[bytes]]] | None = None
         """The commands since MULTI; None outside a transaction."""
         self.queued_database = 0
-        """What `database` will be after them, since they may include SELECT."""
+        """What `database` will be after the queued commands, which may include SELECT."""
         self.queued_bytes = 0
         self.queued_memory = 0
         """`queued_bytes` with the overhead of their objects."""
         self.aborted = False
-        """Whether one of them was refused."""
+        """Whether a command since MULTI was refused."""
         self.queued_scripts: dict[str, bytes] = {}
-        """The scripts that they will load, by SHA1."""
+        """The scripts that the queued commands will load, by SHA1."""
 
         self.watched: dict[bytes, Watched] = {}
         self.subscriptions: dict[tuple[str, bytes], Subscription] = {}
-        """(subscribe or psubscribe, channel or pattern) -> what listens."""
+        """By ("subscribe", channel) or ("psubscribe", pattern)."""
         self.watched_memory = 0
         self.subscribed_memory = 0
         """The sum of `name_memory` over `subscriptions`, as `watched_memory` is over `watched`."""
 
         self.on_sentinel_port = False
         self.plain = True
+        """Whether the next command is executed as usual, neither queued nor refused; see `settle`."""
         self.database = 0
         self.prefix = b""
         """What the keys of the selected database begin with."""
@@ -345,6 +351,7 @@ class Session:
 # Cursors of SCAN. A scan continues after a key, but clients expect a number, so the node keeps a table.
 
 _CURSOR_MAX: Final = (1 << 53) - 1  # JavaScript and Lua keep it in a double
+_CURSOR_DIGITS_MAX: Final = 20  # enough for any number of 64 bits
 
 
 class Cursors:
@@ -357,7 +364,7 @@ class Cursors:
         """A cursor that continues after `key`; 0 if there is no key."""
         if key is None:
             return b"0"
-        number = secrets.randbelow(_CURSOR_MAX) + 1
+        number = secrets.randbelow(_CURSOR_MAX) + 1  # never 0, which ends a scan
         self._keys[number] = key
         if len(self._keys) > limits.REDIS_SCAN_CURSORS_MAX:
             self._keys.popitem(last=False)
@@ -367,8 +374,10 @@ class Cursors:
         """The key after which `cursor` continues; None for the beginning. Raises CommandError."""
         if cursor == b"0":
             return None
-        if cursor.isdigit() and len(cursor) <= 20 and (key := self._keys.get(int(cursor))) is not None:
-            return key
+        if cursor.isdigit() and len(cursor) <= _CURSOR_DIGITS_MAX:
+            key = self._keys.get(int(cursor))
+            if key is not None:
+                return key
         raise CommandError("invalid cursor: this node did not issue it, or it has expired")
 
 
@@ -454,14 +463,17 @@ def upper(argument: bytes) -> str:
 
 
 def options(arguments: list[bytes], first: int) -> Iterator[tuple[str, Iterator[bytes]]]:
-    """The name of each option from `first` on, and an iterator that gives its values."""
+    """The name of each option from position `first` on, with an iterator over the arguments after it.
+
+    The caller takes the option's values from that iterator (`value_of`). The next option is whatever follows them.
+    """
     rest = iter(arguments[first:])
     for argument in rest:
         yield upper(argument), rest
 
 
 def value_of(rest: Iterator[bytes]) -> bytes:
-    """The value of an option. Raises CommandError."""
+    """Take the next argument from `rest`, as the value of an option. Raises CommandError if none is left."""
     for value in rest:
         return value
     raise CommandError("syntax error")

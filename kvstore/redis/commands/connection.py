@@ -24,9 +24,10 @@ _NO_PASSWORD: Final = (
     "AUTH <password> called without any password configured for the default user. Are you sure your configuration is "
     "correct?"
 )
-_WRONG: Final = "invalid username-password pair or user is disabled."
+_WRONG_PASSWORD: Final = "invalid username-password pair or user is disabled."
 _DEFAULT_USER: Final = "default"
 _PONG: Final = Simple(b"PONG")
+_HELLO_OPTION_VALUES: Final = {"AUTH": 2, "SETNAME": 1}  # how many values follow each option
 
 
 def ping(client: Client, arguments: list[bytes]) -> Reply:
@@ -74,19 +75,21 @@ async def _authenticate(client: Client, user: bytes | None, secret: bytes) -> No
         user_name = _DEFAULT_USER if user is None else user.decode()
         caller = await _caller(client, user_name, secret.decode())
     except (Unauthenticated, UnicodeDecodeError):
-        if not authenticator.enabled and _DEFAULT_USER not in authenticator.store.auth.users:
+        is_default_user_open = not authenticator.enabled and _DEFAULT_USER not in authenticator.store.auth.users
+        if is_default_user_open:
             if user is None:
                 raise CommandError(_NO_PASSWORD) from None
             if user == _DEFAULT_USER.encode():
                 return  # as in Redis, whose default user then takes any password
         authenticator.denied_total += 1
-        raise CommandError(_WRONG, "WRONGPASS") from None
+        raise CommandError(_WRONG_PASSWORD, "WRONGPASS") from None
     client.session.login.set_caller(caller)
 
 
 async def _caller(client: Client, user: str, secret: str) -> Caller:
-    """A token may stand in place of a password: its own user's, or that of `default`, which is the name that clients
-    send when they have none. Raises Unauthenticated.
+    """The caller whom `secret`, a password or a token, identifies. Raises Unauthenticated.
+
+    With a token, `user` must be its owner or `default`, the name that clients send when they have none.
     """
     authenticator = client.services.authenticator
     if user == _DEFAULT_USER or secret.startswith(tokens.PREFIX):
@@ -134,10 +137,11 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
             raise CommandError("unsupported protocol version", "NOPROTO")
 
     for option, rest in options(arguments, 2):
-        value_count = {"AUTH": 2, "SETNAME": 1}.get(option, 0)
+        value_count = _HELLO_OPTION_VALUES.get(option, 0)
         values = list(islice(rest, value_count))
         if option == "AUTH" and len(values) == 2:
-            await _authenticate(client, *values)
+            user, secret = values
+            await _authenticate(client, user, secret)
         elif option == "SETNAME" and values:
             name = _checked_name(values[0])
         else:
@@ -201,7 +205,7 @@ def _set_name(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def _checked_name(name: bytes) -> bytes:
-    if any(byte <= 0x20 or byte >= 0x7F for byte in name):
+    if not all(ord("!") <= byte <= ord("~") for byte in name):
         raise CommandError("Client names cannot contain spaces, newlines or special characters.")
     if len(name) > limits.REDIS_CLIENT_NAME_BYTES_MAX:
         raise too_large(f"a name may have at most {limits.REDIS_CLIENT_NAME_BYTES_MAX} bytes")
@@ -229,12 +233,22 @@ def _list(client: Client, arguments: list[bytes]) -> Reply:
     return Text("".join(line(session, client.services.loop.time()) + "\n" for session in sessions))
 
 
+def _flags(session: Session) -> str:
+    """Redis' letters: P for a subscriber, x within MULTI, r after READONLY, and N for none of these."""
+    flags = ""
+    if session.subscriptions:
+        flags += "P"
+    if session.queue is not None:
+        flags += "x"
+    if session.read_level is Level.ONE:
+        flags += "r"
+    return flags or "N"
+
+
 def line(session: Session, now_s: float) -> str:
     """What CLIENT LIST says of one connection. Buffers are not allocated ahead, so `qbuf-free` and `obl` are 0."""
     kinds = [kind for kind, _ in session.subscriptions]
     received, unsent = session.buffered_bytes()
-    # Redis' letters: P for a subscriber, x within MULTI, r after READONLY, and N for none of these.
-    flags = "P" * bool(kinds) + "x" * (session.queue is not None) + "r" * (session.read_level is Level.ONE)
     fields = {
         "id": session.id,
         "addr": session.address,
@@ -242,7 +256,7 @@ def line(session: Session, now_s: float) -> str:
         "name": session.name.decode("ascii"),
         "age": int(now_s - session.since_s),
         "idle": int(now_s - session.active_s),
-        "flags": flags or "N",
+        "flags": _flags(session),
         "db": session.database,
         "sub": kinds.count("subscribe"),
         "psub": kinds.count("psubscribe"),
@@ -268,7 +282,7 @@ def line(session: Session, now_s: float) -> str:
     return " ".join(f"{name}={value}" for name, value in fields.items())
 
 
-def _switch(client: Client, arguments: list[bytes]) -> Reply:
+def _ignored_switch(client: Client, arguments: list[bytes]) -> Reply:
     """NO-EVICT and NO-TOUCH are accepted, and change nothing."""
     _check_arity(arguments, 3)
     if upper(arguments[2]) not in ("ON", "OFF"):
@@ -283,8 +297,8 @@ _SUBCOMMANDS: Final = {
     "SETINFO": _set_info,
     "INFO": _info,
     "LIST": _list,
-    "NO-EVICT": _switch,
-    "NO-TOUCH": _switch,
+    "NO-EVICT": _ignored_switch,
+    "NO-TOUCH": _ignored_switch,
 }
 
 _FAST: Final = ("noscript", "loading", "stale", "fast")
@@ -431,33 +445,36 @@ async def wait(client: Client, arguments: list[bytes]) -> Reply:
     timeout_ms = integer(arguments[2])
     if timeout_ms < 0:
         raise CommandError("timeout is negative")
+    if timeout_ms == 0 or timeout_ms > limits.TIMEOUT_MS_MAX:  # in Redis, 0 waits forever
+        timeout_ms = limits.TIMEOUT_MS_MAX
 
     store = client.services.store
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + (min(timeout_ms, limits.TIMEOUT_MS_MAX) or limits.TIMEOUT_MS_MAX) / 1_000
+    deadline = loop.time() + timeout_ms / 1_000
     pause_s = limits.REDIS_WAIT_POLL_S_MIN
     index: int | None = None  # a log index that includes the connection's last write
 
     while True:
         count = 0
-        if index is None and await _is_applied(client):
+        if index is None and await _catch_up_with_last_write(client):
             index = store.read_now(arguments[0], Level.QUORUM).applied_index  # any key will do
         if index is not None:
-            view = await store.cluster()
+            cluster = await store.cluster()
             count = sum(
                 member.voter and member.applied_index is not None and member.applied_index >= index
-                for member in view.members
+                for member in cluster.members
             )
         if count >= wanted_count or loop.time() >= deadline:
             return count
 
-        # No event announces that another member has applied it, so poll.
-        await client.block(asyncio.sleep(min(pause_s, max(deadline - loop.time(), 0))), client.session.write_level)
+        # No event announces that another member has applied the write, so poll.
+        left_s = max(deadline - loop.time(), 0)
+        await client.block(asyncio.sleep(min(pause_s, left_s)), client.session.write_level)
         pause_s = min(2 * pause_s, limits.REDIS_WAIT_POLL_S_MAX)
 
 
-async def _is_applied(client: Client) -> bool:
-    """Whether this node has applied what the connection wrote last."""
+async def _catch_up_with_last_write(client: Client) -> bool:
+    """Wait until this node has applied the connection's last write. False if that is still pending at level ONE."""
     store = client.services.store
     last_receipt = client.session.receipt
     if last_receipt is not None:
@@ -465,7 +482,7 @@ async def _is_applied(client: Client) -> bool:
         if result.state == "pending":
             return False
         client.session.receipt = None
-    await client.services.executor.wait_until_fresh(Level.QUORUM, ())
+    await client.services.executor.wait_until_fresh(Level.QUORUM, ())  # for no key in particular
     return True
 
 

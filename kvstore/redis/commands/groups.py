@@ -63,14 +63,14 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
     ids = dict(zip(options.names, options.ids, strict=True))
     # The id `>` requests new events. Any other requests the consumer's pending events after it.
     pending_after = {name: id_of(written) for name, written in ids.items() if written != b">"}
-    new = [name for name in ids if name not in pending_after]
+    names_to_read_new = [name for name in ids if name not in pending_after]
 
     delivered: dict[bytes, Delivered] = {}
     try:
         for name, event in pending_after.items():
             delivered[name] = await _read_pending(client, options, name, event)
-        if new:
-            delivered |= await _read_new(client, options, new, wait=not pending_after)
+        if names_to_read_new:
+            delivered |= await _read_new(client, options, names_to_read_new, wait=not pending_after)
     except StreamNotFound:
         await _raise_no_group(client, options)
 
@@ -119,6 +119,7 @@ def _queued_xreadgroup(client: Client, view: View, arguments: list[bytes]) -> Re
             return refusal
         return by_stream(client, prefix, stream_events)
 
+    # The steps are consecutive, so `reply` receives one value for each stream.
     positions = range(reads[0].positions.start, reads[-1].positions.stop)
     return Deferred(positions, reply)
 
@@ -130,7 +131,7 @@ def _events_reply(events: Sequence[Any]) -> Reply:
 async def _read_pending(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
     """The consumer's pending events after `after`. If there are none, nothing is written to the log."""
 
-    def check(stream: Stream | None) -> bool | None:
+    def changes_group(stream: Stream | None) -> bool | None:
         """Whether the read changes the group; None if there is no such group."""
         group = None if stream is None else stream.groups.get(options.group)
         if group is None:
@@ -138,9 +139,9 @@ async def _read_pending(client: Client, options: ReadOptions, name: bytes, after
         consumer = group.consumers.get(options.consumer)
         if consumer is None:
             return True  # the read creates it
-        return bool(consumer.after(after, 1))
+        return bool(consumer.after(after, count=1))
 
-    needs_write = await store_of(client).view(queries.stream(name, check), timeout_s=limits.REDIS_COMMAND_S_MAX)
+    needs_write = await store_of(client).view(queries.stream(name, changes_group), timeout_s=limits.REDIS_COMMAND_S_MAX)
     if needs_write is None:
         raise StreamNotFound("no such group")
     if not needs_write:
@@ -172,10 +173,12 @@ async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *,
 
 
 async def _raise_no_group(client: Client, options: ReadOptions) -> NoReturn:
-    """Name the first stream without the group, as Redis does."""
+    """Name the first stream without the group, as Redis does; the last stream if all have the group by now."""
     for name in options.names:
-        exists = await read_stream(client, name, lambda stream: stream is not None and options.group in stream.groups)
-        if not exists:
+        has_group = await read_stream(
+            client, name, lambda stream: stream is not None and options.group in stream.groups
+        )
+        if not has_group:
             break
     raise _no_group_error(name.removeprefix(client.session.prefix), options.group, _IN_XREADGROUP)
 
@@ -210,7 +213,7 @@ class ScriptAcks:
     def xack(self, view: View, arguments: list[bytes]) -> Reply:
         """XACK key group id..."""
         name, group = arguments[1:3]
-        events = dict.fromkeys(ids_of(arguments[3:]))
+        events = dict.fromkeys(ids_of(arguments[3:]))  # without repetitions, in order
         self._note_steps(view)
         if name in self._unpredictable:
             if view.stream(name) is None:
@@ -229,6 +232,7 @@ class ScriptAcks:
         return len(pending)
 
     def _note_steps(self, view: View) -> None:
+        """Take account of the steps that were added to `view` since the last call."""
         for step in view.steps[self._steps_seen :]:
             if isinstance(step, steps.ChangeStream) and isinstance(step.action, stream_actions.Ack):
                 self._acknowledged.update((step.name, step.action.group, event) for event in step.action.ids)
@@ -251,10 +255,10 @@ def _no_group_error(key: bytes, group: bytes, where: str = "") -> CommandError:
 
 def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader:
     """XPENDING key group [[IDLE min-idle-time] start end count [consumer]]"""
-    _, stored_key, name, *rest = arguments
+    _, stored_key, group_name, *rest = arguments
     key = stored_key.removeprefix(prefix)
     if not rest:
-        return lambda stream: _summary(_existing_group(stream, key, name))
+        return lambda stream: _summary(_existing_group(stream, key, group_name))
 
     idle_ms = 0
     if upper(rest[0]) == "IDLE" and len(rest) > 1:
@@ -280,20 +284,20 @@ def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupRea
                 yield event, entry
 
     def row_of(entry: tuple[EventId, PendingEntry]) -> Reply:
-        event, (owner, delivered_ms, deliveries) = entry
-        return [show_id(event), owner, max(now_ms - delivered_ms, 0), deliveries]
+        event, (consumer_name, delivered_ms, deliveries) = entry
+        return [show_id(event), consumer_name, max(now_ms - delivered_ms, 0), deliveries]
 
     def read(stream: Stream | None) -> Reply:
-        group = _existing_group(stream, key, name)
+        group = _existing_group(stream, key, group_name)
         return rows_reply(list(islice(matching(group), count)), row_of)
 
     return read
 
 
-def _existing_group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> Group:
-    group = None if stream is None else stream.groups.get(name)
+def _existing_group(stream: Stream | None, key: bytes, group_name: bytes, where: str = "") -> Group:
+    group = None if stream is None else stream.groups.get(group_name)
     if group is None:
-        raise _no_group_error(key, name, where)
+        raise _no_group_error(key, group_name, where)
     return group
 
 
@@ -316,7 +320,8 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
     """
     _, key, group, consumer, min_idle, *rest = arguments
     idle_ms = _parse_idle_ms(min_idle, "XCLAIM")
-    events = ids_of([*takewhile(lambda argument: argument[:1].isdigit(), rest)])
+    written_ids = takewhile(lambda argument: argument[:1].isdigit(), rest)  # no option begins with a digit
+    events = ids_of(list(written_ids))
     options = _claim_options(rest[len(events) :])
     request = stream_actions.Claim(group, consumer, idle_ms, events, options, limits.EVENTS_BYTES_AT_ONCE_MAX)
 
@@ -416,20 +421,22 @@ def _parse_xgroup(arguments: list[bytes]) -> stream_actions.Change:
     """XGROUP CREATE key group id | $ [MKSTREAM] [ENTRIESREAD count] | SETID key group id | $ [ENTRIESREAD count]
     | DESTROY key group | CREATECONSUMER key group consumer | DELCONSUMER key group consumer
     """
-    action = upper(arguments[1])
-    if action not in _XGROUP_ARGUMENTS:
+    subcommand = upper(arguments[1])
+    if subcommand not in _XGROUP_ARGUMENTS:
         raise CommandError(f"unknown subcommand '{shown(arguments[1])}'. Try XGROUP HELP.")
-    minimum, maximum = _XGROUP_ARGUMENTS[action]
+    minimum, maximum = _XGROUP_ARGUMENTS[subcommand]
     if not minimum <= len(arguments) <= maximum:
-        raise wrong_number(f"xgroup|{action.lower()}")
+        raise wrong_number(f"xgroup|{subcommand.lower()}")
 
-    if action in ("CREATE", "SETID"):
-        return _parse_position(action, arguments)
-    if action == "DESTROY":
-        return stream_actions.DestroyGroup(arguments[3])
-    if action == "CREATECONSUMER":
-        return stream_actions.CreateConsumer(arguments[3], arguments[4])
-    return stream_actions.DeleteConsumer(arguments[3], arguments[4])
+    if subcommand in ("CREATE", "SETID"):
+        return _parse_position(subcommand, arguments)
+    group = arguments[3]
+    if subcommand == "DESTROY":
+        return stream_actions.DestroyGroup(group)
+    consumer = arguments[4]
+    if subcommand == "CREATECONSUMER":
+        return stream_actions.CreateConsumer(group, consumer)
+    return stream_actions.DeleteConsumer(group, consumer)
 
 
 async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
@@ -445,7 +452,7 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
         result = await change(client, commands.stream(key, action))
     except GroupExists:
         raise _busy_group() from None
-    except StreamNotFound:
+    except StreamNotFound:  # also raised for a missing group
         if await read_stream(client, key, lambda stream: stream is None):
             raise _no_key() from None
         raise no_such_group(key.removeprefix(client.session.prefix), arguments[3]) from None
@@ -457,7 +464,7 @@ def _queued_xgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
     key = arguments[2]
     prefix = view.context.prefix
     if isinstance(action, stream_actions.CreateGroup) and action.create_stream and view.has(key):
-        action = replace(action, create_stream=0)  # which needs fewer permissions
+        action = replace(action, create_stream=0)  # the key exists, so do not require MKSTREAM's permission
     client.permit(stream_actions.permission(key, action))
 
     def reply(result: OpResult) -> Reply:
@@ -483,30 +490,30 @@ def _no_key() -> CommandError:
     )
 
 
-def _parse_position(action: str, arguments: list[bytes]) -> stream_actions.Change:
+def _parse_position(subcommand: str, arguments: list[bytes]) -> stream_actions.Change:
     """XGROUP CREATE and SETID, which both set the position of a group in its stream."""
     group, start, *rest = arguments[3:]
     create_stream = 0
     entries_read = UNKNOWN
     while rest:
         name = upper(rest.pop(0))
-        if name == "MKSTREAM" and action == "CREATE":
+        if name == "MKSTREAM" and subcommand == "CREATE":
             create_stream = 1
         elif name == "ENTRIESREAD" and rest:
             entries_read = integer(rest.pop(0))
-            if entries_read < UNKNOWN:
+            if entries_read < 0 and entries_read != UNKNOWN:
                 raise CommandError("value for ENTRIESREAD must be positive or -1")
         else:
             raise syntax_error()
 
     if start == b"$":
         after = b""  # the stream's last id when the action is applied
-    elif start in (b"-", b"+") and action == "SETID":
+    elif start in (b"-", b"+") and subcommand == "SETID":
         after = FIRST_ID if start == b"-" else LAST_ID
     else:
         after = id_of(start)
 
-    if action == "CREATE":
+    if subcommand == "CREATE":
         return stream_actions.CreateGroup(group, after, entries_read, create_stream)
     return stream_actions.SetGroupId(group, after, entries_read)
 
@@ -516,15 +523,17 @@ _CLAIM_DIFFERS: Final = f"Claims {limits.EVENTS_BYTES_AT_ONCE_MAX >> 20} MiB of 
 
 
 def _claim_needs(arguments: Sequence[bytes]) -> str:
-    """FORCE and LASTID reset the group. In a transaction or script, this is their only check."""
-    return "read watch" if any(option.upper() in (b"FORCE", b"LASTID") for option in arguments[5:]) else _NEEDS
+    """FORCE and LASTID reset the group, which needs more. In a transaction or script, nothing else checks that."""
+    resets_group = any(option.upper() in (b"FORCE", b"LASTID") for option in arguments[5:])
+    return "read watch" if resets_group else _NEEDS
 
 
 def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, since: str) -> Command:
     async def served(client: Client, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
         try:
-            return shape(unpack_delivered((await _consume(client, op)).detail))
+            result = await _consume(client, op)
+            return shape(unpack_delivered(result.detail))
         except StreamNotFound:
             raise _no_group_error(arguments[1].removeprefix(client.session.prefix), arguments[2]) from None
 

@@ -115,7 +115,9 @@ def _score_bound(bound: bytes) -> tuple[float, int]:
 
 
 def _score_bounds(low: bytes, high: bytes) -> tuple[float, int, float, int]:
-    return _score_bound(low) + _score_bound(high)
+    low_score, excludes_low = _score_bound(low)
+    high_score, excludes_high = _score_bound(high)
+    return low_score, excludes_low, high_score, excludes_high
 
 
 def _by_score(low: bytes, high: bytes) -> _Ranks:
@@ -124,6 +126,7 @@ def _by_score(low: bytes, high: bytes) -> _Ranks:
 
 
 def _by_member(low: bytes, high: bytes) -> _Ranks:
+    """A bound is `[member` (inclusive), `(member` (exclusive), or `-` or `+` for an end of the set."""
     for bound in (low, high):
         if bound not in (b"-", b"+") and not bound.startswith((b"(", b"[")):
             raise CommandError("min or max not valid string range item")
@@ -148,6 +151,8 @@ def _rank_of_bound(source: SortedSet, bound: bytes, *, after: bool) -> int:
 
 
 _PARSERS: Final = {"BYSCORE": _by_score, "BYLEX": _by_member}
+_BY_RANK: Final = ""  # unlike None, this `by` cannot be changed by an option
+_NO_LIMIT: Final = -1
 
 
 class _RangeOptions(NamedTuple):
@@ -164,12 +169,15 @@ def _range_options(arguments: list[bytes], by: str | None, reverse: bool | None)
     """Parse the options of ZRANGE. They can set `by` and `reverse` only if those are None."""
     with_scores = False
     offset = 0
-    count = -1
+    count = _NO_LIMIT
     for name, rest in options(arguments, 4):
         if name == "WITHSCORES":
             with_scores = True
         elif name == "LIMIT":
-            offset, count = map(integer, (value_of(rest), value_of(rest)))
+            written_offset = value_of(rest)
+            written_count = value_of(rest)
+            offset = integer(written_offset)
+            count = integer(written_count)
         elif name == "REV" and reverse is None:
             reverse = True
         elif name in _PARSERS and by is None:
@@ -177,7 +185,7 @@ def _range_options(arguments: list[bytes], by: str | None, reverse: bool | None)
         else:
             raise syntax_error()
 
-    if count != -1 and not by:
+    if count != _NO_LIMIT and not by:
         raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     if with_scores and by == "BYLEX":
         raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
@@ -202,7 +210,8 @@ def _apply_limit(ranks: range, request: _RangeOptions) -> range:
     if request.offset < 0:
         return range(0)
     direction = -1 if request.reverse else 1
-    selected = ranks[::direction][request.offset :]
+    in_reply_order = ranks[::direction]
+    selected = in_reply_order[request.offset :]
     if request.limit >= 0:
         selected = selected[: request.limit]
     return selected[::direction]
@@ -211,7 +220,7 @@ def _apply_limit(ranks: range, request: _RangeOptions) -> range:
 def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse: bool | None = None) -> Reply:
     """ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]
 
-    The older commands, such as ZREVRANGEBYSCORE, fix `by` and `reverse`. An empty `by` fixes ranks.
+    The older commands, such as ZREVRANGEBYSCORE, pass `by` and `reverse`, and so accept no options for them.
     """
     request = _range_options(arguments, by, reverse)
     key, start, stop = arguments[1:4]
@@ -282,10 +291,11 @@ def _pop(*, lowest: int) -> Function:
         """ZPOPMIN key [count], and ZPOPMAX"""
         if len(arguments) > 3:
             raise syntax_error()
+        keys = [arguments[1]]
         if len(arguments) == 2:
-            return pop(view, arguments[1:2], SORTED_SET, lowest, 1, lambda _, flat: flat, [])
+            return pop(view, keys, SORTED_SET, lowest, count=1, shape=lambda _, flat: flat, nothing=[])
         count = count_of(arguments[2])
-        return pop(view, arguments[1:2], SORTED_SET, lowest, count, lambda _, flat: Pairs(_pairs(flat)), [])
+        return pop(view, keys, SORTED_SET, lowest, count, shape=lambda _, flat: Pairs(_pairs(flat)), nothing=[])
 
     return run
 
@@ -293,22 +303,23 @@ def _pop(*, lowest: int) -> Function:
 def _blocking_pop(*, lowest: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
         """One attempt of BZPOPMIN key... timeout, or of BZPOPMAX."""
-        timeout_of(arguments[-1])  # raises for an invalid one
-        return pop(view, arguments[1:-1], SORTED_SET, lowest, 1, lambda name, flat: [name, *flat], NIL_ARRAY)
+        _, *keys, timeout = arguments
+        timeout_of(timeout)  # raises for an invalid one
+        return pop(view, keys, SORTED_SET, lowest, count=1, shape=lambda name, flat: [name, *flat], nothing=NIL_ARRAY)
 
     return run
 
 
 def zmpop(view: View, arguments: list[bytes], position: int = 1) -> Reply:
-    """ZMPOP numkeys key... MIN | MAX [COUNT count]"""
+    """ZMPOP numkeys key... MIN | MAX [COUNT count], with numkeys at `position`."""
     keys, lowest, count = multi_pop_arguments(arguments, position, ("MIN", "MAX"))
-    return pop(view, keys, SORTED_SET, lowest, count, lambda name, flat: [name, _pairs(flat)], NIL_ARRAY)
+    return pop(view, keys, SORTED_SET, lowest, count, shape=lambda name, flat: [name, _pairs(flat)], nothing=NIL_ARRAY)
 
 
 def bzmpop(view: View, arguments: list[bytes]) -> Reply:
     """BZMPOP timeout numkeys key... MIN | MAX [COUNT count]"""
     timeout_of(arguments[1])  # raises for an invalid one
-    return zmpop(view, arguments, 2)
+    return zmpop(view, arguments, position=2)
 
 
 # Members.
@@ -336,14 +347,14 @@ def zrank(view: View, arguments: list[bytes], *, reverse: bool = False) -> Reply
 def zrandmember(view: View, arguments: list[bytes]) -> Reply:
     """ZRANDMEMBER key [count [WITHSCORES]]"""
     if len(arguments) == 2:
-        members = sample(view, _scores(view, arguments), 1)
-        return next(iter(members), None)
+        members = sample(view, _scores(view, arguments), count=1)
+        return members[0] if members else None
 
     count = integer(arguments[2])
-    with_scores = [upper(option) for option in arguments[3:]]
-    if with_scores not in ([], ["WITHSCORES"]):
+    option_names = [upper(option) for option in arguments[3:]]
+    if option_names not in ([], ["WITHSCORES"]):
         raise syntax_error()
-    return sample_reply(view, _scores(view, arguments), count, with_values=bool(with_scores))
+    return sample_reply(view, _scores(view, arguments), count, with_values=bool(option_names))
 
 
 def zscan(view: View, arguments: list[bytes]) -> Reply:
@@ -377,7 +388,8 @@ def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[floa
     """The weight of each of the `count` sources, and the function that combines their scores."""
     weights = [1.0] * count
     aggregate = "SUM"
-    for name, rest in options(arguments, 3 + count):
+    first_option = 3 + count  # after the command's name, the destination, numkeys and the keys
+    for name, rest in options(arguments, first_option):
         if name == "WEIGHTS":
             values = list(islice(rest, count))
             if len(values) != count:
@@ -412,13 +424,13 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
     weights, aggregate = _intersection_options(arguments, len(sources))
 
     by_size = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
-    smallest, weight = by_size[0]
+    smallest, smallest_weight = by_size[0]
     lookups = len(smallest) * len(sources)
     if lookups > _INTERSECTION_LOOKUPS_MAX:
         raise too_large(f"the smallest of these sets may have {_INTERSECTION_LOOKUPS_MAX // len(sources):,} members")
     view.charge(lookups)
 
-    totals = {member: _zero_if_nan(_weighted(score, weight)) for member, score in smallest.items()}
+    totals = {member: _zero_if_nan(_weighted(score, smallest_weight)) for member, score in smallest.items()}
     for scores, weight in by_size[1:]:
         totals = {
             member: aggregate(total, _weighted(scores[member], weight))
@@ -426,9 +438,10 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
             if member in scores
         }
 
-    changes: list[steps.Step] = [steps.Delete((arguments[1],))]
+    destination = arguments[1]
+    changes: list[steps.Step] = [steps.Delete((destination,))]
     if totals:
-        changes.append(steps.Score((arguments[1],), _flatten(totals.items()), 0))
+        changes.append(steps.Score((destination,), _flatten(totals.items()), flags=0))
     return view.defer(changes, lambda *_: len(totals))
 
 
@@ -473,7 +486,7 @@ COMMANDS: Final = (
         served=blocking(SORTED_SET, timeout_at=1),
     ),
     _row("ZRANGE", -4, zrange, "read", "A range of ranks, scores or members."),
-    _row("ZREVRANGE", -4, _range("", reverse=True), "read", "A range of ranks, descending."),
+    _row("ZREVRANGE", -4, _range(_BY_RANK, reverse=True), "read", "A range of ranks, descending."),
     _row("ZRANGEBYSCORE", -4, _range("BYSCORE", reverse=False), "read", "A range of scores."),
     _row("ZREVRANGEBYSCORE", -4, _range("BYSCORE", reverse=True), "read", "A range of scores, descending."),
     _row("ZRANGEBYLEX", -4, _range("BYLEX", reverse=False), "read", "A range of members."),

@@ -66,13 +66,12 @@ _SHAPED_FAILURES: Final = (EVENT_ID_LOW, GROUP_EXISTS, STREAM_NOT_FOUND)
 _ID_MS_BYTES: Final = 8  # an id begins with its milliseconds
 _FULL_COUNT_DEFAULT: Final = 10
 _READ_OPTION_VALUES: Final = {"COUNT": 1, "BLOCK": 1, "GROUP": 2}  # how many values follow each option
-_UNBOUNDED: Final = 1 << 62
+_UNBOUNDED: Final = 1 << 62  # a count, or a number of seconds, that is never reached
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
 _EVENT_BYTES_PER_ITEM: Final = 64
-# What an event takes in a reply beyond the size of its record, and at least.
-_EVENT_REPLY_OVERHEAD_BYTES: Final = 16
-_EVENT_REPLY_BYTES_MIN: Final = 48
+_EVENT_REPLY_OVERHEAD_BYTES: Final = 16  # what an event takes in a reply beyond the size of its record
+_EVENT_REPLY_BYTES_MIN: Final = 48  # what the smallest event takes in a reply
 
 
 def store_of(client: Client) -> Store:
@@ -105,11 +104,12 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
 
 async def _write_as_step(client: Client, name: bytes, action: stream_actions.Change) -> OpResult:
     batch = await _write(client, commands.atomic_batch((), [steps.change_stream(name, action)]))
-    ((_, value),) = steps.unpack_results(batch.detail)  # of the only step
-    result = OpResult(*value)
+    (step_result,) = steps.unpack_results(batch.detail)
+    _error_code, result_fields = step_result
+    result = OpResult(*result_fields)
     if result.status == WRONG_TYPE:
         raise wrong_type()
-    if (error := refusal(result, client.session.write_level, None)) is not None:
+    if (error := refusal(result, client.session.write_level, leader=None)) is not None:
         raise error
     return result
 
@@ -131,7 +131,7 @@ async def read_stream(client: Client, name: bytes, read: Callable[[Stream | None
 
 
 async def _view(client: Client, query: queries.Query[T]) -> T:
-    """Run a query of one stream at the client's level. Only the first of a command waits for the cluster."""
+    """Run a query of one stream at the client's level. Only a command's first query waits for the cluster."""
     session = client.session
     if session.is_fresh and session.read_level is Level.QUORUM:
         return await view_applied(store_of(client), query, limits.REDIS_COMMAND_S_MAX)
@@ -169,13 +169,13 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
     if isinstance(op, Consume) and view.holds_stored_collection(name):
         raise wrong_type()  # the step would report a missing group
 
-    def reply(value: Sequence[Any]) -> Reply:
-        result = OpResult(*value)
+    def reply(result_fields: Sequence[Any]) -> Reply:
+        result = OpResult(*result_fields)
         if result.status == WRONG_TYPE:
             raise wrong_type()
         if result.status in _SHAPED_FAILURES:
             return shape(result)
-        error = refusal(result, Level.QUORUM, None)
+        error = refusal(result, Level.QUORUM, leader=None)
         return shape(result) if error is None else error_reply(error)
 
     step = steps.consume(name, op.action) if isinstance(op, Consume) else steps.change_stream(name, op.action)
@@ -196,7 +196,7 @@ def no_such_group(key: bytes, group: bytes) -> CommandError:
 
 
 def id_of(written: bytes, sequence: int = 0) -> EventId:
-    """Parse an event id. Raises CommandError."""
+    """Parse an event id; `sequence` completes one that has only milliseconds. Raises CommandError."""
     try:
         return parse_id(written, sequence)
     except BadEventId:
@@ -219,10 +219,10 @@ def bound(written: bytes, *, end: bool) -> EventId:
     if not written.startswith(b"("):
         return id_of(written, default_sequence)
     excluded = id_of(written[1:], default_sequence)
-    result = id_before(excluded) if end else id_after(excluded)
-    if result is None:
+    nearest_included = id_before(excluded) if end else id_after(excluded)
+    if nearest_included is None:
         raise CommandError(f"invalid {'end' if end else 'start'} ID for the interval")
-    return result
+    return nearest_included
 
 
 class _TrimOptions(NamedTuple):
@@ -244,19 +244,19 @@ def _trim_options(arguments: Sequence[bytes], *, is_xadd: bool) -> _TrimOptions:
     position = 2  # after the command's name and its key
     while position < len(arguments):
         name = upper(arguments[position])
-        remaining = len(arguments) - position - 1
+        words_left = len(arguments) - position - 1
         if name == "NOMKSTREAM" and is_xadd:
             must_exist = True
             position += 1
-        elif name in ("MAXLEN", "MINID") and remaining:
+        elif name in ("MAXLEN", "MINID") and words_left:
             if rule is not None:
                 raise CommandError("syntax error, MAXLEN and MINID options at the same time are not compatible")
-            if remaining > 1 and arguments[position + 1] in (b"=", b"~"):
+            if words_left > 1 and arguments[position + 1] in (b"=", b"~"):
                 position += 1
                 is_approximate = arguments[position] == b"~"
             rule = _trim_rule(name, arguments[position + 1])
             position += 2
-        elif name == "LIMIT" and remaining:
+        elif name == "LIMIT" and words_left:
             limit = _non_negative(name, arguments[position + 1])
             position += 2
         elif is_xadd:
@@ -304,7 +304,7 @@ def _events_reply(records: list[bytes], *, budgeted: bool = False) -> Reply:
     if items <= limits.SLICE_ITEMS_MAX:
         return part(slice(None))
     reply_bytes = size + _EVENT_REPLY_OVERHEAD_BYTES * len(records)
-    return Paged(len(records), part, items // len(records), reply_bytes if budgeted else None)
+    return Paged(len(records), part, weight=items // len(records), size=reply_bytes if budgeted else None)
 
 
 def _range_reply(
@@ -312,9 +312,10 @@ def _range_reply(
 ) -> Reply:
     """The first `count` events of a range, and never fewer. Raises CommandError if they cannot fit into `bytes_max`."""
     count = min(count, stream.count(first, last))
-    if count * _EVENT_REPLY_BYTES_MIN > bytes_max:  # not worth a copy
+    if count * _EVENT_REPLY_BYTES_MIN > bytes_max:  # even the smallest events would not fit
         raise above_budget()
-    if count > limits.SLICE_ITEMS_MAX:  # for the copy, which a query does not charge if it fails or nests the events
+    if count > limits.SLICE_ITEMS_MAX:
+        # Charge this turn for the copy. The query does not if it fails, or if its reply nests the events.
         slices.spend(count)
 
     reply = _events_reply(stream.copy_records(first, last, count, reverse=reverse), budgeted=True)
@@ -335,7 +336,7 @@ def rows_reply(entries: list[T], row_of: Callable[[T], Reply]) -> Reply:
 
 
 def count_of(written: bytes) -> int:
-    """Parse a count. Raises CommandError."""
+    """Parse a count; a negative one means 0. Raises CommandError."""
     return max(integer(written), 0)
 
 
@@ -380,15 +381,16 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
         if await read_stream(client, arguments[1], _last_id) == LAST_ID:
             raise CommandError(_IDS_EXHAUSTED) from None
         raise CommandError(_ID_LOW) from None
-    return _new_id(result)
+    return _xadd_reply(result)
 
 
 def _xadd_step(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
-    # The error is chosen without reading the stream. If LAST_ID would fit the request, as with `*`, only a stream that
-    # has used up its ids refuses it.
-    too_low = _IDS_EXHAUSTED if LAST_ID.startswith(add.id) else _ID_LOW
-    return as_step(view, commands.stream(arguments[1], add), lambda result: _new_id(result, too_low))
+    # The error is chosen without reading the stream. `add.id` is a prefix of the new id, and empty for `*`. If it
+    # allows the highest possible id, only a stream that has used up its ids can refuse the event.
+    allows_highest_id = LAST_ID.startswith(add.id)
+    low_id_message = _IDS_EXHAUSTED if allows_highest_id else _ID_LOW
+    return as_step(view, commands.stream(arguments[1], add), lambda result: _xadd_reply(result, low_id_message))
 
 
 def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
@@ -396,23 +398,26 @@ def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
     if not add.id:
         stream = view.stream(arguments[1])
-        now = view.host_clock.wall_ms().to_bytes(_ID_MS_BYTES, "big")
-        last = _last_id(stream)[:_ID_MS_BYTES]
-        add = replace(add, id=max(now, last))
-    return as_step(view, commands.stream(arguments[1], add), _new_id)
+        now_ms = view.host_clock.wall_ms().to_bytes(_ID_MS_BYTES, "big")
+        last_ms = _last_id(stream)[:_ID_MS_BYTES]
+        add = replace(add, id=max(now_ms, last_ms))
+    return as_step(view, commands.stream(arguments[1], add), _xadd_reply)
 
 
-def _new_id(result: OpResult, too_low: str = _ID_LOW) -> Reply:
+def _xadd_reply(result: OpResult, low_id_message: str = _ID_LOW) -> Reply:
+    """The new event's id; None if NOMKSTREAM found no stream."""
     if result.status == EVENT_ID_LOW:
-        raise CommandError(too_low)
+        raise CommandError(low_id_message)
     return None if result.status == NOT_FOUND else show_id(result.detail)
 
 
 def _xadd_needs(arguments: Sequence[bytes]) -> str:
     """Trimming deletes events. The options may come in any order, and LIMIT is valid only with a trim."""
     for option in map(upper, arguments[2:]):
+        if option in ("MAXLEN", "MINID", "LIMIT"):
+            return "write delete"
         if option != "NOMKSTREAM":
-            return "write delete" if option in ("MAXLEN", "MINID", "LIMIT") else "write"
+            break  # this is the event's id
     return "write"
 
 
@@ -487,8 +492,9 @@ def _streams_at(arguments: Sequence[bytes]) -> int:
 
 def read_keys(arguments: Sequence[bytes]) -> range:
     """The positions of the streams that XREAD and XREADGROUP name. Raises CommandError."""
-    position = _streams_at(arguments)
-    return range(position, position + (len(arguments) - position) // 2)
+    first_key = _streams_at(arguments)
+    key_count = (len(arguments) - first_key) // 2  # the keys are followed by as many ids
+    return range(first_key, first_key + key_count)
 
 
 def read_options(arguments: list[bytes], command: str) -> ReadOptions:
@@ -496,14 +502,15 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     count = limits.EVENTS_AT_ONCE_MAX
     wait_s = None
     no_ack = False
-    group: tuple[bytes, bytes] | None = None
+    group_and_consumer: tuple[bytes, bytes] | None = None
 
     position = 1
     first_key = _streams_at(arguments)
     while position < first_key - 1:  # `_streams_at` has checked that each option has its values
         name = upper(arguments[position])
         if name == "COUNT":
-            count = min(count_of(arguments[position + 1]) or _UNBOUNDED, limits.EVENTS_AT_ONCE_MAX)
+            requested_count = count_of(arguments[position + 1]) or _UNBOUNDED  # COUNT 0 sets no limit
+            count = min(requested_count, limits.EVENTS_AT_ONCE_MAX)
             position += 2
         elif name == "BLOCK":
             wait_s = _block_s(arguments[position + 1])
@@ -511,7 +518,7 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
         elif name == "GROUP":
             if command == "xread":
                 raise CommandError("The GROUP option is only supported by XREADGROUP. You called XREAD instead.")
-            group = arguments[position + 1], arguments[position + 2]
+            group_and_consumer = arguments[position + 1], arguments[position + 2]
             position += 3
         elif name == "NOACK" and command == "xreadgroup":
             no_ack = True
@@ -522,14 +529,14 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     rest = arguments[first_key:]
     if not rest or len(rest) % 2:
         raise CommandError("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
-    if command == "xreadgroup" and group is None:
+    if command == "xreadgroup" and group_and_consumer is None:
         raise CommandError("Missing GROUP option for XREADGROUP")
 
     half = len(rest) // 2
     ids = rest[half:]
     _check_special_ids(command, ids)
-    group_name, consumer = group or (b"", b"")
-    return ReadOptions(rest[:half], ids, count, wait_s, group_name, consumer, no_ack)
+    group, consumer = group_and_consumer or (b"", b"")
+    return ReadOptions(rest[:half], ids, count, wait_s, group, consumer, no_ack)
 
 
 def _check_special_ids(command: str, ids: list[bytes]) -> None:
@@ -546,6 +553,7 @@ def _check_special_ids(command: str, ids: list[bytes]) -> None:
 
 
 def _block_s(written: bytes) -> float:
+    """Parse the milliseconds of BLOCK into seconds; 0 blocks forever. Raises CommandError."""
     try:
         ms = integer(written)
     except CommandError:
@@ -579,17 +587,18 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
     deadline = loop.time() + (options.wait_s or 0.0)
     level = client.session.read_level
     while True:
-        result = []
+        stream_events = []
         for name, event in after.items():
             events = await _view(client, queries.stream(name, partial(_events_after, options, event)))
             if events:
-                result.append((name, events))
+                stream_events.append((name, events))
 
         left_s = deadline - loop.time()
-        if result or options.wait_s is None or left_s <= 0:
-            return by_stream(client, client.session.prefix, result)
+        if stream_events or options.wait_s is None or left_s <= 0:
+            return by_stream(client, client.session.prefix, stream_events)
 
-        # Events that this node has just applied need no quorum. After a timeout, it may merely have missed them.
+        # Events that this node has just applied can be read without asking the cluster. After a timeout, the last
+        # read does ask, because this node may merely be behind.
         has_events = await client.block(store.wait_for_events(after, level=level, timeout_s=left_s), level)
         client.session.is_fresh = has_events
 
@@ -597,13 +606,14 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
 def _queued_xread(client: Client, view: View, arguments: list[bytes]) -> Reply:
     """XREAD in a transaction. It never blocks, so `$` finds nothing."""
     options = read_options(arguments, "xread")
-    result = []
-    for name, written in dict(zip(options.names, options.ids, strict=True)).items():
+    stream_events = []
+    ids = dict(zip(options.names, options.ids, strict=True))  # a repeated stream is read once
+    for name, written in ids.items():
         after = LAST_ID if written == b"$" else id_of(written)
         if events := _events_after(options, after, view.stream(name)):
             _charge_events(view, events)
-            result.append((name, events))
-    return by_stream(client, view.context.prefix, result)
+            stream_events.append((name, events))
+    return by_stream(client, view.context.prefix, stream_events)
 
 
 def _events_after(options: ReadOptions, event: EventId, stream: Stream | None) -> Reply:
@@ -615,6 +625,7 @@ def _events_after(options: ReadOptions, event: EventId, stream: Stream | None) -
 
 
 def _charge_events(view: View, events: list[Reply] | Paged) -> None:
+    """Count the reply for `events` against the view's limits of work and of bytes."""
     view.charge(len(events), work.CHANGE_COST)
     if isinstance(events, list):
         view.counted(part for _, fields in events for part in fields)
@@ -696,7 +707,7 @@ def _stream_row(stream: Stream, options: list[bytes], bytes_max: int) -> Reply:
 
 
 def _end_event(stream: Stream, *, last: bool) -> Reply:
-    events = stream.range(limit=1, bytes_max=0, reverse=last)
+    events = stream.range(limit=1, bytes_max=0, reverse=last)  # the first event is returned whatever its size
     return event_reply(events[0]) if events else None
 
 
@@ -846,9 +857,10 @@ def group_read_row(
                 view.charge(1 + len(group.pending) + len(group.consumers))
 
         reply = read(stream)
-        if isinstance(reply, dict):  # of XINFO STREAM
-            ends = [reply[end] for end in ("first-entry", "last-entry") if reply.get(end)]
-            _charge_events(view, reply.get("entries", ends))
+        if isinstance(reply, dict):
+            # Only XINFO STREAM replies with events: "entries" with FULL, and otherwise the first and the last one.
+            end_events = [reply[field] for field in ("first-entry", "last-entry") if reply.get(field)]
+            _charge_events(view, reply.get("entries", end_events))
         return reply
 
     return row(name, arity, served, summary, "read", keys=(key_at, key_at, 1), flags=READ, queued=queued)

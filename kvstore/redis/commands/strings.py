@@ -40,6 +40,7 @@ class _SetOptions(NamedTuple):
 
 
 def _option_ttl_ms(view: View, option: str, written: bytes, command: str) -> int:
+    """The time to live that EX, PX, EXAT or PXAT asks for; 0 for a time in the past. Raises CommandError."""
     if integer(written) <= 0:
         raise invalid_time(command)
     return ttl_of(view, option, written, command)
@@ -95,7 +96,9 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
 
     if not parsed.expired:
         view.put(key, value, parsed.ttl)
-    elif view.upgraded or view.has(key):  # another node may hold a pending write of an absent key
+    elif view.upgraded or view.has(key):
+        # A time in the past deletes the key. If the cluster has steps, even an absent key is deleted, because another
+        # node may hold a pending write of it.
         view.delete(key)
     return old if parsed.returns_old else OK
 
@@ -104,6 +107,11 @@ def _set_needs(arguments: Sequence[bytes]) -> str:
     words = [upper(argument) for argument in arguments[3:]]
     needs = _expiry_needs(words)
     return f"read {needs}" if "GET" in words else needs
+
+
+def _is_blind_set(arguments: Sequence[bytes]) -> bool:
+    """Whether SET has none of the options that read the key."""
+    return {b"NX", b"XX", b"GET"}.isdisjoint(map(bytes.upper, arguments[3:]))
 
 
 def _expiry_needs(words: Sequence[str]) -> str:
@@ -125,7 +133,7 @@ def getex(view: View, arguments: list[bytes]) -> Reply:
 
     if words == ["PERSIST"]:
         if view.has_ttl(key):
-            view.set_ttl(key, 0)
+            view.set_ttl(key, ttl_ms=0)  # 0 removes it
     elif ttl_ms := _option_ttl_ms(view, words[0], arguments[3], "getex"):
         view.set_ttl(key, ttl_ms)
     else:  # a time in the past
@@ -173,6 +181,7 @@ def getdel(view: View, arguments: list[bytes]) -> Reply:
 
 
 def _pairs(arguments: list[bytes]) -> list[tuple[bytes, bytes]]:
+    """The keys and values that follow the command's name. Raises CommandError if a key has no value."""
     if len(arguments) % 2 == 0:
         raise wrong_number(upper(arguments[0]).lower())
     return list(zip(arguments[1::2], arguments[2::2], strict=True))
@@ -188,10 +197,8 @@ def mset(view: View, arguments: list[bytes]) -> Reply:
 async def serve_mset(client: Client, arguments: list[bytes]) -> Reply:
     """MSET outside a transaction: it reads nothing, so it need not wait for its keys' locks."""
     _pairs(arguments)  # raises if a key has no value
-    executor = client.services.executor
-    (reply,) = await executor.commit(
-        [client.call(client.services.commands["MSET"], arguments)], client.session.write_level, {}
-    )
+    call = client.call(client.services.commands["MSET"], arguments)
+    (reply,) = await client.services.executor.commit([call], client.session.write_level, watched={})
     return reply
 
 
@@ -218,7 +225,8 @@ def clamped_range(start: int, end: int, length: int) -> range:
 
     Unlike in a list, an end before the first position means the first position.
     """
-    first, last = (max(index + length, 0) if index < 0 else index for index in (start, end))
+    first = max(start + length, 0) if start < 0 else start
+    last = max(end + length, 0) if end < 0 else end
     return range(min(first, length), min(last + 1, length))
 
 
@@ -233,10 +241,11 @@ def getrange(view: View, arguments: list[bytes]) -> Reply:
     """GETRANGE key start end"""
     start, end = map(integer, arguments[2:])
     value = view.string(arguments[1]) or b""
-    if end < start < 0:
+    if end < start < 0:  # clamping could turn this empty range into the first byte
         return b""
-    part = clamped_range(start, end, len(value))
-    return view.counted([value[part.start : part.stop]])[0]
+    positions = clamped_range(start, end, len(value))
+    (part,) = view.counted([value[positions.start : positions.stop]])
+    return part
 
 
 def setrange(view: View, arguments: list[bytes]) -> Reply:
@@ -257,7 +266,8 @@ def setrange(view: View, arguments: list[bytes]) -> Reply:
 
 
 def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = False) -> Reply:
-    """The new value of a counter. A step never conflicts; a script has to read the value anyway."""
+    """Add `amount` to a counter, and reply with its new value."""
+    # A step is preferred, since it never conflicts. But a script, which suspends the view, reads the value anyway.
     if view.has_counters and not view.suspended:
         return view.step(StringIncrement((key,), amount, int(only_if_present)))
 
@@ -275,8 +285,9 @@ def incrbyfloat(view: View, arguments: list[bytes]) -> Reply:
     """INCRBYFLOAT key increment"""
     _, key, amount = arguments
     present = view.get(key)
-    present = b"0" if present is None else present
-    number(present)  # both raise for an invalid number
+    if present is None:
+        present = b"0"
+    number(present)  # both calls raise for an invalid number
     number(amount)
     total = add_decimals(present, amount)
     view.edit(key, total)
@@ -326,7 +337,7 @@ COMMANDS: Final = (
         pure=set_,
         needs="write",
         needs_for=_set_needs,
-        blind=lambda arguments: {b"NX", b"XX", b"GET"}.isdisjoint(map(bytes.upper, arguments[3:])),
+        blind=_is_blind_set,
     ),
     Command(
         "SETNX", 3, ONE_KEY, _WRITE, "string", "1.0.0", "Sets a string if the key is absent.", pure=setnx, needs="write"

@@ -70,6 +70,7 @@ _log = structlog.get_logger("kvstore.redis")
 # The work of one call, in items of `kvstore.util.slices`.
 _CALL_ITEMS: Final = 8
 _Computed = tuple[View, list[Reply]]
+"""A view with the changes of some calls, and their replies."""
 
 
 class _Queued(NamedTuple):
@@ -114,7 +115,7 @@ class WatchLost(Exception):
 class _Attempts:
     """What the attempts of one commit share."""
 
-    __slots__ = ("aborted", "calls", "caught_up", "claim", "deadline", "known_ttls", "level", "since", "watched")
+    __slots__ = ("aborted", "calls", "caught_up", "claim", "deadline", "known_ttls", "level", "watched", "watched_at")
 
     def __init__(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched], deadline: float) -> None:
         self.calls = calls
@@ -122,14 +123,14 @@ class _Attempts:
         self.watched = watched
         self.deadline = deadline
 
-        self.since = {key: watch.revision for key, watch in watched.items()}
+        self.watched_at = {key: watch.revision for key, watch in watched.items()}
         """The revision of each WATCH, which a transaction compares below feature level 7."""
         self.known_ttls: dict[int, int] = {}
         """The remaining milliseconds of the leases that the calls have asked for."""
         self.aborted: dict[int, Reply] = {}
         """The errors of scripts that were stopped, by their position in `calls`. They are not run again."""
         self.claim: int | None = None
-        """The id of their claim, once they have lost often enough to open one."""
+        """The id of the calls' claim, once they have lost often enough to open one."""
         self.caught_up = False
         """Whether this node has applied every write that was acknowledged before the calls arrived."""
 
@@ -158,7 +159,7 @@ class Executor:
         keys_to_lock = keys if self.may_conflict(command, call.arguments) else ()
         if len(keys_to_lock) == 1:
             return await self.commit_in_group(keys[0], call, levels.write_level)
-        (reply,) = await self.lock_and_commit(keys_to_lock, [call], levels.write_level, {})
+        (reply,) = await self.lock_and_commit(keys_to_lock, [call], levels.write_level, watched={})
         return reply
 
     def may_conflict(self, command: CommandTraits, arguments: Sequence[bytes]) -> bool:
@@ -168,7 +169,7 @@ class Executor:
 
     def must_wait(self, names: Sequence[bytes], *, for_locks: bool) -> bool:
         """Whether a write of `names` has to wait for another command's claim or, with `for_locks`, its lock."""
-        if self._claims and self._claims.ahead(names, None):
+        if self._claims and self._claims.ahead(names, None):  # None: the write has no claim of its own
             return True
         return for_locks and any(map(self.key_locks.is_held, names))
 
@@ -182,9 +183,11 @@ class Executor:
 
     async def wait_until_fresh(self, level: Level, footprint: Footprint) -> None:
         """Wait until what this node has applied of `footprint` is as fresh as `level` requires. Raises KvError."""
+        # At level ALL, the voters compare each key. Without a key, that level is the same as QUORUM.
         keys = [*map(first_key, footprint)] if level is Level.ALL else ()
-        if not keys:  # without a key, the voters have nothing to compare
-            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, footprint)
+        if not keys:
+            wait_level = Level.ONE if level is Level.ONE else Level.QUORUM
+            await self._batcher.wait_until_fresh(wait_level, footprint)
             return
 
         deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
@@ -195,7 +198,8 @@ class Executor:
             for key in unread_keys:
                 await self._store.view(queries.get(key), level=level, timeout_s=deadline - self._loop.time())
 
-        await asyncio.gather(*(compare_with_voters() for _ in range(min(len(keys), limits.BATCH_ALL_READS_MAX))))
+        reader_count = min(len(keys), limits.BATCH_ALL_READS_MAX)
+        await asyncio.gather(*(compare_with_voters() for _ in range(reader_count)))
 
     async def _read(self, call: Call, level: Level) -> Reply:
         """The reply of a call that only reads the applied state. Raises KvError, CommandError."""
@@ -207,7 +211,7 @@ class Executor:
             _spend(view)
             return reply
 
-        return await self._with_ttls(compute, {})
+        return await self._with_ttls(compute, known_ttls={})
 
     async def _with_ttls(self, compute: Callable[[dict[int, int]], Awaitable[T]], known_ttls: dict[int, int]) -> T:
         """The result of `compute`, once `known_ttls` has the remaining times that it needs. Raises KvError."""
@@ -262,10 +266,12 @@ class Executor:
             began_s = self._loop.time()
             await self._commit_next_group(key, level, queue)
             rounds += 1
-            if queue and rounds % limits.REDIS_ROUNDS_MAX == 0 and self._store.machine.feature_level < COUNTERS:
-                # Without claims, the leader's own clients would always be first, and those of other nodes too late. So
-                # they are left as much time as one round takes; this node cannot know whether any are waiting.
-                await asyncio.sleep(min(self._loop.time() - began_s, limits.REDIS_ROUND_PAUSE_S_MAX))
+            cluster_has_claims = self._store.machine.feature_level >= COUNTERS
+            if queue and rounds % limits.REDIS_ROUNDS_MAX == 0 and not cluster_has_claims:
+                # Without claims, the leader's own clients would always win against those of other nodes. This node
+                # cannot know whether any of those are waiting, so it regularly pauses for as long as one round takes.
+                round_s = self._loop.time() - began_s
+                await asyncio.sleep(min(round_s, limits.REDIS_ROUND_PAUSE_S_MAX))
         del self._waiting[key, level]
 
     async def _commit_next_group(self, key: bytes, level: Level, queue: deque[_Queued]) -> None:
@@ -295,7 +301,7 @@ class Executor:
     async def _commit_combined(self, calls: Sequence[Call], level: Level) -> list[Reply]:
         """Commit independent calls together, or else one by one: none fails for the work or arguments of another."""
         try:
-            return await self.commit(calls, level, {})
+            return await self.commit(calls, level, watched={})
         except (TooMuchWork, BadRequest):
             if len(calls) == 1:
                 raise
@@ -303,7 +309,7 @@ class Executor:
         replies: list[Reply] = []
         for call in calls:
             try:
-                replies += await self.commit([call], level, {})
+                replies += await self.commit([call], level, watched={})
             except (CommandError, KvError) as error:
                 replies.append(_failed(error))
             await asyncio.sleep(0)
@@ -337,7 +343,10 @@ class Executor:
                 except Outdated as outdated:
                     guards = outdated.guards
 
-                if attempt_number >= REDIS_CLAIM_AFTER_ATTEMPTS or self._loop.time() - began_s > REDIS_CLAIM_AFTER_S:
+                is_starving = (
+                    attempt_number >= REDIS_CLAIM_AFTER_ATTEMPTS or self._loop.time() - began_s > REDIS_CLAIM_AFTER_S
+                )
+                if is_starving:
                     await self._claim_keys(attempts, guards)
                 if self._loop.time() >= attempts.deadline:
                     break
@@ -357,21 +366,25 @@ class Executor:
         if attempts.claim is None:
             attempts.claim = self._claims.open()
             attempts.deadline = self._loop.time() + limits.REDIS_COMMAND_S_MAX
-        changed_first = sorted(guards, key=machine.holds)  # a claim has a bounded number of keys
+        # A claim has a bounded number of keys, so those whose guards no longer hold come first.
+        changed_first = sorted(guards, key=machine.holds)
         await self._claims.add(attempts.claim, (guard.name for guard in changed_first))
 
     async def _catch_up(self, attempts: _Attempts, footprint: Footprint = ()) -> None:
-        await self.wait_until_fresh(Level.ALL if attempts.level is Level.ALL else Level.QUORUM, footprint)
+        level = Level.ALL if attempts.level is Level.ALL else Level.QUORUM
+        await self.wait_until_fresh(level, footprint)
         attempts.caught_up = True
 
     async def _attempt(self, attempts: _Attempts) -> list[Reply]:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
         checks_permissions = all(call.check is not None for call in attempts.calls)
-        auth_revision = self._service.auth_revision if checks_permissions else 0
+        auth_revision = self._service.auth_revision if checks_permissions else 0  # 0: auth is disabled
         view, replies = await self._compute_with_ttls(attempts)
 
-        # Guards detect a stale state only if they cover what was read, and only if something is written (rule 3).
-        if view.changes and view.maybe_stale and (view.ranges or not attempts.caught_up):
+        # Guards detect a stale state only if they cover what was read, and only if something is written (rule 3 above).
+        # An earlier attempt's catching up does not count for ranges, whose footprint it may not have waited for.
+        needs_fresh_state = view.maybe_stale and (view.ranges or not attempts.caught_up)
+        if view.changes and needs_fresh_state:
             await self._catch_up(attempts, view.footprint)
             view, replies = await self._recompute(attempts, view)
         if not view.changes:
@@ -402,15 +415,15 @@ class Executor:
         try:
             if needs_atomic_batch(view):
                 return await self.write_atomic_batch(view, attempts.level, auth_revision)
-            return await self._transaction_writer.write(view, attempts.level, auth_revision, attempts.since)
+            return await self._transaction_writer.write(view, attempts.level, auth_revision, attempts.watched_at)
         except (EventNotPending, WrongType):
             pass  # another client was faster
         except AuthChanged:
             await self._service.wait_for_auth_change(auth_revision, timeout_s=limits.REDIS_COMMAND_S_MAX)
         except UpgradeIncomplete:
-            if not attempts.since or needs_atomic_batch(view):
+            if not attempts.watched_at or needs_atomic_batch(view):
                 raise
-            attempts.since = {}  # an older member cannot compare that: the check at this node has to do
+            attempts.watched_at = {}  # an older member cannot compare them, so `_guard_watched_keys` has to suffice
         return None
 
     async def _recompute(self, attempts: _Attempts, earlier: View) -> _Computed:
@@ -418,12 +431,16 @@ class Executor:
 
         A script may now read other keys. It then waits for all of this node's pending writes at level ONE.
         """
-        if attempts.level is not Level.ONE and any(self._store.pending_keys(b"", None)):
+        if attempts.level is not Level.ONE and self._has_pending_writes():
             view, replies = await self._compute_with_ttls(attempts)
             if set(view.footprint) <= set(earlier.footprint):
                 return view, replies
             await self._batcher.wait_until_fresh(Level.QUORUM, ALL_KEYS)
         return await self._compute_with_ttls(attempts)
+
+    def _has_pending_writes(self) -> bool:
+        """Whether this node holds a pending write at level ONE, in the whole range of keys."""
+        return any(self._store.pending_keys(b"", None))
 
     async def _wait_for_claims(self, attempts: _Attempts, view: View) -> bool:
         """Wait for the claims of others on the names that `view` changes; False if there are none."""
@@ -451,7 +468,8 @@ class Executor:
         calls_per_slice = max(1, limits.SLICE_ITEMS_MAX // _CALL_ITEMS)
         may_pause = True
         for position, call in enumerate(calls):
-            if may_pause and position > 0 and position % calls_per_slice == 0:
+            begins_slice = position > 0 and position % calls_per_slice == 0
+            if may_pause and begins_slice:
                 # The applied state may change in a pause. That is harmless as long as the calls only write.
                 may_pause = view.changes and not view.reads
                 if may_pause:
@@ -462,6 +480,7 @@ class Executor:
                 try:
                     reply = await reply
                 except QueueTimeout as timeout:
+                    # The calls of a transaction share one Deadline; independent calls have one each.
                     is_one_transaction = calls[0].context.deadline is calls[-1].context.deadline
                     if is_one_transaction:
                         raise  # it is refused as a whole
@@ -473,7 +492,7 @@ class Executor:
                     return await self._compute(attempts, known_ttls)
             replies.append(reply)
 
-        if not may_pause:
+        if not may_pause:  # the later calls have taken no slice, so charge this turn afterwards
             slices.spend(_CALL_ITEMS * len(calls))
         _spend(view)
         view.check_work()
@@ -512,7 +531,7 @@ class Executor:
 
         try:
             return await self.write_steps(guards, steps, level, auth_revision)
-        except TooLarge:  # its size was checked above
+        except TooLarge:  # the batch's size was checked above, so the state machine has refused its work
             raise TooMuchWork from None
 
     async def write_steps(
