@@ -68,7 +68,7 @@ log = structlog.get_logger("kvstore.server")
 EXIT_OK = 0
 EXIT_CANNOT_LISTEN = 3
 EXIT_INTERNAL = 8
-# How long the disk's thread waits for the interpreter when its fsync is done and the loop has work: 5 ms by default.
+# How long the disk's thread waits for the GIL after an fsync while the event loop is busy. Python's default is 5 ms.
 SWITCH_S = 0.0005
 # When a node first logs that it waits for other members, and how often it repeats that.
 MISSING_AFTER_S = 2.0
@@ -85,16 +85,21 @@ MISSING_ADVICE = (
 
 
 def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
-    """Serve until SIGTERM or SIGINT. Returns the exit code: 0, 3 (an address is taken), 7 (the data is corrupt, in
-    use or too new), 8. `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
+    """Serve until SIGTERM or SIGINT, and return the exit code.
+
+    That is 0, 3 (an address is taken), 7 (the data is corrupt, in use or too new) or 8 (an internal failure).
+    `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
     """
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.
     signal.signal(signal.SIGHUP, lambda *_: None)
 
-    wanted = limits.OPEN_FILES_WANTED + (limits.HTTP_CONNECTIONS_MAX if config.listen_etcd else 0)
-    if (open_files_max := raise_limit(wanted)) < wanted:
-        log.warning("few_open_files", limit=open_files_max, wanted=wanted, advice="raise the hard limit")
+    wanted_files = limits.OPEN_FILES_WANTED
+    if config.listen_etcd:
+        wanted_files += limits.HTTP_CONNECTIONS_MAX
+    open_files_max = raise_limit(wanted_files)
+    if open_files_max < wanted_files:
+        log.warning("few_open_files", limit=open_files_max, wanted=wanted_files, advice="raise the hard limit")
 
     watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)  # `_serve` starts it when the stop begins
     watchdog.daemon = True
@@ -174,7 +179,7 @@ class Server:
         """Called on SIGHUP."""
         self._protocols: dict[str, protocols.ProtocolServer] = {}
         self._workers: Pool | None = None
-        self._node: Node
+        self._node: Node  # set by `_create_node`
         self._tasks = Tasks("server", self._loop, essential=True)
         self._optional_tasks = Tasks("server", self._loop)
 
@@ -185,7 +190,7 @@ class Server:
             if path and read_by_everybody(path):
                 log.warning("key_readable_by_everybody", key=path, advice="chmod 600")
         tls = protocols.certificates(config)
-        loopback = await reachability.check(config)
+        loopback_listeners = await reachability.check(config)
 
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         if key_source:
@@ -199,13 +204,14 @@ class Server:
             bootstrap = await fetch_bootstrap(config, partial(_fetch_cluster, config))
         opened = open_directory(OsDisk(), config.data_dir, bootstrap, random.SystemRandom(), vault=vault)
 
+        # This calls `_create_node`, so `self._node` exists from here on.
         member = LocalMember(config, opened, partial(self._create_node, opened), random.Random())
         self._closers.append(member.close)
 
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
-        exposed_protocols = config.listeners.keys() - loopback - {"peer"}
+        exposed_protocols = config.listeners.keys() - loopback_listeners - {"peer"}
         if config.open_to_all and not authenticator.enabled and exposed_protocols:
             log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
@@ -230,7 +236,8 @@ class Server:
 
     def _log_serving(self, opened: DataDirectory, tls: CertificateReloader | None) -> None:
         addresses = {name: str(Address(*server.address)) for name, server in self._protocols.items()}
-        if isinstance(redis := self._protocols.get("redis"), RedisServer) and redis.sentinel_listener is not None:
+        redis = self._protocols.get("redis")
+        if isinstance(redis, RedisServer) and redis.sentinel_listener is not None:
             addresses["sentinel"] = str(Address(*redis.sentinel_listener.address))
         log.info(
             "serving",
@@ -248,8 +255,8 @@ class Server:
     def _create_node(self, opened: DataDirectory, on_members: OnMembers) -> Node:
         loop = self._loop
         metrics = self._metrics
-        executor = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
-        self._closers.append(lambda: executor.shutdown(wait=False, cancel_futures=True))
+        snapshot_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
+        self._closers.append(lambda: snapshot_thread.shutdown(wait=False, cancel_futures=True))
 
         disk = DiskThread(loop, metrics.journal_sync_seconds.observe)
         hints_disk = DiskThread(loop, metrics.hint_sync_seconds.observe)
@@ -262,16 +269,14 @@ class Server:
             clock=SystemClock(),
             rng=random.SystemRandom(),
             loop=loop,
-            offload=partial(loop.run_in_executor, executor),
+            offload=partial(loop.run_in_executor, snapshot_thread),
             executor=disk,
             hints_executor=hints_disk,
             slow=self._slow,
             committed=metrics.commit_seconds.observe,
             on_members=on_members,
-            on_failure=lambda error: self._stop(
-                error.exit_code if isinstance(error, UnknownFeatureLevel | CorruptData) else EXIT_INTERNAL
-            ),
-            feature_level_max=self._config.feature_level_max or None,
+            on_failure=self._stop_after_failure,
+            feature_level_max=self._config.feature_level_max or None,  # the setting 0 means no limit
         )
 
         self._closers.append(self._node.close)
@@ -314,24 +319,26 @@ class Server:
         self._reloaders.append(keys.refresh_now)
         monitoring.publish_keys(self._metrics, vault, keys, node)
 
-    async def _start_protocols(self, identity: Identity, gate: Authenticator, tls: CertificateReloader | None) -> str:
+    async def _start_protocols(
+        self, identity: Identity, authenticator: Authenticator, tls: CertificateReloader | None
+    ) -> str:
         """Listen for clients. Returns the URL of the etcd API, or "" without one."""
         config = self._config
         node = self._node
         metrics = self._metrics
         cluster = protocols.ClusterInfo(identity.cluster_id, node.engine, lambda: node.journal_bytes)
-        self._protocols = protocols.servers(config, node, cluster, metrics, gate, tls, self._slow)
+        self._protocols = protocols.servers(config, node, cluster, metrics, authenticator, tls, self._slow)
 
         if isinstance(metrics, MainMetrics):  # the node has workers
             listeners = {name: server.listener for name, server in self._protocols.items()}
-            self._workers = Pool(config, node, identity.cluster_id, listeners, gate, metrics)
+            self._workers = Pool(config, node, identity.cluster_id, listeners, authenticator, metrics)
             self._reloaders.append(self._workers.reload)
 
         etcd_url = ""
         for server in self._protocols.values():
             if isinstance(server, HttpServer | RedisServer):
                 await server.start()
-            else:
+            else:  # the etcd server
                 await server.start(self._etcd_socket)
                 etcd_url = server.url
         return etcd_url
@@ -346,7 +353,8 @@ class Server:
         scheme = "http" if tls is None else "https"
         http_url = f"{scheme}://{config.advertised('http', http_port)}"
         hello = member.hello(http_url)._replace(etcd=etcd_url)
-        if isinstance(redis := self._protocols.get("redis"), RedisServer):
+        redis = self._protocols.get("redis")
+        if isinstance(redis, RedisServer):
             hello = hello._replace(
                 redis=str(redis.sentinel.address), sentinel=str(redis.sentinel.sentinel_address or "")
             )
@@ -376,7 +384,7 @@ class Server:
         self._closers.append(reporter.close)
         monitoring.publish_busy_reports(self._metrics, reporter, reports)
 
-        # They share a timer, because waking up is most of what an idle node costs.
+        # The measurement of lag and the reporter share a timer, because waking up is most of what an idle node costs.
         lag = LoopLag(self._loop, self._metrics, reporter.tick_interval_s, reporter.tick)
         lag.start()
         self._closers.append(lag.close)
@@ -397,7 +405,7 @@ class Server:
         )
         self._run_until_closed(trimming, essential=False)
 
-        worker_ids = self._workers.process_ids if self._workers else lambda: []
+        worker_ids = self._workers.process_ids if self._workers else (lambda: [])
         guard = MemoryGuard(node, self._config.memory_bytes_max, worker_ids)
         monitoring.publish_memory(self._metrics, guard)
         self._run_until_closed(guard.run(), essential=False)
@@ -418,6 +426,7 @@ class Server:
         return memory.node_memory_bytes(self._config) // (1 + self._config.workers)
 
     def _run_until_closed(self, work: Coroutine[Any, Any, None], *, essential: bool = True) -> None:
+        """Run `work` in a task that `close` cancels. If an `essential` task fails, so does the node."""
         tasks = self._tasks if essential else self._optional_tasks
         self._closers.append(tasks.start(work).cancel)
 
@@ -455,6 +464,12 @@ class Server:
     def _stop(self, code: int) -> None:
         if not self._stopped.done():
             self._stopped.set_result(code)
+
+    def _stop_after_failure(self, error: Exception) -> None:
+        if isinstance(error, UnknownFeatureLevel | CorruptData):
+            self._stop(error.exit_code)
+        else:
+            self._stop(EXIT_INTERNAL)
 
     async def until_stopped(self) -> int:
         """Waits for a signal or a failure, hands leadership over if it can, and returns the exit code."""
@@ -520,7 +535,7 @@ def _scheduled_backups(config: ServerConfig, node: Node, identity: Identity, vau
         backups=node.backups,
         alarms=node.alarms,
         wall_ms=node.clock.wall_ms,
-        not_ready=node.ready,
+        not_ready=node.ready,  # `ready` returns the reason why the node is not ready, or None
         vault=vault,
         node_space=node.compaction.interval,
         stagger_s=random.uniform(0, STAGGER_SHARE * config.backup_every_s),

@@ -68,8 +68,8 @@ class NewTtl(NamedTuple):
 Ttl = int | NewTtl
 """NO_LEASE for none, KEEP_LEASE for the present one, or a new one."""
 
-_ELEMENT_OVERHEAD_BYTES: Final = 8
-_EARLY_GUARDS_MAX: Final = 32
+_ELEMENT_OVERHEAD_BYTES: Final = 8  # what a byte string takes in a reply or a step beyond its length
+_EARLY_GUARDS_MAX: Final = 32  # see `View._check_guards`
 _STEPS_THAT_PUT: Final = frozenset({steps.Put, steps.Replace, steps.Rename, steps.StringIncrement})
 
 
@@ -185,10 +185,10 @@ class View:
 
         # What the commands have used of their limits.
         self._reply_room = limits.REDIS_REPLY_BYTES_MAX  # the bytes that are left for replies
-        self._pending_bytes = 0  # of `writes`, and of the first `_measured_steps` steps
+        self._pending_bytes = 0  # the size of `writes`, and of the first `_measured_steps` steps
         self._measured_steps = 0
-        self._budget = work.Budget()  # of reads and drafts; the state machine checks that of the steps
-        self._read_work = 0  # of the current command; `check_work` moves it to `_budget` and `_total_work`
+        self._budget = work.Budget()  # bounds the work of reads and drafts; the state machine bounds that of the steps
+        self._read_work = 0  # the current command's work; `check_work` moves it to `_budget` and `_total_work`
         self._total_work = 0
 
         # What they have read.
@@ -203,8 +203,8 @@ class View:
         """Every name that a step has touched, with the positions of its steps that are not drafted yet, if any."""
         self._must_draft_all = False
         """Whether undrafted steps on different names depend on each other, as after a rename."""
-        self._has_unknown_ids = False  # of new events, which get them from log time
-        self._last_pop: int | None = None  # its position in `steps`
+        self._has_unknown_ids = False  # a step adds an event that gets its id only when the log is applied
+        self._last_pop: int | None = None  # the position of the latest pop in `steps`
         self._put_by_steps: set[bytes] = set()  # the names in which a step may have stored a string
         self._checked_index = machine.applied_index  # as of the last `_check_guards`
         self._merged = MergedSteps()
@@ -318,7 +318,7 @@ class View:
             self._guards[name] = self._machine.guard_of(name)
 
     def all_steps(self) -> list[Step]:
-        """All changes as steps. The positions of `steps` stay."""
+        """All changes as steps. Those in `self.steps` come first, so the positions in `Deferred` replies hold."""
         acknowledged = [
             steps.change_stream(stream, stream_actions.Ack(group, tuple(events)))
             for (stream, group), events in self.acknowledged.items()
@@ -348,7 +348,9 @@ class View:
         if self._record(name) is not None:
             return STRING
         kind = self._machine.kind_of(name)
-        return None if kind == STRING else kind  # a pending write at level ONE has deleted it
+        if kind == STRING:  # the applied state has the string, but a pending write at level ONE has deleted it
+            return None
+        return kind
 
     def has(self, name: bytes) -> bool:
         """Whether `name` exists."""
@@ -387,8 +389,11 @@ class View:
 
     def holds_string_only(self, name: bytes) -> bool:
         """Whether `name` holds a string and no stream. Steps on streams check that only from feature level 9 on."""
+        # `kind` makes the write depend on the name, so it is asked only if there may be a string.
         may_be_string = name in self.writes or self._machine.kind_of(name) == STRING or name in self._put_by_steps
-        return may_be_string and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
+        if not may_be_string:
+            return False
+        return self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
 
     def holds_stored_collection(self, name: bytes) -> bool:
         """Whether `name` holds a collection, and did before the transaction. Unlike `kind`, this guards no stream."""
@@ -446,15 +451,19 @@ class View:
         stream = self.stream(name)
         if stream is None or name not in self._touched:
             return stream
+        return self._draft_with_groups(name).streams.get(name)
 
-        # The view's own draft omits groups, which are expensive to copy. So the steps are tried on another.
+    def _draft_with_groups(self, name: bytes) -> Machine:
+        """A new draft after the steps that `name` depends on. The view's own omits groups, which are costly to copy."""
         draft = Draft(self._clock_ms, log_ms=self.host_clock.wall_ms())
+
+        # Search backwards, because a rename makes the earlier steps on its source relevant too.
         names = {name}
         relevant_steps = []
         self.charge(len(self.steps))
         for step in reversed(self.steps):
             if names.intersection(_names_of(step)):
-                names.update(step.names)  # the source of a rename
+                names.update(step.names)
                 relevant_steps.append(step)
 
         for needed_name in sorted(names):
@@ -464,7 +473,7 @@ class View:
         for step in reversed(relevant_steps):
             self._spend(work.CHANGE_COST + draft.work(step))
             draft.apply(step)
-        return draft.machine.streams.get(name)
+        return draft.machine
 
     def was_pending(self, name: bytes, group: bytes, event: EventId) -> bool:
         """Whether `event` was pending before all steps. The write depends on that, but not on the whole stream."""
@@ -485,11 +494,13 @@ class View:
 
     def remaining_ms(self, name: bytes) -> int | None:
         """The remaining time to live of `name`; None if it has none. Raises RemainingTtlNeeded."""
-        lease = self._ttl(name)
-        if isinstance(lease, NewTtl):
-            return lease.ttl_ms
-        if lease == NO_LEASE:
+        ttl = self._ttl(name)
+        if isinstance(ttl, NewTtl):
+            return ttl.ttl_ms
+        if ttl == NO_LEASE:
             return None
+
+        lease = ttl
         if lease not in self.known_ttls:
             raise RemainingTtlNeeded(lease)
         return self.known_ttls[lease]
@@ -504,7 +515,8 @@ class View:
         state = self._state_of(name)
         if is_string:
             record = self._record(name) if state is self._machine else state.get(name)
-            if record is None or not record.mod_revision:  # a pending write at level ONE removes the time to live
+            # A record without a revision is a pending write at level ONE, which removes the time to live.
+            if record is None or not record.mod_revision:
                 return NO_LEASE
             lease = record.lease
         else:
@@ -539,7 +551,7 @@ class View:
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
 
-        # `writes` cannot follow a step on the key, nor replace another type. That takes a step.
+        # A put in `writes` cannot follow a step on the key, nor replace another type. Such a put becomes a step.
         if key in self._touched or self._machine.kind_of(key) not in (None, STRING):
             if self.kind(key) == EVENTS and self._put_step is steps.Put:
                 self.delete(key)  # unlike Replace, the Put of older clusters would leave the stream
@@ -562,8 +574,9 @@ class View:
 
     def set_ttl(self, name: bytes, ttl_ms: int) -> None:
         """Give an existing name a time to live; 0 for none."""
-        if not self.upgraded and self.kind(name) == STRING:
-            self.put(name, self.get(name) or b"", NewTtl(ttl_ms) if ttl_ms else NO_LEASE)
+        if not self.upgraded and self.kind(name) == STRING:  # without steps, the string is written again
+            ttl: Ttl = NewTtl(ttl_ms) if ttl_ms else NO_LEASE
+            self.put(name, self.get(name) or b"", ttl)
         else:
             self._add(steps.Expire((name,), ttl_ms, steps.ALWAYS))
 
@@ -603,7 +616,7 @@ class View:
             return steps.Put((key,), put.value, steps.KEEP_TTL)
         if isinstance(put.ttl, NewTtl):
             return self._put_step((key,), put.value, put.ttl.ttl_ms)
-        return self._put_step((key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)
+        return self._put_step((key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)  # 0: no time to live
 
     def _convert_writes(self, step: Step) -> None:
         """Turn the `writes` of the step's names into steps, because they have to precede it."""
@@ -618,7 +631,7 @@ class View:
         for name in _names_of(step):
             self._touched.setdefault(name, []).append(len(self.steps))
         if type(step) in _STEPS_THAT_PUT:
-            self._put_by_steps.update(step.names[-1:])  # of a rename, the target
+            self._put_by_steps.update(step.names[-1:])  # the only name, or the target of a rename
         if type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add and not step.action.id:
             self._has_unknown_ids = True
 
@@ -638,10 +651,11 @@ class View:
             return reply
         for position in reply.positions:
             step = self.steps[position]
-            if not _names_of(step):  # a Publish, which changes no key
+            names = _names_of(step)
+            if names:
+                self._drafted_state(names[0])  # puts the step's result into `_drafted`
+            else:  # a Publish, which changes no key
                 self._drafted[position] = (steps.NO_ERROR, 0)
-            else:
-                self._drafted_state(next(iter(step.names)))  # puts the step's result into `_drafted`
         resolved = reply.resolve(self._drafted)
 
         last = len(self.steps) - 1
@@ -680,7 +694,9 @@ class View:
             for step_name in step.names:
                 self.rely(step_name)
                 self._draft.load(self._machine, step_name)
-            if not (self.suspended and is_mergeable(step)):  # its work is bounded by its size, and a script yields
+            # A script's mergeable steps are free: their work is bounded by their size, and a script lets others run.
+            is_free = self.suspended and is_mergeable(step)
+            if not is_free:
                 self._spend(self._draft.work(step))
             self._drafted[position] = self._draft.apply(step)
         for due_name in due_names:
@@ -694,8 +710,9 @@ class View:
         """
         self._checked_index = self._machine.applied_index
         guards = self.guards()
-        checked = chain(islice(guards, _EARLY_GUARDS_MAX), (self._guards[name] for name in draft.overlaid))
-        if not all(map(self._machine.holds, checked)):
+        early_guards = islice(guards, _EARLY_GUARDS_MAX)
+        overlay_guards = (self._guards[name] for name in draft.overlaid)
+        if not all(map(self._machine.holds, chain(early_guards, overlay_guards))):
             raise Outdated(guards)
 
 

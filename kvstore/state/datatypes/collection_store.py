@@ -85,8 +85,8 @@ class Collections:
     def __init__(self, leases: Leases, deadlines: Deadlines, databases: DatabaseSizes) -> None:
         self._databases = databases
         self._leases = leases
-        self._deadlines = deadlines.others
-        self._emptied_deadlines = deadlines.emptied
+        self._deadlines = deadlines.others  # the deadlines of collections and streams
+        self._emptied_deadlines = deadlines.emptied  # see `leave_deadline_to_handouts`
 
         self._table: Keyspace[Collection] = Keyspace()
         self._deleted: OrderedDict[bytes, int] = OrderedDict()  # name -> version, oldest first (C2)
@@ -150,9 +150,10 @@ class Collections:
 
     def store(self, name: bytes, collection: Collection) -> None:
         """Record a change of `collection`, which is new or was returned by `writable`."""
-        if not len(collection):
+        if not len(collection):  # C1
             if self.get(name) is not None:
-                self._set_lease(name, self.detach(name).lease, 0)
+                detached = self.detach(name)
+                self._set_lease(name, old=detached.lease, new=0)
             return
 
         self.version += 1
@@ -188,7 +189,7 @@ class Collections:
 
     def _add_to_totals(self, name: bytes, digest: int, size: int = 0, overhead: int = 0) -> None:
         self.digest = (self.digest + digest) & DIGEST_MASK
-        self.bytes += self._databases.add(name, size)
+        self.bytes += self._databases.add(name, size)  # `add` returns `size`
         if overhead:
             self._databases.add_overhead(name, overhead)
 
@@ -206,7 +207,7 @@ class Collections:
     def delete(self, name: bytes) -> None:
         """Delete the collection `name`, if it exists, and any elements popped from it that await delivery."""
         if self.get(name) is not None:
-            self._set_lease(name, self.detach(name).lease, 0)
+            self._set_lease(name, self.detach(name).lease, 0)  # removes the collection, and ends its lease
         for lease in list(self._handouts_of.get(name, ())):
             self.take_handout(lease)
 
@@ -214,7 +215,7 @@ class Collections:
         """Record that the stream or deleted collection `name` has changed, so that guards on that name fail."""
         self._databases.note_change(name)
         self.version += 1
-        self._deleted.pop(name, None)
+        self._deleted.pop(name, None)  # so that the name moves to the end
         self._deleted[name] = self.version
         if len(self._deleted) > _DELETED_NAMES_MAX:
             _, self.floor = self._deleted.popitem(last=False)
@@ -241,8 +242,9 @@ class Collections:
             self._deadlines.put(name, deadline)
 
         collection = self.get(name)
-        if collection is None:
-            self._set_lease(name, self.detach_stream_lease(name), lease)
+        if collection is None:  # the name holds a stream
+            old_lease = self.detach_stream_lease(name)
+            self._set_lease(name, old_lease, lease)
             self._add_stream_lease(name, lease)
             self.touch(name)
             return
@@ -299,16 +301,19 @@ class Collections:
 
     def leave_deadline_to_handouts(self, name: bytes, deadlines: Deadlines) -> None:
         """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (rule D7)."""
-        if name in self._handouts_of:
-            deadline = self._deadlines.get(name)
-            # A time to live from before feature level 8 is a lease. Only the leader knows how much of it is left, so it
-            # starts again, as it does with a new leader.
-            if deadlines.running and (ttl_ms := self._leases.ttl_ms(self.lease_of(name))):
-                deadline = deadlines.after(ttl_ms, name)
-            if deadline is None:
-                self._emptied_deadlines.pop(name)  # that of an earlier collection of this name
-            else:
-                self._emptied_deadlines.put(name, deadline)
+        if name not in self._handouts_of:
+            return
+
+        deadline = self._deadlines.get(name)
+        # A time to live from before feature level 8 is a lease. Only the leader knows how much of it is left, so it
+        # starts again, as it does with a new leader.
+        if deadlines.running and (ttl_ms := self._leases.ttl_ms(self.lease_of(name))):
+            deadline = deadlines.after(ttl_ms, name)
+
+        if deadline is None:
+            self._emptied_deadlines.pop(name)  # an earlier collection of this name may have left one
+        else:
+            self._emptied_deadlines.put(name, deadline)
 
     def take_handout(self, lease: int) -> Handout | None:
         """End `lease`, and remove and return the popped elements that it holds; None if it holds none."""
@@ -343,9 +348,10 @@ class Collections:
         """
         self._generation += 1
         iteration = self._table.iterate_frozen()
-        return iteration, _snapshot_rows(
+        rows = _snapshot_rows(
             iteration, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy()
         )
+        return iteration, rows
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
         """Return two functions: one loads a snapshot row, the other must be called after the last row.
@@ -367,9 +373,8 @@ def _snapshot_rows(
 ) -> Iterator[tuple[Any, ...]]:
     while not iteration.done:
         # Each collection counts as one byte, so that only the number of names limits a chunk.
-        for name, collection in iteration.chunk(
-            _SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1
-        ):
+        chunk = iteration.chunk(_SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1)
+        for name, collection in chunk:
             yield (_COLLECTION_ROW, name, collection.kind, collection.changed, collection.lease)
             yield from _element_rows(collection)
     iteration.close()
@@ -402,6 +407,7 @@ class _Loader:
 
     def __init__(self, collections: Collections) -> None:
         self._collections = collections
+        # The collection that the next rows of elements belong to. Names arrive in ascending order.
         self._name = b""
         self._collection: Collection | None = None
 
@@ -411,7 +417,7 @@ class _Loader:
             self._collection.load(msgpack.unpackb(parts[0]))
             return
 
-        self.finish()
+        self.finish()  # any other row ends the elements of a collection
         collections = self._collections
         if kind == _COLLECTION_ROW:
             name, collection_kind, changed, lease = parts

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import chain, islice
-from operator import indexOf, itemgetter
+from operator import indexOf
 from struct import Struct, unpack
 from typing import Any, ClassVar, Final, Self
 from zlib import crc32
@@ -47,7 +47,7 @@ def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
         hasher = _new_hash()
         hasher.update(b"%d:%b%b" % (len(first), first, second))
         digests.append(hasher.digest())
-    return sum(unpack(f"<{len(digests)}Q", b"".join(digests)))
+    return sum(unpack(f"<{len(digests)}Q", b"".join(digests)))  # converts all digests to numbers in one call
 
 
 def _neighbour_hash(left: bytes, right: bytes) -> int:
@@ -75,11 +75,12 @@ def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *
     `elements` are in list order. `neighbour` is the element that was at that end before, None if the list was empty.
     """
     long_elements = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
-    beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long_elements else list(elements)
+    prefixes = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long_elements else list(elements)
     if neighbour is not None:
-        beginnings.insert(len(beginnings) if left else 0, neighbour[:_HASHED_PREFIX_BYTES])
+        position = len(prefixes) if left else 0  # the neighbour follows elements that are added on the left
+        prefixes.insert(position, neighbour[:_HASHED_PREFIX_BYTES])
 
-    checksum = _hash_sum(beginnings, islice(beginnings, 1, None))
+    checksum = _hash_sum(prefixes, islice(prefixes, 1, None))  # over all adjacent pairs
     for element in long_elements:
         checksum += _hash_pair(b"", element)
     return checksum
@@ -118,7 +119,7 @@ class Collection:
     )
 
     kind: ClassVar[int]
-    # What `size` and the bytes for a name leave out. Part of the format: sizes decide what is evicted.
+    # The parts of `overhead_bytes`, which `size` leaves out. Part of the format: sizes decide what is evicted.
     _CONTAINER_OVERHEAD_BYTES: ClassVar[int] = 0
     _ELEMENT_OVERHEAD_BYTES: ClassVar[int] = 0
 
@@ -201,6 +202,7 @@ class List(Collection):
         return copied
 
     def content_digest(self) -> int:
+        # The pairs alone do not identify a list: one of a single element has none.
         return self.checksum + crc32(self.elements[0][:_HASHED_PREFIX_BYTES])
 
     def slice(self, positions: range) -> list[bytes]:
@@ -214,10 +216,10 @@ class List(Collection):
     def push(self, elements: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
         if left:
-            self._account_for_end_elements(elements[::-1], 1, left=True)
+            self._account_for_end_elements(elements[::-1], sign=1, left=True)
             self.elements.extendleft(elements)
         else:
-            self._account_for_end_elements(elements, 1, left=False)
+            self._account_for_end_elements(elements, sign=1, left=False)
             self.elements.extend(elements)
 
     def pop(self, count: int, *, left: bool) -> list[bytes]:
@@ -226,8 +228,8 @@ class List(Collection):
         positions = range(count) if left else range(length - count, length)
         removed = self.slice(positions)
         for position in reversed(positions):
-            del self.elements[0 if left else position]
-        self._account_for_end_elements(removed, -1, left=left)
+            del self.elements[0 if left else position]  # always the outermost element
+        self._account_for_end_elements(removed, sign=-1, left=left)
         return removed if left else removed[::-1]
 
     def _account_for_end_elements(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
@@ -235,7 +237,8 @@ class List(Collection):
 
         The elements must not be in the list during the call.
         """
-        neighbour = self.elements[0 if left else -1] if self.elements else None
+        end = 0 if left else -1
+        neighbour = self.elements[end] if self.elements else None
         self.checksum += sign * _end_elements_checksum(neighbour, elements, left=left)
         self.size += sign * (sum(map(len, elements)) + self._ELEMENT_BYTES * len(elements))
 
@@ -269,8 +272,8 @@ class List(Collection):
     def positions(self, element: bytes, *, reverse: bool) -> Iterator[int]:
         """The positions of `element`, searched from the left or, with `reverse`, from the right."""
         rest = reversed(self.elements) if reverse else iter(self.elements)
-        offset = -1
-        with suppress(ValueError):  # there is no further one
+        offset = -1  # the distance of the last match from where the search began
+        with suppress(ValueError):  # `indexOf` finds no further match
             while True:
                 offset += indexOf(rest, element) + 1  # consumes `rest` up to the match
                 yield len(self.elements) - 1 - offset if reverse else offset
@@ -329,6 +332,7 @@ class Scannable(Collection):
         A small collection is returned whole, as in Redis.
         """
         if self._index is None or len(self) <= UNINDEXED_MEMBERS_MAX:
+            # A cursor is a CRC-32. It is above 0 here if the collection has shrunk during the scan.
             return 0, [member for member in self.members() if crc32(member) >= cursor]
         return self._index.page(cursor, count)
 
@@ -465,7 +469,7 @@ class SortedSet(Scannable):
         for member in chain(moved, added):
             self.order.add((scores[member], member))
 
-        self._update_size_and_checksum(list(scores), scores.values(), 1)
+        self._update_size_and_checksum(list(scores), scores.values(), sign=1)
         self._on_added(added)
 
     def discard_all(self, members: Iterable[bytes]) -> int:
@@ -477,8 +481,9 @@ class SortedSet(Scannable):
         return len(removed)
 
     def _remove_from_order(self, scores: Mapping[bytes, float]) -> list[bytes]:
+        """Remove members from `order` and from the totals. Returns the objects that `order` had stored for them."""
         members = [self.order.take((score, member)) for member, score in scores.items()]
-        self._update_size_and_checksum(members, scores.values(), -1)
+        self._update_size_and_checksum(members, scores.values(), sign=-1)
         return members
 
     def delete_range(self, ranks: range) -> None:
@@ -492,7 +497,7 @@ class SortedSet(Scannable):
         del self.order[ranks.start : ranks.stop]
         for member in members:
             del self.scores[member]
-        self._update_size_and_checksum(members, map(itemgetter(0), entries), -1)
+        self._update_size_and_checksum(members, [score for score, _ in entries], sign=-1)
         self._on_removed(members)
 
     def _rebuild_without(self, ranks: range) -> None:
@@ -505,7 +510,7 @@ class SortedSet(Scannable):
         self.checksum = 0
         self._index = None
         members = list(self.scores)
-        self._update_size_and_checksum(members, self.scores.values(), 1)
+        self._update_size_and_checksum(members, self.scores.values(), sign=1)
         self._on_added(members)
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:
@@ -513,15 +518,19 @@ class SortedSet(Scannable):
         return self.order[ranks.start : ranks.stop]
 
     def ranks(self, low: float, low_open: int, high: float, high_open: int) -> range:
-        """The ranks of the members whose scores lie in an interval."""
-        start = self._rank_above(low) if low_open else self.order.bisect_left((low, b""))
-        stop = self.order.bisect_left((high, b"")) if high_open else self._rank_above(high)
+        """The ranks of the members whose scores lie in an interval. An open end excludes its score."""
+        start = self._rank_above(low) if low_open else self._rank_from(low)
+        stop = self._rank_from(high) if high_open else self._rank_above(high)
         return range(start, max(start, stop))
+
+    def _rank_from(self, score: float) -> int:
+        """The rank of the first member with at least `score`."""
+        return self.order.bisect_left((score, b""))  # b"" sorts before every other member
 
     def _rank_above(self, score: float) -> int:
         if score == math.inf:
             return len(self.order)
-        return self.order.bisect_left((math.nextafter(score, math.inf), b""))
+        return self._rank_from(math.nextafter(score, math.inf))
 
     def _update_size_and_checksum(self, members: Sequence[bytes], scores: Iterable[float], sign: int) -> None:
         self.checksum += sign * _hash_sum(members, map(_pack_score, scores))

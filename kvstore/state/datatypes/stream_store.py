@@ -59,9 +59,10 @@ _CONSUMERS_EVICTED_AT_ONCE_MAX: Final = 1_000
 _SCANNED_PER_CLAIM_MAX: Final = 10
 
 _NEEDED_BY_GROUP: Final = bound_reached(STREAM_BOUNDS, STREAM_FULL)
-_ID_TOO_LOW: Final = OpResult(EVENT_ID_LOW, 0, 0)
-_NO_STREAM: Final = OpResult(STREAM_NOT_FOUND, 0, 0)
-_NO_GROUP: Final = OpResult(STREAM_NOT_FOUND, 0, 1)
+_ID_TOO_LOW: Final = OpResult(EVENT_ID_LOW, revision=0, version=0)
+_NO_STREAM: Final = OpResult(STREAM_NOT_FOUND, revision=0, version=0)
+_NO_GROUP: Final = OpResult(STREAM_NOT_FOUND, revision=0, version=1)  # see `OpResult.is_group_missing`
+_NOTHING_TO_CHANGE: Final = OpResult(NOT_FOUND, revision=0, version=0)  # the stream is absent, which is no error
 
 # The types of snapshot rows.
 _STREAM_ROW: Final = 0
@@ -267,10 +268,10 @@ class Streams:
 
     def refusal(self, context: StreamContext, steps: Sequence[tuple[bytes, actions.Change]]) -> OpResult | None:
         """The error result if the stream steps of one transaction cannot all be applied; None if they can."""
-        added: dict[bytes, list[int]] = {}
+        added_sizes: dict[bytes, list[int]] = {}
         for name, action in steps:
             if type(action) is actions.Add:
-                added.setdefault(name, []).append(len(action.event) + EVENT_BYTES)
+                added_sizes.setdefault(name, []).append(len(action.event) + EVENT_BYTES)
                 continue
             assert type(action) is actions.Ack  # a transaction holds nothing else
             stream = self._streams.get(name)
@@ -278,15 +279,16 @@ class Streams:
             if group is None:
                 return _NO_GROUP
             if not all(event in group.pending for event in action.ids):
-                return OpResult(EVENT_NOT_PENDING, 0, 0)
-        return self._refusal_of_events(context, added)
+                return OpResult(EVENT_NOT_PENDING, revision=0, version=0)
+        return self._refusal_of_events(context, added_sizes)
 
     def _refusal_of_events(self, context: StreamContext, added: Mapping[bytes, list[int]]) -> OpResult | None:
         """Like `refusal`, for new events. `added` has their sizes, by stream."""
         new_streams = sum(name not in self._streams for name in added)
         if new_streams and len(self._streams) + new_streams > stream_bound(context.settings, "streams_max"):
             return _bound_reached("streams_max")
-        if self.bytes + sum(map(sum, added.values())) > stream_bound(context.settings, "streams_bytes_max"):
+        added_bytes = sum(sum(sizes) for sizes in added.values())
+        if self.bytes + added_bytes > stream_bound(context.settings, "streams_bytes_max"):
             return _bound_reached("streams_bytes_max")
 
         for name, sizes in added.items():
@@ -304,15 +306,16 @@ class Streams:
     def _add(self, context: StreamContext, name: bytes, action: actions.Add) -> OpResult:
         stream = self._streams.get(name)
         if stream is None and action.must_exist:
-            return OpResult(NOT_FOUND, 0, 0)
-        new_id = _next_id(FIRST_ID if stream is None else stream.last_id, action.id, context.now_ms)
+            return _NOTHING_TO_CHANGE
+        last_id = FIRST_ID if stream is None else stream.last_id
+        new_id = _next_id(last_id, action.id, context.now_ms)
         if new_id is None:
             return _ID_TOO_LOW
 
         size = len(action.event) + EVENT_BYTES
-        if stream is not None and 0 < stream.bounds.bytes < size:
-            return OpResult(TOO_LARGE, 0, size)
-        excess = 0 if stream is None else stream.count_to_drop(1, size)
+        if stream is not None and 0 < stream.bounds.bytes < size:  # the event alone exceeds the stream's bound
+            return OpResult(TOO_LARGE, revision=0, version=size)
+        excess = 0 if stream is None else stream.count_to_drop(count=1, size=size)
         if excess is None:
             return _NEEDED_BY_GROUP
         if self.bytes + size > stream_bound(context.settings, "streams_bytes_max"):
@@ -329,7 +332,7 @@ class Streams:
         self.appended.add(name)
         if action.trim is not None:
             self._drop(name, stream, stream.count_to_trim(action.trim))
-        return OpResult(APPLIED, context.revision, 0, new_id)
+        return _applied(context, detail=new_id)
 
     def _get_or_create(self, context: StreamContext, name: bytes) -> Stream | None:
         """The stream of that name, created if it is absent; None if there are too many."""
@@ -366,15 +369,15 @@ class Streams:
     def _trim(self, context: StreamContext, name: bytes, action: actions.Trim) -> OpResult:
         stream = self._streams.get(name)
         if stream is None:
-            return OpResult(APPLIED, context.revision, 0)
+            return _applied(context, count=0)
         count = stream.count_to_trim(action.trim)
         self._drop(name, stream, count)
-        return OpResult(APPLIED, context.revision, count)
+        return _applied(context, count)
 
     def _delete(self, context: StreamContext, name: bytes, action: actions.Delete) -> OpResult:
         stream = self._streams.get(name)
         if stream is None:
-            return OpResult(APPLIED, context.revision, 0)
+            return _applied(context, count=0)
 
         freed = stream.delete(action.ids)
         if freed:
@@ -382,12 +385,12 @@ class Streams:
             for group in stream.groups.values():
                 group.missed += sum(map(group.needs, freed))
             self._changed.add(name)
-        return OpResult(APPLIED, context.revision, len(freed))
+        return _applied(context, count=len(freed))
 
     def _remove(self, context: StreamContext, name: bytes) -> OpResult:
         stream = self._streams.pop(name, None)
         if stream is None:
-            return OpResult(NOT_FOUND, 0, 0)
+            return _NOTHING_TO_CHANGE
 
         self._add_bytes(name, -stream.bytes)
         self._databases.add_overhead(name, -stream.overhead_bytes)
@@ -398,7 +401,7 @@ class Streams:
         for table in (self._streams, self._age_bounded, self._changed, self._digests):
             shrink(table)
         self.appended.add(name)  # wakes its blocked readers
-        return OpResult(APPLIED, context.revision, len(stream))
+        return _applied(context, count=len(stream))
 
     def _set_bounds(self, context: StreamContext, name: bytes, action: actions.SetBounds) -> OpResult:
         stream = self._get_or_create(context, name)
@@ -411,7 +414,7 @@ class Streams:
         else:
             self._age_bounded.discard(name)
         self._changed.add(name)
-        return OpResult(APPLIED, context.revision, 0)
+        return _applied(context)
 
     def _create_group(self, context: StreamContext, name: bytes, action: actions.CreateGroup) -> OpResult:
         if name not in self._streams and not action.create_stream:
@@ -420,13 +423,15 @@ class Streams:
         if stream is None:
             return _bound_reached("streams_max")
         if action.group in stream.groups:
-            return OpResult(GROUP_EXISTS, 0, 0)
+            return OpResult(GROUP_EXISTS, revision=0, version=0)
         if _at_bound(stream.groups, context, "stream_groups_max"):
             return _bound_reached("stream_groups_max")
 
-        stream.groups[action.group] = Group(name, action.group, action.after or stream.last_id, action.read)
-        self._on_group_changed(name, stream.groups[action.group])
-        return OpResult(APPLIED, context.revision, 0)
+        cursor = action.after or stream.last_id  # an empty id stands for the end of the stream
+        group = Group(name, action.group, cursor, action.read)
+        stream.groups[action.group] = group
+        self._on_group_changed(name, group)
+        return _applied(context)
 
     def _set_group_id(self, context: StreamContext, name: bytes, action: actions.SetGroupId) -> OpResult:
         stream = self._streams.get(name)
@@ -438,9 +443,9 @@ class Streams:
 
         group.last_id = action.after or stream.last_id
         group.read = action.read
-        self.appended.add(name)
+        self.appended.add(name)  # a cursor that has moved back gives blocked consumers events to read
         self._changed.add(name)
-        return OpResult(APPLIED, context.revision, 0)
+        return _applied(context)
 
     def _destroy_group(self, context: StreamContext, name: bytes, action: actions.DestroyGroup) -> OpResult:
         stream = self._streams.get(name)
@@ -453,16 +458,16 @@ class Streams:
             self._add_overhead(name, -removed.counted_bytes)
             self._changed.add(name)
         self.appended.add(name)  # wakes the group's blocked consumers
-        return OpResult(APPLIED, context.revision, int(removed is not None))
+        return _applied(context, count=0 if removed is None else 1)
 
     def _ack(self, context: StreamContext, name: bytes, action: actions.Ack) -> OpResult:
         stream = self._streams.get(name)
         group = None if stream is None else stream.groups.get(action.group)
         if group is None:
-            return OpResult(APPLIED, context.revision, 0)
-        count = sum(map(group.unassign, action.ids))
+            return _applied(context, count=0)
+        count = sum(map(group.unassign, action.ids))  # counts the events that were pending
         self._on_group_changed(name, group)
-        return OpResult(APPLIED, context.revision, count)
+        return _applied(context, count)
 
     def _create_consumer(self, context: StreamContext, name: bytes, action: actions.CreateConsumer) -> OpResult:
         stream = self._streams.get(name)
@@ -472,13 +477,13 @@ class Streams:
         if group is None:
             return _NO_GROUP
         if action.consumer in group.consumers:
-            return OpResult(APPLIED, context.revision, 0)
+            return _applied(context, count=0)
         if not _make_room_for_consumer(group, context):
             return _bound_reached("stream_consumers_max")
 
-        group.consumer(action.consumer, context.now_ms)
+        group.consumer(action.consumer, context.now_ms)  # creates it
         self._on_group_changed(name, group)
-        return OpResult(APPLIED, context.revision, 1)
+        return _applied(context, count=1)
 
     def _delete_consumer(self, context: StreamContext, name: bytes, action: actions.DeleteConsumer) -> OpResult:
         stream = self._streams.get(name)
@@ -489,7 +494,7 @@ class Streams:
             return _NO_GROUP
         count = group.delete_consumer(action.consumer)
         self._on_group_changed(name, group)
-        return OpResult(APPLIED, context.revision, count)
+        return _applied(context, count)
 
     # -- snapshots
 
@@ -561,7 +566,7 @@ class _Loader:
         # The stream and the group that the next rows belong to; placeholders until the first ones are read.
         self._name = b""
         self._stream = Stream(b"")
-        self._group = Group(b"", b"", FIRST_ID, 0)
+        self._group = Group(stream=b"", name=b"", last_id=FIRST_ID, read=0)
 
     def add(self, row: Any) -> None:
         kind, *parts = row
@@ -604,7 +609,8 @@ class _Loader:
         self._streams._on_group_changed(self._name, self._group)
 
     def _add_pending(self, event: bytes, consumer: bytes, ms: int, times: int) -> None:
-        _check_row(_is_id(event) and event not in self._group.pending and type(ms) is type(times) is int)
+        _check_row(_is_id(event) and event not in self._group.pending)
+        _check_row(type(ms) is int and type(times) is int)
         self._group.assign(event, consumer, ms, times)
         self._streams._on_group_changed(self._name, self._group)
 
@@ -647,6 +653,11 @@ def _hashed_fields(name: bytes, group: Group) -> tuple[Any, ...]:
     return name, group.last_id, group.read, group.missed, consumers
 
 
+def _applied(context: StreamContext, count: int = 0, detail: bytes = b"") -> OpResult:
+    """The result of a successful action. `count` is the number that it returns, such as that of deleted events."""
+    return OpResult(APPLIED, context.revision, count, detail)
+
+
 def _bound_reached(setting: str) -> OpResult:
     return bound_reached(setting, STREAM_FULL)
 
@@ -669,7 +680,8 @@ def _make_room_for_consumer(group: Group, context: StreamContext) -> bool:
 
 
 def _ids_exhausted(last_id: EventId, count: int) -> bool:
-    return int.from_bytes(last_id, "big") + count >= 1 << 128
+    """Whether fewer than `count` ids are left above `last_id`."""
+    return int.from_bytes(last_id, "big") + count >= 1 << (8 * _ID_BYTES)
 
 
 def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
@@ -706,29 +718,29 @@ def _consume_new(context: StreamContext, stream: Stream, group: Group, request: 
     events = list(stream.packed_events(start, count, request.bytes_max)) if start is not None else []
 
     for event, _, _ in events:
-        # Counting on is exact only if no deleted event can have been skipped.
+        # Adding one is exact only if the cursor cannot have skipped a deleted event.
         if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
         else:
             group.read = stream.events_added_up_to(event)
         group.last_id = event
         if not request.no_ack:
-            group.assign(event, request.consumer, context.now_ms, 1)
+            group.assign(event, request.consumer, context.now_ms, times=1)
 
     if events:
         consumer.active_ms = context.now_ms
-    return OpResult(APPLIED, context.revision, len(events), pack_delivered(events))
+    return _applied(context, len(events), pack_delivered(events))
 
 
 def _reread_pending(context: StreamContext, stream: Stream, group: Group, request: actions.ReadOwn) -> OpResult:
     consumer = group.consumer(request.consumer, context.now_ms)
     delivery = _Delivery(stream, request.bytes_max)
     for event in consumer.after(request.after, request.count):
-        _, _, times = group.pending[event]
+        _, _, deliveries = group.pending[event]
         if event not in stream:
-            delivery.add_id(event, times)
-        elif delivery.add(event, times + 1):
-            group.assign(event, request.consumer, context.now_ms, times + 1)
+            delivery.add_id(event, deliveries)
+        elif delivery.add(event, deliveries + 1):
+            group.assign(event, request.consumer, context.now_ms, deliveries + 1)
         else:
             break
     return delivery.result(context)
@@ -738,7 +750,10 @@ def _claim_events(context: StreamContext, stream: Stream, group: Group, request:
     """XCLAIM: give the named events to a consumer, as far as they have been idle for long enough."""
     options = request.options
     group.last_id = max(group.last_id, options.last_id)
-    delivered_ms = options.delivered_ms if options.delivered_ms >= 0 else context.now_ms - options.idle_ms
+    if options.delivered_ms >= 0:  # the option TIME
+        delivered_ms = options.delivered_ms
+    else:
+        delivered_ms = context.now_ms - options.idle_ms
     delivered_ms = min(max(delivered_ms, 0), context.now_ms)
 
     delivery = _Delivery(stream, request.bytes_max, ids_only=options.ids_only)
@@ -748,23 +763,23 @@ def _claim_events(context: StreamContext, stream: Stream, group: Group, request:
             continue
 
         if event in group.pending:
-            _, last_delivered_ms, times = group.pending[event]
+            _, last_delivered_ms, deliveries = group.pending[event]
             if context.now_ms - last_delivered_ms < request.idle_ms:
                 continue
         elif options.force:
-            times = 1
+            deliveries = 1
         else:
             continue
 
-        if options.times >= 0:
-            times = options.times
+        if options.times >= 0:  # the option RETRYCOUNT
+            deliveries = options.times
         elif not options.ids_only:  # as in Redis, JUSTID does not count as a delivery
-            times += 1
-        if not delivery.add(event, times):
+            deliveries += 1
+        if not delivery.add(event, deliveries):
             break
 
         consumer = group.consumer(request.consumer, context.now_ms)
-        group.assign(event, request.consumer, delivered_ms, times)
+        group.assign(event, request.consumer, delivered_ms, deliveries)
         consumer.active_ms = context.now_ms
     return delivery.result(context)
 
@@ -781,17 +796,18 @@ def _claim_idle_events(context: StreamContext, stream: Stream, group: Group, req
         if scanned == scanned_max or len(delivery.events) + len(removed) == request.count:
             return delivery.result(context, event, removed)
 
-        _, delivered_ms, times = group.pending[event]
+        _, delivered_ms, deliveries = group.pending[event]
         if event not in stream:
             group.unassign(event)
             removed.append(event)
         elif context.now_ms - delivered_ms >= request.idle_ms:
             if not request.ids_only:
-                times += 1
-            if not delivery.add(event, times):
+                deliveries += 1
+            if not delivery.add(event, deliveries):
                 return delivery.result(context, event, removed)
-            group.consumer(request.consumer, context.now_ms).active_ms = context.now_ms
-            group.assign(event, request.consumer, context.now_ms, times)
+            consumer = group.consumer(request.consumer, context.now_ms)
+            consumer.active_ms = context.now_ms
+            group.assign(event, request.consumer, context.now_ms, deliveries)
     return delivery.result(context, FIRST_ID, removed)  # the scan is complete
 
 
@@ -811,6 +827,7 @@ class _Delivery:
             self.add_id(event, times)
             return True
 
+        # The first event is returned whatever `bytes_max` is.
         _, revision, packed = next(self._stream.packed_events(event, limit=1, bytes_max=0))
         self._room -= len(packed)
         if self._room < 0 and self.events:
@@ -829,4 +846,4 @@ class _Delivery:
     ) -> OpResult:
         """The operation's result, which holds the collected events."""
         detail = pack_delivered(self.events, next_id, removed or (), self._times)
-        return OpResult(APPLIED, context.revision, len(self.events), detail)
+        return _applied(context, len(self.events), detail)

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from copy import copy
 from hashlib import blake2b
-from itertools import chain, islice, pairwise
+from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from sortedcontainers import SortedDict, SortedList
@@ -15,7 +15,8 @@ from kvstore.state.base.digest import DIGEST_MASK
 from kvstore.util.shrinkage import shrink
 
 UNKNOWN: Final = -1
-_ABOVE_ALL_IDS: Final = LAST_ID + LAST_ID
+"""Stands for a number of events that cannot be known, as in `Group.read`."""
+_ABOVE_ALL_IDS: Final = LAST_ID + LAST_ID  # as bytes, this sorts after every id
 
 # An event is kept as one `bytes`: id, hash, revision, packed fields. So a list of them is in the order of their ids.
 _ID_SLICE: Final = slice(0, 16)
@@ -38,7 +39,7 @@ PendingEntry = tuple[bytes, int, int]
 
 
 class Bounds(NamedTuple):
-    """The retention limits of one stream (E4); 0 for none."""
+    """The retention limits of one stream (E4); 0 for none. With `discard`, even events that a group needs go."""
 
     events: int = 0
     bytes: int = 0
@@ -118,11 +119,13 @@ class Group:
         """Remove the consumer `name`, if it exists, and its pending events. Returns the number of those."""
         if name not in self.consumers:
             return 0
-        count = sum(map(self.unassign, list(self.consumers[name].pending)))
+        pending_events = list(self.consumers[name].pending)
+        for event in pending_events:
+            self.unassign(event)
         del self.consumers[name]
         shrink(self.consumers)
         self.memory_bytes -= CONSUMER_BYTES + len(name)
-        return count
+        return len(pending_events)
 
     def assign(self, event: EventId, to: bytes, ms: int, times: int) -> None:
         """Record `event` as delivered to the consumer `to` and not yet acknowledged, replacing any earlier consumer.
@@ -151,13 +154,13 @@ class Group:
 
     def cap_times_at(self, now_ms: int) -> None:
         """Cap all recorded times at `now_ms`, after log time has stepped back."""
-        for event, (consumer, ms, times) in list(self.pending.items()):
+        for event, (consumer_name, ms, times) in list(self.pending.items()):
             if ms > now_ms:
-                self.assign(event, consumer, now_ms, times)
+                self.assign(event, consumer_name, now_ms, times)
 
-        for member in self.consumers.values():
-            member.seen_ms = min(member.seen_ms, now_ms)
-            member.active_ms = min(member.active_ms, now_ms)
+        for consumer in self.consumers.values():
+            consumer.seen_ms = min(consumer.seen_ms, now_ms)
+            consumer.active_ms = min(consumer.active_ms, now_ms)
 
     def needs(self, event: EventId) -> bool:
         """Whether the group has yet to acknowledge `event`."""
@@ -280,18 +283,19 @@ class Stream:
         """The number of events ever appended with an id up to `event`, including removed ones; -1 if unknown."""
         if not self.added:
             return 0
-        if event == self.last_id or (not len(self) and event < self.last_id):
-            return self.added
         if event > self.last_id:
             return UNKNOWN
+        if event == self.last_id or not len(self):
+            return self.added
 
         first = self.first_id
         # Counting back from the stream's length is exact only if no event was deleted from its middle.
         if self.deleted_id == FIRST_ID or self.deleted_id < first:
+            removed_count = self.added - len(self)
             if event < first:
-                return self.added - len(self)
+                return removed_count
             if event == first:
-                return self.added - len(self) + 1
+                return removed_count + 1
         return UNKNOWN
 
     def has_deletions_from(self, event: EventId) -> bool:
@@ -337,16 +341,26 @@ class Stream:
 
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
         """Remove the events with the given ids. Returns {id: bytes freed} for the events that existed."""
-        positions = {event: position for event in events if (position := self._position_of(event)) is not None}
+        positions: dict[EventId, int] = {}
+        for event in events:
+            position = self._position_of(event)
+            if position is not None:
+                positions[event] = position
+        if not positions:
+            return {}
+
         freed = {event: self._subtract_from_totals(self._events[position]) for event, position in positions.items()}
-        if positions:
-            self.deleted_id = max(self.deleted_id, *positions)
-            ordered = sorted(positions.values())
-            # One assignment, because each moves all later events.
-            between = (self._events[position + 1 : following] for position, following in pairwise(ordered))
-            self._events[ordered[0] : ordered[-1] + 1] = list(chain.from_iterable(between))
-            self._free_slots()
+        self.deleted_id = max(self.deleted_id, *positions)
+        self._remove_positions(sorted(positions.values()))
         return freed
+
+    def _remove_positions(self, positions: list[int]) -> None:
+        """Remove the records at the ascending `positions` in one assignment, since each would move all later ones."""
+        survivors = []
+        for position, next_position in pairwise(positions):
+            survivors += self._events[position + 1 : next_position]
+        self._events[positions[0] : positions[-1] + 1] = survivors
+        self._free_slots()
 
     def _subtract_from_totals(self, record: bytes) -> int:
         self.digest = (self.digest - int.from_bytes(record[_HASH_SLICE], "big")) & DIGEST_MASK
@@ -366,16 +380,14 @@ class Stream:
             return 0
 
         lowest_needed_id = self._lowest_needed_id()
-        dropped = 0
-        for position in range(self._first, len(self._events)):
+        for dropped, position in enumerate(range(self._first, len(self._events)), start=1):
             record = self._events[position]
-            if dropped >= excess_events and excess_bytes <= 0:
-                break
             if record >= lowest_needed_id:  # a record begins with its id
                 return None
-            dropped += 1
             excess_bytes -= len(record) - _HEAD_BYTES + EVENT_BYTES
-        return dropped if dropped >= excess_events and excess_bytes <= 0 else None
+            if dropped >= excess_events and excess_bytes <= 0:
+                return dropped
+        return None  # the new events alone exceed a bound
 
     def expired_count(self, now_ms: int) -> int:
         """How many events at the start of the stream are past its age limit and are needed by no consumer group."""
@@ -384,7 +396,8 @@ class Stream:
         cutoff_id = event_id(max(now_ms - self.bounds.ms, 0), 0)
         if self._events[self._first] >= cutoff_id:
             return 0
-        return self._position_from(min(cutoff_id, self._lowest_needed_id())) - self._first
+        first_kept_id = min(cutoff_id, self._lowest_needed_id())
+        return self._position_from(first_kept_id) - self._first
 
     def count_to_trim(self, trim: stream_actions.TrimRule) -> int:
         """The number of oldest events that `trim` removes."""
@@ -404,12 +417,11 @@ class Stream:
         """
         end = self._first + count
         for group in self.groups.values():
-            delivered = min(self._position_after(group.last_id), end)
-            group.missed += end - delivered
+            first_undelivered = min(self._position_after(group.last_id), end)
+            group.missed += end - first_undelivered
             if group.pending:
-                group.missed += sum(
-                    record[_ID_SLICE] in group.pending for record in self._events[self._first : delivered]
-                )
+                delivered = self._events[self._first : first_undelivered]
+                group.missed += sum(record[_ID_SLICE] in group.pending for record in delivered)
 
     def _lowest_needed_id(self) -> bytes:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""
@@ -432,18 +444,23 @@ class Stream:
 
     def _position_of(self, event: EventId) -> int | None:
         position = self._position_from(event)
-        return position if position < len(self._events) and self._events[position][_ID_SLICE] == event else None
+        is_present = position < len(self._events) and self._events[position][_ID_SLICE] == event
+        return position if is_present else None
 
     def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
     ) -> Iterator[bytes]:
         """Like `range`, but yields the stored records, which `event_of` decodes."""
         positions = range(self._position_from(start), self._position_after(end))
+        if reverse:
+            positions = positions[::-1]
+
+        room = bytes_max
         is_first = True
-        for position in islice(reversed(positions) if reverse else positions, limit):
+        for position in islice(positions, limit):
             record = self._events[position]
-            bytes_max -= len(record)
-            if bytes_max < 0 and not is_first:
+            room -= len(record)
+            if room < 0 and not is_first:
                 return
             is_first = False
             yield record
