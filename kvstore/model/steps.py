@@ -33,6 +33,7 @@ from kvstore.model import stream_actions
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Int64, Tagged
 from kvstore.model.packing import pack
 
+# The types of a key.
 LIST: Final = 1
 HASH: Final = 2
 SET: Final = 3
@@ -68,7 +69,8 @@ RESULT_TOO_LARGE: Final = 8
 NOT_A_COUNTER: Final = 9
 
 _Name = Annotated[bytes, Meta(min_length=1)]
-# With `int`, the decoder does not convert an integer to a float. So `step_properties` can refuse it, as releases do.
+# With `int` in the union, the decoder does not convert an integer to a float. `step_properties` can then refuse it, as
+# earlier releases do.
 _Score = float | int
 
 
@@ -86,12 +88,12 @@ class Guard(Fields, frozen=True):
 
 
 PENDING_GUARD: Final = -1
-"""In place of a guard's revision."""
+"""The `revision` that marks a guard as a `pending_guard`."""
 
 
 def pending_guard(name: bytes, group: bytes, event: bytes, *, is_pending: bool) -> Guard:
     """A guard that holds while `event` is, or is not, pending in a group of the stream `name`. Feature level 9."""
-    return Guard(name, PENDING_GUARD, int(is_pending), event + group)
+    return Guard(name, revision=PENDING_GUARD, version=int(is_pending), mark=event + group)
 
 
 class _OnOneName(Tagged, frozen=True):
@@ -253,7 +255,7 @@ class Score(_OnOneName, frozen=True, tag=14):
     """Sets scores, as ZADD does; `elements` is (member, score, ...). Value: (added, updated, last score or None)."""
 
     elements: tuple[bytes | _Score, ...]
-    flags: Annotated[int, Meta(ge=0, lt=2 * INCREMENT)]
+    flags: Annotated[int, Meta(ge=0, lt=2 * INCREMENT)]  # any combination; INCREMENT is the highest bit
 
 
 @final
@@ -284,9 +286,9 @@ class RemoveScores(_OnOneName, frozen=True, tag=17):
 
 @final
 class ChangeStream(_OnOneName, frozen=True, tag=18):
-    """Like the operation of this name. Value: its `OpResult`."""
+    """Changes a stream, like the operation `commands.ChangeStream`. Value: its `OpResult`."""
 
-    number: int
+    number: int  # the kind of `action`; see `stream_actions.number_of`
     action: stream_actions.HeldChange
 
     def __post_init__(self) -> None:
@@ -295,7 +297,7 @@ class ChangeStream(_OnOneName, frozen=True, tag=18):
 
 @final
 class Consume(_OnOneName, frozen=True, tag=19):
-    """Like the operation of this name. Value: its `OpResult`."""
+    """Reads or claims events, like the operation `commands.Consume`. Value: its `OpResult`."""
 
     number: int
     action: stream_actions.HeldRequest
@@ -414,7 +416,9 @@ def scores_of(step: Score) -> tuple[float, ...]:
 
 def ttl_ms_of(step: Step) -> int:
     """The time to live that `step` sets; 0 if it sets none."""
-    return max(step.ttl_ms, 0) if type(step) is Put or type(step) is Replace or type(step) is Expire else 0
+    if type(step) is Put or type(step) is Replace or type(step) is Expire:
+        return max(step.ttl_ms, 0)  # KEEP_TTL is negative
+    return 0
 
 
 def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:

@@ -2,11 +2,11 @@
 
 A `Change` changes a stream or its consumer groups. Where it returns a number, that is the `version` of the result.
 
-A `Request` is that of a group's consumer. Its result holds the events (`pack_delivered`). The events of a lost response
-are pending, and can be requested again.
+A `Request` comes from a consumer of a group. Its result holds the events (`pack_delivered`). The events of a lost
+response are pending, and can be requested again.
 
-In the log, an action's number is not in its array, but in a field of the operation or step that holds it. So the holder
-decodes the action in a second pass (`decode_change`, `decode_request`).
+In the log, the number that identifies the kind of an action is a field of its *holder*: the operation or step that
+contains it. So the holder decodes the action in a second pass (`decode_change`, `decode_request`).
 """
 
 from collections.abc import Callable
@@ -29,7 +29,9 @@ from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Tagged
 from kvstore.model.permissions import Need, all_of, on_key
 from kvstore.model.streams import FIRST_ID, EventId
 
-_Id = Annotated[EventId, Meta(min_length=16, max_length=16)]
+_ID_BYTES: Final = 16
+_ID_MS_BYTES: Final = 8  # the first half of an id: its milliseconds
+_Id = Annotated[EventId, Meta(min_length=_ID_BYTES, max_length=_ID_BYTES)]
 
 
 @final
@@ -240,14 +242,14 @@ T = TypeVar("T", bound=Action)
 
 @dataclass(frozen=True, slots=True)
 class ActionProperties(Generic[T]):
-    """The properties of one kind of action, as in `kvstore.model.operations.Operation`. None has a default."""
+    """The properties of one kind of action, as in `kvstore.model.operations.Operation`. Each row must give them all."""
 
     kind: type[T]
     number: int
     well_formed: Callable[[T], bool]
 
     permission: Callable[[bytes, T], Need]
-    """It takes the stream's name, which counts as a key."""
+    """The permission that the action needs, given the stream's name, which counts as a key."""
 
     within_limits: Callable[[T], bool]
     frees_room: bool
@@ -288,7 +290,9 @@ def _as_deleter(name: bytes, _action: Action) -> Need:
 
 
 def _add_permission(name: bytes, action: Add) -> Need:
-    return on_key(WRITE, name) if action.trim is None else all_of(on_key(WRITE, name), on_key(DELETE, name))
+    if action.trim is None:
+        return on_key(WRITE, name)
+    return all_of(on_key(WRITE, name), on_key(DELETE, name))  # trimming deletes events
 
 
 def _group_fits(action: CreateGroup | SetGroupId | DestroyGroup | Ack) -> bool:
@@ -308,7 +312,7 @@ _ROWS: Final = (
     ActionProperties(
         Add,
         number=0,
-        well_formed=lambda action: len(action.id) in (0, 8, 16),
+        well_formed=lambda action: len(action.id) in (0, _ID_MS_BYTES, _ID_BYTES),
         permission=_add_permission,
         within_limits=lambda action: len(action.event) <= EVENT_BYTES_MAX,
         frees_room=False,
@@ -358,7 +362,7 @@ _ROWS: Final = (
     ActionProperties(
         CreateGroup,
         number=5,
-        well_formed=lambda action: len(action.after) in (0, 16),
+        well_formed=lambda action: len(action.after) in (0, _ID_BYTES),
         permission=_create_group_permission,
         within_limits=_group_fits,
         frees_room=False,
@@ -368,7 +372,7 @@ _ROWS: Final = (
     ActionProperties(
         SetGroupId,
         number=6,
-        well_formed=lambda action: len(action.after) in (0, 16),
+        well_formed=lambda action: len(action.after) in (0, _ID_BYTES),
         permission=_as_group_manager,
         within_limits=_group_fits,
         frees_room=False,
@@ -460,7 +464,7 @@ _ROWS: Final = (
 ACTIONS: Final[dict[type[Action], ActionProperties[Any]]] = {row.kind: row for row in _ROWS}
 
 
-# -- the columns, for one action
+# -- the properties of one action
 
 
 def number_of(action: Action) -> int:
@@ -510,13 +514,15 @@ else:
 
 
 def _second_pass(kinds: object) -> Callable[[Struct, int, object], None]:
+    """A function that decodes a holder's action, which is one of the union `kinds`."""
     decoders = {ACTIONS[kind].number: msgpack.Decoder(kind) for kind in get_args(kinds)}
 
     def decode(holder: Struct, number: int, action: object) -> None:
-        if type(action) is Raw:  # else the holder comes from its constructor
-            if number not in decoders:
-                raise ValueError(f"the stream action {number} is not known to this build")
-            force_setattr(holder, "action", decoders[number].decode(action))
+        if type(action) is not Raw:
+            return  # the holder was built by its constructor, and not by the decoder
+        if number not in decoders:
+            raise ValueError(f"the stream action {number} is not known to this build")
+        force_setattr(holder, "action", decoders[number].decode(action))  # the holder is frozen
 
     return decode
 

@@ -42,7 +42,7 @@ class Acks:
     """The part of the response that is the same for all of them, cached by a protocol handler."""
 
 
-NO_ACKS = Acks(0, 0, 0)
+NO_ACKS = Acks(at_index=0, required=0, acked=0)
 """The `Acks` of writes that were refused, or whose outcome is unknown."""
 
 ReceiptText = str
@@ -154,7 +154,7 @@ class RemoteWrites(Pending):
     __slots__ = ()
 
     def is_abandoned(self) -> bool:
-        """Only the other process knows, so this is the safe answer. See `abandoned_places`."""
+        """Always true, to be safe: only the other process knows which clients have left. See `abandoned_places`."""
         return True
 
     async def abandoned_places(self) -> Iterable[int]:
@@ -340,7 +340,8 @@ class NodeStore(DataStore, Protocol):
         `timeout_s` bounds the wait for those writes, and any time in which the snapshot makes no progress. Raises
         DeadlineExceeded, Overloaded and StorageFull.
 
-        A caller that needs a sign of life passes `resume`, at first 0. It gets BackupPending before `timeout_s` is up.
+        A caller that needs a sign of life passes `resume=0`. If the backup is not ready, it then gets BackupPending
+        before `timeout_s` is up, and calls again with the index from that exception.
         """
 
     # -- state that is not replicated

@@ -8,8 +8,8 @@ module: a method takes typed arguments, and returns what the library has decided
 "fact" is a numbered defect of the library that a test in jepsen-like/regressions reproduces.
 
     __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
-    __onBecomeLeader      ran the leader's logic (`Leadership` here) in the same tick, which counts
-                          the leader's own copy before it is synced
+    __onBecomeLeader      ran the library's leader in the same tick, which counts its own copy of an entry before
+                          that is synced; `Leadership` takes its place
     __sendAppendEntries   nothing bounded the bytes in flight; batches that cannot be read back; pickle (facts 6, 13)
     __tryLogCompaction    forked with threads, renamed without fsync, rewrote the journal in place (facts 2, 7, 12)
     __doApplyCommand      unpickled what the log held (fact 6)
@@ -222,6 +222,7 @@ class Core(SyncObj):
     applied_index: int
     """Highest index applied."""
 
+    # Python mangles `self.__name` in the class SyncObj to `self._SyncObj__name`.
     _SyncObj__raftCommitIndex = _redirect_to("commit_index")
     _SyncObj__raftLastApplied = _redirect_to("applied_index")
 
@@ -253,12 +254,13 @@ class Core(SyncObj):
             appendEntriesPeriod=heartbeat_s,
             raftMinTimeout=election_s_min,
             raftMaxTimeout=election_s_max,
-            connectionTimeout=max(3.5, 2 * election_s_max),
+            connectionTimeout=max(3.5, 2 * election_s_max),  # no socket uses it, but the library checks its value
             dynamicMembershipChange=False,
             useFork=False,
         )
         super().__init__(_Peer(name), [], conf, transport=self._outbox)
 
+        # Replace what the library has set up with the recovered state.
         self._poller = _NoPoller()
         self._SyncObj__raftLog = _LibraryLog(store)
         self._SyncObj__raftCurrentTerm = store.term
@@ -294,12 +296,12 @@ class Core(SyncObj):
         raise AssertionError("PySyncObj must not load snapshots by itself")
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        pass
+        pass  # proposals do not go through the library's queue
 
     # -- calls into the library
 
     def _call_library(self, call: Callable[..., None], *arguments: Any, may_send: str | None) -> list[_Sent]:
-        """Call PySyncObj, and return the messages that it has sent, which must be of the type `may_send`."""
+        """Call PySyncObj, and return what it has sent: only messages of the type `may_send`, so none with None."""
         global _now_s
         _now_s = self.now_s
         call(*arguments)
@@ -318,7 +320,7 @@ class Core(SyncObj):
         """Start an election if its timeout has expired. Returns the voters whose votes the caller must request."""
         if self.role == LEADER:
             return []
-        requests = self._call_library(self._onTick, 0.0, may_send="request_vote")
+        requests = self._call_library(self._onTick, 0.0, may_send="request_vote")  # a tick that waits 0 s for sockets
         return [request.peer for request in requests]
 
     def vote(self, candidate: str, term: int, last_entry: EntryId) -> bool:
@@ -443,5 +445,5 @@ class Core(SyncObj):
 
     def expire_election_timeout(self) -> None:
         """Expire the election timeout, so that `campaign_if_due` starts an election."""
-        self._SyncObj__raftElectionDeadline = self.now_s - 1.0
+        self._SyncObj__raftElectionDeadline = self.now_s - 1.0  # any time in the past
         self._SyncObj__transferInProgress = False

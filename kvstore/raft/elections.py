@@ -55,7 +55,7 @@ class FirstElection:
         is_empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if is_empty else set()
         """The founders that have not reported an empty log yet."""
-        self._founds = is_empty
+        self._founds = is_empty  # until `join`
         self._may_have_logs: set[str] = set()  # members that were reachable, and have not reported an empty log
         self._skips_unreachable_from_s = math.inf  # never, unless `incomplete`
 
@@ -113,7 +113,8 @@ class FirstElection:
             self._may_have_logs.add(name)
 
     def _record_log(self, peer: Peer) -> None:
-        # A member that was added later counts too, but not a node that only waits to join.
+        # The log of a member that was added later counts too. A node that only waits to join does not: no applied
+        # entry lists its directory, so it reports no position.
         is_registered = peer.identity_position not in (None, (0, 0))
         if self.is_undecided and (peer.name in self._missing or is_registered):
             self._may_have_logs.add(peer.name)
@@ -138,13 +139,13 @@ class Elections:
 
         self.leader_message_s = float("-inf")  # when the leader's last message arrived
         self._leader_contact_s = float("-inf")  # the same, or a later busy report
-        self._has_leader_disconnected = False  # since its last message
+        self._has_leader_disconnected = False  # the leader has closed its connection since its last message
         self._incarnations: dict[str, int] = {}  # from each peer's last handshake
 
         self._pre_votes: set[str] = set()  # empty unless a pre-vote is running
         self._pre_term = 0  # the term that the last pre-vote was about
         self._pre_vote_won = False  # until `run_pre_vote_if_due` has seen it
-        self._deferred = False  # to a voter with a higher priority, since the last message of a leader
+        self._deferred = False  # since a leader's last message, this node has used its one wait for a higher priority
 
         self._transfer_term = 0  # the term of the last election that a leader asked this node for
         self._votes: set[str] = set()  # the other voters that have granted their vote in `_votes_term`
@@ -183,7 +184,8 @@ class Elections:
     def on_process_missing(self, name: str) -> None:
         """A dial has not found the process of `name`. Campaign soon if that is the leader, and it has disconnected."""
         if name == self._context.core.leader and self._has_leader_disconnected:
-            self._has_leader_disconnected = False  # another draw would only bring the candidates closer together
+            # Hasten only once. The earliest of several random deadlines would bring the candidates closer together.
+            self._has_leader_disconnected = False
             self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def on_founders_connected(self) -> None:
@@ -207,7 +209,7 @@ class Elections:
         voters = context.core.campaign_if_due()
         term = context.core.term
         if term == term_before:
-            return
+            return  # no election has begun
 
         assertions.check_candidate(context)
         assertions.check_election(context, votes=frozenset())
@@ -228,9 +230,9 @@ class Elections:
         if core.role == LEADER or context.now_s < core.election_deadline:
             return
 
-        # As long as the deadline stays expired, `campaign_if_due` starts the real election.
+        # These two cases leave the deadline expired, so that `campaign_if_due` starts the real election.
         if context.voters == (context.name,) and context.is_electable:
-            return
+            return  # the only voter needs no pre-vote
         if has_won:
             return
 
@@ -316,16 +318,17 @@ class Elections:
             context.send(peer, VoteReply(message.term, granted=True, pre=True))  # it is not binding, so needs no sync
         else:
             context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))
-            if message.term > core.term:
+            if message.term > core.term:  # its term is high enough, so it was refused for its log
                 self._campaign_instead_of_lagging_voter()
 
     def _campaign_instead_of_lagging_voter(self) -> None:
         """Start an election early, because another voter is asking for pre-votes but its log is too old to win."""
         context = self._context
         is_deferring = self._deferred and not self._pre_votes
-        if context.core.leader is not None or is_deferring:  # otherwise it is campaigning already
-            self._deferred = True
-            rivals = max(len(context.voters) - 3, 0)  # all but the leader, that voter and this one
+        if context.core.leader is not None or is_deferring:  # otherwise this node is campaigning already
+            self._deferred = True  # so that it does not wait for a voter with a higher priority
+            # Other voters may do the same, so the random delay grows with their number.
+            rivals = max(len(context.voters) - 3, 0)  # all but the leader, the lagging voter and this one
             context.core.hasten_election(rivals * context.settings.heartbeat_s)
 
     def on_vote_reply(self, peer: str, message: VoteReply) -> None:

@@ -87,9 +87,12 @@ class Follower:
         self._install = install
 
         self._incoming: SnapshotReceiver | None = None
-        self._incoming_id = _SnapshotId(0, 0, 0)
-        # The last term whose leader has proved its log, and the last whose leader has sent a snapshot (`log_verified`).
+        self._incoming_id = _SnapshotId(0, 0, 0)  # meaningful only while `_incoming` is set
+
+        # The last term whose leader has proved that it has this node's committed entries, and the last term whose
+        # leader has begun to replace them by a snapshot; -1 for none. See `log_verified`.
         self._verified_term = self._replaced_term = -1
+
         self._keepalive_from_s = float("-inf")  # when the next keepalive may be answered
         self._commit_to_sync = 0  # the commit index that level ALL needs on disk
         self.staleness = StalenessTracker()
@@ -193,7 +196,7 @@ class Follower:
             context.count_dropped_message()
             return
 
-        fit = rules.normalise_append(
+        normalised = rules.normalise_append(
             journal.entries,
             core.commit_index,
             message.prev_index,
@@ -203,10 +206,10 @@ class Follower:
         )
         was_verified = self._verified_term == message.term
         if not was_verified:
-            fit = self._verify_leaders_log(peer, message, fit)
-        if isinstance(fit, rules.RejectedAppend):
+            normalised = self._verify_leaders_log(peer, message, normalised)
+        if isinstance(normalised, rules.RejectedAppend):
             self._record_contact(peer, message.term)
-            self._reply(peer, message, success=False, index=fit.hint_index, hint_term=fit.hint_term)
+            self._reply(peer, message, success=False, index=normalised.hint_index, hint_term=normalised.hint_term)
             return
 
         # The leader bounds what a follower holds unsynced, by its replies. This node cannot reply until its term is
@@ -214,21 +217,23 @@ class Follower:
         is_backlogged = not journal.is_term_durable and context.is_sync_backlog(
             journal.durable_index, journal.last_index
         )
-        if is_backlogged or not self._has_room_for(fit.entries, message.reserve):
+        if is_backlogged or not self._has_room_for(normalised.entries, message.reserve):
             self._record_contact(peer, message.term)
-            # If the append has nothing new, `prev_index` is the end of this log, which may be a former leader's.
-            self._reply(peer, message, success=True, index=min(fit.prev_index, fit.matched))
+            # Store nothing, and acknowledge only what is known to match. `prev_index` alone would not do: if the
+            # append has nothing new, it is the end of this log, which may be a former leader's.
+            self._reply(peer, message, success=True, index=min(normalised.prev_index, normalised.matched))
             return
 
-        if was_verified and fit.prev_index == journal.last_index and core.follows(peer, message.term):
-            core.extend(fit.entries, fit.commit)
+        if was_verified and normalised.prev_index == journal.last_index and core.follows(peer, message.term):
+            # The usual case: the known leader continues at the end of this log.
+            core.extend(normalised.entries, normalised.commit)
         else:
-            self._replace_tail(peer, message.term, fit)
+            self._replace_tail(peer, message.term, normalised)
 
         # A configuration counts from the moment it is in the log. If this node waited for its commit, it could campaign
         # with one that is two changes old, whose majorities need not overlap with the present ones (M1).
-        is_configuration_truncated = journal.configuration.index > fit.prev_index
-        if is_configuration_truncated or _has_configuration(fit.entries):
+        is_configuration_truncated = journal.configuration.index > normalised.prev_index
+        if is_configuration_truncated or _has_configuration(normalised.entries):
             self._reconfigure()
 
         self._on_leader_message()
@@ -237,22 +242,22 @@ class Follower:
         self._record_freshness(message)
         if self._incoming is not None and self._incoming_id.index <= core.commit_index:
             self.abort_snapshot()  # the log has overtaken it
-        self._reply(peer, message, success=True, index=fit.matched)
+        self._reply(peer, message, success=True, index=normalised.matched)
 
     def _verify_leaders_log(
-        self, peer: str, message: Append, fit: rules.AcceptedAppend | rules.RejectedAppend
+        self, peer: str, message: Append, normalised: rules.AcceptedAppend | rules.RejectedAppend
     ) -> rules.AcceptedAppend | rules.RejectedAppend:
         """Accept a new leader's append only if it proves that the leader has this node's committed entries (R12)."""
         self._check_divergence(peer, message.prev_index, message.prev_term, message.entries)
-        if isinstance(fit, rules.RejectedAppend):
-            return fit
+        if isinstance(normalised, rules.RejectedAppend):
+            return normalised
 
         committed = rules.entry_at(self._context.journal.entries, self._context.core.commit_index)
         if message.prev_index + len(message.entries) < committed.index:
             # The logs could still differ after this append. The rejection makes the leader send that part.
             return rules.RejectedAppend(committed.index, committed.term)
         self._verified_term = message.term
-        return fit
+        return normalised
 
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
         if message.seq == NO_MESSAGE:
@@ -263,23 +268,26 @@ class Follower:
             success=success,
             index=index,
             hint_term=hint_term,
-            # The reply is held until `index` and `commit_durable` are on disk. Then these two get their actual values.
+            # The reply is held until `index` and `commit_durable` are on disk. The next two fields are updated then.
             applied=0,
             commit_durable=self._commit_to_sync,
         )
         self._context.send_after_sync(peer, reply)
 
-    def _replace_tail(self, peer: str, term: int, fit: rules.AcceptedAppend) -> None:
+    def _replace_tail(self, peer: str, term: int, normalised: rules.AcceptedAppend) -> None:
         """Append the entries on the slow path, which handles a new leader or term, and conflicting entries."""
-        if fit.prev_index < self._context.journal.last_index:
-            self._context.trace("log_truncated", after=fit.prev_index)
+        if normalised.prev_index < self._context.journal.last_index:
+            self._context.trace("log_truncated", after=normalised.prev_index)
 
-        previous = EntryId(fit.prev_index, fit.prev_term)
+        previous = EntryId(normalised.prev_index, normalised.prev_term)
         core = self._context.core
-        if not core.replace_tail(peer, term, after=previous, entries=fit.entries, commit_index=fit.commit):
-            raise EngineFault(f"PySyncObj refused an append that fits, from index {fit.prev_index} on")
+        if not core.replace_tail(
+            peer, term, after=previous, entries=normalised.entries, commit_index=normalised.commit
+        ):
+            raise EngineFault(f"PySyncObj refused an append that fits, from index {normalised.prev_index} on")
 
     def _record_freshness(self, message: Append) -> None:
+        """Record as of when the append's commit index was current, by this node's clock (`kvstore.raft.staleness`)."""
         echoed_s = self._context.tokens.decode(message.echo, self._context.now_s)
         if echoed_s is not None and message.majority_age_us < UNKNOWN_MAJORITY_AGE_US:
             self.staleness.record(message.commit_index, echoed_s - message.majority_age_us / 1e6)
@@ -334,6 +342,7 @@ class Follower:
             context.count_dropped_message()
             return
         if message.term < core.term:
+            # The reply makes a deposed leader step down (R9).
             context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, index=0, offset=0, done=False))
             return
 
@@ -392,7 +401,7 @@ class Follower:
             return 0
 
         self._incoming = None
-        self._verified_term = self._replaced_term
+        self._verified_term = self._replaced_term  # all that is committed here now comes from that leader
         self._install(info, replace_state)
         return message.size
 

@@ -186,7 +186,7 @@ class RaftNode:
         if self._roles.leadership is None:
             return self._context.now_s - self._follower.staleness.as_of(core.applied_index)
         if core.applied_index < core.commit_index:
-            return float("inf")
+            return float("inf")  # the leader's confirmation holds only for a state that has all committed entries
         return self._context.now_s - self._roles.leadership.confirmed_s()
 
     def reads_served(self) -> tuple[int, int]:
@@ -196,7 +196,7 @@ class RaftNode:
     def status(self) -> Status:
         """This node's role, term and log indices, and on a leader the progress of each follower."""
         core = self._core
-        lead = self._roles.leadership
+        leadership = self._roles.leadership
         return Status(
             ROLE_NAMES[core.role],
             self.leader,
@@ -204,8 +204,8 @@ class RaftNode:
             core.commit_index,
             core.applied_index,
             self._journal.last_index,
-            {peer: progress.match for peer, progress in lead.progress.items()} if lead else {},
-            {peer: progress.applied for peer, progress in lead.progress.items()} if lead else {},
+            {peer: progress.match for peer, progress in leadership.progress.items()} if leadership else {},
+            {peer: progress.applied for peer, progress in leadership.progress.items()} if leadership else {},
         )
 
     def storage_full(self) -> bool:
@@ -238,7 +238,7 @@ class RaftNode:
     def count_voters_holding(self, index: int) -> int:
         """The number of voters that are known to have the log entry `index` on disk."""
         if self._roles.leadership is None:
-            return int(self._journal.durable_index >= index)
+            return int(self._journal.durable_index >= index)  # a follower knows only its own disk
         return self._roles.leadership.count_voters_holding(index)
 
     def has_stored(self, name: str, index: int) -> bool:
@@ -249,6 +249,7 @@ class RaftNode:
 
     def behind(self, index: int) -> list[str]:
         """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
+        # Only a leader gets such reports.
         return self._roles.leadership.behind(index) if self._roles.leadership else list(self._context.voters)
 
     def unreachable(self) -> list[str]:
@@ -261,24 +262,25 @@ class RaftNode:
             return True
         if self.peer(name) is None:
             return False
-        lead = self._roles.leadership
-        return lead is None or lead.silence_s(name) <= self._context.settings.election_s_min
+        leadership = self._roles.leadership
+        return leadership is None or leadership.silence_s(name) <= self._context.settings.election_s_min
 
     def is_responsive(self, name: str) -> bool:
         """Whether this leader has a connection to `name` and a recent reply to an append."""
         self._read_clock()
-        lead = self._roles.leadership
+        leadership = self._roles.leadership
         return (
-            lead is not None
-            and lead.has_replied(name)
+            leadership is not None
+            and leadership.has_replied(name)
             and self._context.transport.peer(name) is not None
-            and lead.seconds_since_reply(name) <= self._context.settings.election_s_min
+            and leadership.seconds_since_reply(name) <= self._context.settings.election_s_min
         )
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
         """Whether this node leads and has had a message or busy report from its follower `name` within `seconds`."""
         progress = None if self._roles.leadership is None else self._roles.leadership.progress.get(name)
-        if progress is None or progress.confirmed_s == -math.inf:  # until it replies, the time is that of the election
+        # Until a follower first replies, its `last_message_s` only says when this leader began to track it.
+        if progress is None or progress.confirmed_s == -math.inf:
             return False
         return self._clock.monotonic() - max(progress.last_message_s, progress.busy_s) < seconds
 
@@ -293,9 +295,9 @@ class RaftNode:
 
     def keepalive(self, peer: str) -> wire.Message | None:
         """The keepalive for a large transfer to `peer`, or None unless one of the two nodes leads the other (R15)."""
-        lead = self._roles.leadership
-        if lead is not None:
-            return wire.ReadRound(lead.term, wire.KEEPALIVE) if peer in lead.progress else None
+        leadership = self._roles.leadership
+        if leadership is not None:
+            return wire.ReadRound(leadership.term, wire.KEEPALIVE) if peer in leadership.progress else None
         if self._context.stopped or self._context.stalled:
             return None  # the leader must not count this node towards its majority
         if peer != self._core.leader:
@@ -326,16 +328,16 @@ class RaftNode:
 
     def read_index_confirmed_by(self, peer: str, identity: str, term: int) -> int | None:
         """The read index for a request of `peer`, if this node leads `term` and the two are a majority; else None."""
-        lead = self._roles.leadership
-        return None if lead is None else lead.read_index_confirmed_by(peer, identity, term)
+        leadership = self._roles.leadership
+        return None if leadership is None else leadership.read_index_confirmed_by(peer, identity, term)
 
     def probe(self) -> int:
         """Append a no-op, and return the last index of the log, to be passed to `has_stored`."""
-        lead = self._roles.leadership
+        leadership = self._roles.leadership
         # A full disk needs its reserve for elections, and the target of a transfer must keep the longest log.
-        if lead is not None and not self._context.full and self._roles.transfer is None:
-            self._journal.append(NOOP, self._journal.last_index + 1, lead.term)
-            lead.is_heartbeat_due = True  # so that the entry is deferred for no follower
+        if leadership is not None and not self._context.full and self._roles.transfer is None:
+            self._journal.append(NOOP, self._journal.last_index + 1, leadership.term)
+            leadership.is_heartbeat_due = True  # so that the entry is deferred for no follower
             self._stepper.schedule()
         return self._journal.last_index
 
@@ -364,9 +366,9 @@ class RaftNode:
 
     def step_down_for(self, successor: str) -> None:
         """Stop leading, and ask `successor` to campaign at once (R16). Unlike a transfer, this awaits no reply."""
-        if (lead := self._roles.leadership) is not None:
+        if (leadership := self._roles.leadership) is not None:
             self._read_clock()
-            self._roles.step_down_for(lead, successor)
+            self._roles.step_down_for(leadership, successor)
             self._stepper.schedule()
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:

@@ -59,7 +59,7 @@ class AwaitedProposal(Pending):
     """A proposal that a coroutine of this node can await.
 
     `future` yields the operations' results and their `Acks`. It may instead raise an error such as
-    NotProposed. `ticket` is appended with the operations, and gets their place in the entry.
+    NotProposed. `ticket` is appended after the operations, and records where they begin in the entry.
     """
 
     __slots__ = ("future", "ticket")
@@ -164,7 +164,7 @@ class Proposals:
         A later failure is reported through `pending.set_exception`, as NotProposed, PartlyRefused or a KvError.
         Without `may_wait`, they pass the backlog however expensive they are.
         """
-        if not self._queue:
+        if not self._queue:  # only the first request has to wake the engine
             if self._entries_in_flight:
                 self._loop.call_soon(self._wake_engine_after_batching, 0, limits.GATHER_TURNS_MAX - 1)
             else:
@@ -200,7 +200,10 @@ class Proposals:
 
     def withdraw(self, pending: Pending) -> bool:
         """Removes a request that has timed out. True if it was still queued, so that it will never be appended."""
-        return self._queue.pop(pending, None) is not None or self._backlog.withdraw(pending)
+        if pending in self._queue:
+            del self._queue[pending]
+            return True
+        return self._backlog.withdraw(pending)
 
     def take(self, *, full: bool, quota: Quota | None = None) -> list[tuple[bytes, ProposalCallback]]:
         """Remove operations from the queue and return them as log entries, up to the limit for one Raft step.
@@ -209,9 +212,10 @@ class Proposals:
         but never writes at level ONE, which are already acknowledged.
         """
         backlog = self._backlog
+        # Release more of the backlog only once the work of the last released requests is counted.
         if backlog.waiting and not self._released:
             self._released = list(backlog.release())
-            self._queue.update(dict.fromkeys(self._released, False))
+            self._queue.update(dict.fromkeys(self._released, False))  # they may not be held back again
 
         if full:
             self._refuse_queued_ops(_disk_refusal)
@@ -231,6 +235,7 @@ class Proposals:
                 if not batch.future.done() and (entry := self._make_hints_entry(batch)):
                     entries.append(entry)
 
+        # Ask for another Raft step if more can be appended.
         if self._queue or (backlog.waiting and backlog.has_room):
             self._engine.notify_proposals()
         return entries
@@ -303,7 +308,7 @@ class Proposals:
         began = self._monotonic()
         stamp = self._next_stamp()
         clock = self._expiry_clock(ops)
-        if AwaitedProposal in map(type, requests):  # only these can have tickets
+        if AwaitedProposal in map(type, requests):  # a fast check for any request of the only type with tickets
             ops += _tickets_of(requests)
 
         try:
@@ -314,7 +319,7 @@ class Proposals:
             # If this fails too, the envelope is at fault. The node then stops, and its log stays intact.
             entry = self._checked(commands.encode(ops, stamp, clock))
 
-        backlog = self._backlog  # of this leadership, which may have ended when `done` is called
+        backlog = self._backlog  # `leadership_lost` may replace the attribute before `done` is called
         revoked_leases = [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]
         if revoked_leases:
             backlog.unapplied_revocations.update(revoked_leases)
@@ -334,7 +339,7 @@ class Proposals:
 
             self._committed(self._monotonic() - began)
             engine = self._engine
-            if self._members is not engine.configuration:
+            if self._members is not engine.configuration:  # the cached size of a majority is out of date
                 self._members = engine.configuration
                 self._required = majority(len(self._members.voters))
             acks = Acks(index, self._required, engine.count_voters_holding(index), engine.name)
@@ -345,7 +350,7 @@ class Proposals:
                 if not pending.ended:
                     pending.ended = True
                     if pending.deadline_bucket is not None:
-                        # It no longer needs its timeout, or its share of the `waiting_limit`.
+                        # A write on the direct path no longer needs its timeout, or its share of the `waiting_limit`.
                         del pending.deadline_bucket[pending]
                         self.open -= pending.count
                         self.open_bytes -= pending.size
@@ -383,6 +388,8 @@ class Proposals:
         return valid
 
     def _make_hints_entry(self, batch: _HintBatch) -> tuple[bytes, ProposalCallback] | None:
+        """The entry for `batch` and its callback. If the gate refuses it, fail the batch and return None."""
+
         def done(results: Any, index: int, error: KvError | None) -> None:
             if batch.future.done():
                 return

@@ -59,9 +59,10 @@ class Bootstrap(NamedTuple):
 
 def bootstrap_of(config: ServerConfig) -> Bootstrap:
     """The `Bootstrap` of a node that founds a new cluster with these settings."""
-    own = config.advertised("peer")
-    members = {name: str(address) for name, address in {**config.peers, config.name: own}.items()}
-    same_addresses = not config.peers_fixed and not own.is_wildcard
+    own_address = config.advertised("peer")
+    addresses = {**config.peers, config.name: own_address}
+    members = {name: str(address) for name, address in addresses.items()}
+    same_addresses = not config.peers_fixed and not own_address.is_wildcard
     return Bootstrap(config.name, members, config.cluster_token, same_addresses=same_addresses)
 
 
@@ -112,8 +113,11 @@ def cluster_id_of(bootstrap: Bootstrap, rng: random.Random) -> str:
         return f"{rng.getrandbits(64):016x}"
 
     members = sorted(bootstrap.members.items())
-    by_address = bootstrap.same_addresses and not token
-    text = "\n".join([token, *(f"{name}={peer}" if by_address else name for name, peer in members)])
+    if bootstrap.same_addresses and not token:
+        lines = [f"{name}={peer}" for name, peer in members]
+    else:
+        lines = [name for name, _ in members]
+    text = "\n".join([token, *lines])
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -141,45 +145,35 @@ def open_directory(
     identity, initial, journal_exists = _load_identity(disk, directory, bootstrap, rng)
     snapshots = SnapshotStore(disk, os.path.join(directory, "snapshots"), vault)
 
-    if journal_exists and not has_segments(disk, os.path.join(directory, "journal")):
-        raise CorruptData(
-            os.path.join(directory, "journal"),
-            0,
-            "the journal is missing, and with it this node's votes",
-            "Restore it from a backup, or replace this member by a new one.",
-        )
+    journal_path = os.path.join(directory, "journal")
+    if journal_exists:
+        _require_segments(disk, journal_path, "the journal is missing, and with it this node's votes")
     journal = Journal.open(
-        disk,
-        os.path.join(directory, "journal"),
-        segment_bytes=segment_bytes,
-        entropy=rng.randbytes,
-        vault=vault,
-        evicts=True,
+        disk, journal_path, segment_bytes=segment_bytes, entropy=rng.randbytes, vault=vault, evicts=True
     )
 
-    if journal_exists and not has_segments(disk, os.path.join(directory, "intents")):
-        raise CorruptData(
-            os.path.join(directory, "intents"),
-            0,
-            "the hint log is missing, and with it writes that this node may have acknowledged",
-            "Restore it from a backup, or replace this member by a new one.",
-        )
+    hints_path = os.path.join(directory, "intents")
+    if journal_exists:
+        problem = "the hint log is missing, and with it writes that this node may have acknowledged"
+        _require_segments(disk, hints_path, problem)
 
     machine = _load_state(directory, journal, snapshots, initial)
     snapshot = snapshots.latest()
     stored = identity, initial
-    is_before_first_election = snapshot is None and (journal.term, journal.last_index) == (0, 1)
+    is_before_first_election = snapshot is None and journal.term == 0 and journal.last_index == 1
     if is_before_first_election:
         identity, initial = _adopt_current_settings(identity, initial, bootstrap, rng)
 
-    # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
-    below_log = initial if snapshot is None else snapshot.configuration
-    journal.set_configuration(membership.latest_configuration(journal.log.configuration_candidates(), below_log))
+    # The configuration is recomputed from the log: after a crash, the journal's copy may be ahead of it or behind it.
+    base_configuration = initial if snapshot is None else snapshot.configuration
+    journal.set_configuration(
+        membership.latest_configuration(journal.log.configuration_candidates(), base_configuration)
+    )
     journal.sync()
 
     hints = Journal.open(
         disk,
-        os.path.join(directory, "intents"),
+        hints_path,
         segment_bytes=min(segment_bytes, limits.HINT_SEGMENT_BYTES),
         entropy=rng.randbytes,
         vault=vault,
@@ -191,10 +185,16 @@ def open_directory(
     return DataDirectory(identity, initial, journal, snapshots, machine, hints, disk, directory, vault)
 
 
+def _require_segments(disk: Disk, path: str, problem: str) -> None:
+    if not has_segments(disk, path):
+        raise CorruptData(path, 0, problem, "Restore it from a backup, or replace this member by a new one.")
+
+
 def record_join(disk: Disk, directory: str, identity: Identity, initial: Configuration) -> None:
     """Store that the directory has joined a cluster, although it was initialized to found one. Raises StorageFull."""
+    joined = Configuration(0, initial.members)  # index 0 marks a directory that has joined
     with reporting_full_disk(IDENTITY_FILE):
-        write_identity(disk, directory, identity, Configuration(0, initial.members), journal_exists=True)
+        write_identity(disk, directory, identity, joined, journal_exists=True)
 
 
 def has_identity(disk: Disk, directory: str) -> bool:
@@ -212,13 +212,17 @@ def first_configuration(bootstrap: Bootstrap) -> Configuration:
     members = [
         Member(name, peer, http="", voter=name != learner, identity="") for name, peer in bootstrap.members.items()
     ]
-    return Configuration(0 if joins else 1, tuple(sorted(members)))
+    index = 0 if joins else 1  # see `DataDirectory.initial`
+    return Configuration(index, tuple(sorted(members)))
 
 
 def _load_identity(
     disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration, bool]:
-    """The directory's identity, its first configuration, and whether its journal was created."""
+    """Count this start in the identity file, which is created if the directory is new.
+
+    Returns the directory's identity, its first configuration, and whether its journal was created.
+    """
     path = os.path.join(directory, IDENTITY_FILE)
     if disk.exists(path):
         stored, initial, journal_exists = read_identity(disk, path)
@@ -334,7 +338,7 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore, init
         )
 
     _continue_log_from(journal, info)
-    loader = Machine.loader(rehash=False)  # see `record_check`
+    loader = Machine.loader(rehash=False)  # `recovery.record_check` verifies the records
     for frame in snapshots.frames(info):
         loader.add(frame)
     return loader.finish()
@@ -355,7 +359,7 @@ def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
         journal.set_commit(info.index)
 
 
-# One process at a time works on a data directory.
+# -- the lock: one process at a time works on a data directory
 
 
 # A process that was just killed may hold the lock until its last thread has ended.

@@ -121,7 +121,11 @@ class LogClock:
         self._applied_time = self._state.machine.last_stamp_time  # (milliseconds, counter)
         self._inherited_index = 0  # the last stamped entry that was not applied when this node became the leader
         self.holding = False
-        self.set(self._applied_time[0])
+        self._reset_to_applied_time()
+
+    def _reset_to_applied_time(self) -> None:
+        applied_ms, _ = self._applied_time
+        self.set(applied_ms)
 
     def set(self, ms: int) -> None:
         """Set log time to `ms`."""
@@ -154,13 +158,13 @@ class LogClock:
         now_ms = self.now_ms()
         ms, counter, name, _ = self._hybrid.highest()
         if now_ms <= ms <= now_ms + self._wall.drift_ms_max():
-            counter += 1
+            counter += 1  # the highest stamp is only a little ahead, so stay above it
         else:
             ms = now_ms
             counter = 0
 
         self._hybrid.resume(ms, counter)
-        return new_tuple(Stamp, (ms, counter, name, 0))
+        return new_tuple(Stamp, (ms, counter, name, 0))  # only the stamp of a hint has a sequence number
 
     def reading(self) -> list[int]:
         """The pair [applied index, log time in milliseconds] that the leader sends to its followers.
@@ -180,6 +184,7 @@ class LogClock:
 
         If log time may need a correction, writes are delayed until `release_writes` is called.
         """
+        # Continue from the newest stamped entry that is not applied yet, if there is one.
         self._inherited_index = 0
         for data, index, _ in self.unapplied():
             if data[:1] == REGULAR_ENTRY:
@@ -203,7 +208,7 @@ class LogClock:
         """
         self._applied_time = self._state.machine.last_stamp_time
         if not self._is_log_time_final:
-            self.set(self._applied_time[0])
+            self._reset_to_applied_time()
 
         self._tasks.cancel()
         self._correction = None
@@ -254,7 +259,8 @@ class LogClock:
             if not step.done():
                 step.set_result(to_ms if error is None else None)
 
-        entry = commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0))
+        stamp = Stamp(ms=to_ms, counter=0, node=self._context.engine.name, sequence=0)
+        entry = commands.encode_clock_step(stamp)
         gate.check(entry)
         return [(entry, done)]
 
@@ -275,7 +281,8 @@ class LogClock:
         machine = self._state.machine
         log_ms = self.now_ms()
         if machine.applied_index >= self._inherited_index:  # until then, a step back may still come
-            log_ms = max(log_ms, machine.last_stamp_time[0] - self._wall.drift_ms_max())
+            last_stamp_ms, _ = machine.last_stamp_time
+            log_ms = max(log_ms, last_stamp_ms - self._wall.drift_ms_max())
         return self._wall.wall_ms() - log_ms
 
     async def _reconcile_with_wall_clock(self) -> None:
@@ -325,12 +332,13 @@ class LogClock:
 
         def is_decided() -> bool:
             peers = self._announcements.of_members().values()
-            all_have_announced = None not in peers
+            all_have_announced = all(peer is not None for peer in peers)
             one_is_too_old = any(peer and peer.announced_level < CLOCK_STEPS for peer in peers)
             return all_have_announced or one_is_too_old
 
         await self._wait_until(is_decided)
-        return (self._announcements.lowest() or 1) >= CLOCK_STEPS
+        lowest_level = self._announcements.lowest()
+        return lowest_level is not None and lowest_level >= CLOCK_STEPS
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`; False if it does not come true in time."""

@@ -43,6 +43,7 @@ def check_group_names(machine: Machine, op: Op) -> BadRequest | None:
         return None
 
     stream = machine.streams.get(op.stream)
+    # Some kinds of action have no group, or no consumer.
     group_name = getattr(op.action, "group", b"")
     consumer_name = getattr(op.action, "consumer", b"")
     group = None if stream is None else stream.groups.get(group_name)
@@ -68,7 +69,7 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
     if stream is None or group is None or not op.action.options.force:
         return None
 
-    added = sum(event not in group.pending and event in stream for event in {*op.action.ids})
+    added = len({event for event in op.action.ids if event not in group.pending and event in stream})
     bound = stream_bound(machine.settings, "stream_pending_max")
     if added and len(group.pending) + added > bound:
         return StreamFull(f"a group has at most {bound:,} events pending")
@@ -146,8 +147,9 @@ class StreamWaits:
         stream = self._state.machine.streams.get(name)
         if group is None:
             return stream is not None and stream.newest_id > after
-        consumers = None if stream is None else stream.groups.get(group)
-        return stream is None or consumers is None or stream.newest_id > consumers.last_id
+        if stream is None or group not in stream.groups:
+            return True
+        return stream.newest_id > stream.groups[group].last_id
 
     def on_applied(self) -> None:
         """Wakes the waiters of the streams that the last entry has appended to."""
@@ -155,7 +157,8 @@ class StreamWaits:
         if not appended:
             return
         if self._waiting:
-            for name, group in [(name, group) for name, group in self._waiting if name in appended]:
+            affected = [(name, group) for name, group in self._waiting if name in appended]
+            for name, group in affected:
                 if group is None:
                     for woken in self._waiting[name, group]:
                         _wake(woken)
@@ -176,10 +179,10 @@ class StreamWaits:
                 _wake(waiter)
             return
 
-        woken = next((waiter for waiter in waiters if not waiter.done()), None)
-        if woken is not None and self._has_undelivered_events(name, group, _UNUSED_ID):
-            woken.set_result(None)
-            # It may have disconnected, or its request may fail.
+        longest_waiting = next((waiter for waiter in waiters if not waiter.done()), None)
+        if longest_waiting is not None and self._has_undelivered_events(name, group, _UNUSED_ID):
+            longest_waiting.set_result(None)
+            # That consumer may have disconnected, or its request may fail. Then the next one gets its turn.
             self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_next_consumer, key)
 
     def wake_all(self) -> None:
@@ -225,14 +228,15 @@ async def deliver_next_events(
     deadline = loop.time() + (wait_s or 0.0)
     read = _GroupRead(store, names, group, consumer, count, no_ack, timeout_s)
 
-    level = Level.ONE  # at which `sizes` was read
+    # Look at the local state first, which needs no round trip. `level` is that of the last look.
+    level = Level.ONE
     sizes = await read.next_sizes(level)
     while not (by_stream := await read.deliver(sizes)):
         left_s = deadline - loop.time()
         if level is Level.QUORUM and left_s <= 0:
             break  # only a linearizable read may conclude that there is nothing
         if wait_s is None:
-            level, sizes = await read.wait(0.0)
+            level, sizes = await read.wait(left_s=0.0)  # only looks again, at QUORUM
         else:
             level, sizes = await interruptible(read.wait(left_s))
     return by_stream
@@ -302,7 +306,8 @@ class _GroupRead:
 
 
 def _group_not_found(stream: bytes, group: bytes) -> StreamNotFound:
-    stream_name, group_name = (name[:64].decode(errors="backslashreplace") for name in (stream, group))
+    stream_name = stream[:64].decode(errors="backslashreplace")
+    group_name = group[:64].decode(errors="backslashreplace")
     return StreamNotFound(f"stream {stream_name!r} does not exist, or has no group {group_name!r}")
 
 
@@ -323,13 +328,13 @@ async def claim_idle_events(
     now_ms = store.host_clock.wall_ms()
 
     def has_idle_events(stream: Stream | None) -> bool | None:
-        """None if there is no such group."""
-        consumers = None if stream is None else stream.groups.get(group)
-        if consumers is None:
+        """Whether the group has an event that is idle for long enough; None if there is no such group."""
+        group_state = None if stream is None else stream.groups.get(group)
+        if group_state is None:
             return None
         if not idle_ms:
-            return bool(consumers.pending)  # no comparison, because log time may be ahead of this clock
-        return any(now_ms - delivered_ms >= idle_ms for _, delivered_ms, _ in consumers.pending.values())
+            return bool(group_state.pending)  # no comparison, because log time may be ahead of this clock
+        return any(now_ms - delivered_ms >= idle_ms for _, delivered_ms, _ in group_state.pending.values())
 
     any_idle = await store.view(queries.stream(name, has_idle_events, as_consumer=True), timeout_s=timeout_s)
     if any_idle is None:
@@ -337,6 +342,7 @@ async def claim_idle_events(
     if not any_idle:
         return Delivered(())
 
+    # One claim may scan only a part of the pending events, so continue until one finds any.
     bytes_max = limits.EVENTS_BYTES_AT_ONCE_MAX
     cursor = FIRST_ID
     delivered = Delivered(())

@@ -78,23 +78,25 @@ class Membership:
         the number of such writes that were lost: 0 without `force`, None if unknown.
         """
         member = self._engine.configuration.member(name)
-        identity = ""
+        identity = ""  # the removal then goes by name alone
         if member is not None and self._context.state.machine.feature_level >= REMOVAL_BY_IDENTITY:
             identity = member.identity
-        return await self._run_on_leader(ChangeRequest(REMOVE, name, FORCE if force else "", identity), timeout_s)
+        request = ChangeRequest(REMOVE, name, detail=FORCE if force else "", identity=identity)
+        return await self._run_on_leader(request, timeout_s)
 
     async def transfer(self, name: str | None, timeout_s: float) -> None:
         """Transfer leadership to `name`, or to the best healthy voter. Raises KvError."""
-        await self._run_on_leader(ChangeRequest(TRANSFER, name or "", ""), timeout_s)
+        await self._run_on_leader(ChangeRequest(TRANSFER, name or "", detail=""), timeout_s)
 
     async def _run_on_leader(self, request: ChangeRequest, timeout_s: float) -> int | None:
+        """Have the leader execute `request`. Returns the number of lost writes, as `remove` does."""
         deadline = self._context.deadline_in(timeout_s)
         async for leader in self._context.leaders.to_try(deadline, read=False):
             try:
                 if self._engine.leads:
-                    done, lost = await self._execute(request, deadline)
+                    done, lost_writes = await self._execute(request, deadline)
                     if done:
-                        return lost
+                        return lost_writes
                 else:
                     response = await self._context.calls.call(
                         leader, peer_api.CHANGE_MEMBERS, request, deadline, context=current_context()
@@ -110,15 +112,17 @@ class Membership:
 
     async def _serve_change_call(self, _peer: str, request: ChangeRequest) -> ChangeResponse:
         done = False
-        lost = None
+        lost_writes = None
         try:
             if self._engine.leads:
-                done, lost = await self._execute(request, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000))
+                done, lost_writes = await self._execute(
+                    request, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000)
+                )
         except Expired:
             raise DeadlineExceeded("the change was begun, but not committed in time") from None
         if not done:
             raise NoLeader("this node does not lead")
-        return ChangeResponse(lost)
+        return ChangeResponse(lost_writes)
 
     async def _execute(self, request: ChangeRequest, deadline: float) -> tuple[bool, int | None]:
         """Execute a membership request on the leader, and return (done, number of lost writes).
@@ -141,19 +145,26 @@ class Membership:
         # What remains is a removal.
         self._require_still_member(name, request.identity)
         member = self._member(name)
-        failed = await self._check_remaining_voters(name, {}, deadline, test_disks=True)
+        failed = await self._check_remaining_voters(name, failed={}, deadline=deadline, test_disks=True)
         self._require_still_member(name, member.identity)  # again, after the wait
         if name == self._engine.name:
             await self._hand_over(self._voters_without(name), failed, deadline)
             return False, None
-        return True, await self._remove_follower(member, failed, deadline, force=detail == FORCE)
+        lost_writes = await self._remove_follower(member, failed, deadline, force=detail == FORCE)
+        return True, lost_writes
 
     async def _confirm_leadership(self, deadline: float) -> None:
         """Raise NoLeader unless a majority confirms this leader. A deposed one would judge by outdated members."""
         future: asyncio.Future[KvError | None] = self._context.loop.create_future()
-        self._engine.read_index(lambda _index, error: None if future.done() else future.set_result(error))
+
+        def done(_index: int, error: KvError | None) -> None:
+            if not future.done():
+                future.set_result(error)
+
+        self._engine.read_index(done)
         with suppress(Expired):
-            if await self._context.deadlines.wait(future, deadline) is None:
+            refusal = await self._context.deadlines.wait(future, deadline)
+            if refusal is None:
                 return
         raise NoLeader("no majority has confirmed that this node leads")
 
@@ -164,15 +175,15 @@ class Membership:
         name = member.name
         was_voter = self._member(name).voter
         within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (deadline - self._context.loop.time()))
-        pending = await self._retirement.retire(name, self._context.deadline_in(within_s))
+        pending = await self._retirement.retire(name, self._context.deadline_in(within_s))  # None: no response
 
         # A learner acknowledges nothing; one whose promotion was rolled back would have responded.
         is_unreachable_learner = pending is None and not was_voter
-        lost = 0 if is_unreachable_learner else pending
-        if lost != 0:
+        lost_writes = 0 if is_unreachable_learner else pending
+        if lost_writes != 0:  # some, or an unknown number
             if not force:
-                raise _refusal_to_lose_writes(name, lost)
-            log.warning("writes_lost", member=name, writes=lost)
+                raise _refusal_to_lose_writes(name, lost_writes)
+            log.warning("writes_lost", member=name, writes=lost_writes)
 
         # The removal must be committed before the retirement ends.
         deadline = min(deadline, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
@@ -184,11 +195,12 @@ class Membership:
             if is_unreachable_learner and name in current.voters:
                 # It was never retired, so it may have acknowledged writes since.
                 raise MembershipRefused(f"{name} was promoted while this removal was waiting; retry")
-            self._require_majority_without(name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
+            unreachable = dict.fromkeys(self._engine.unreachable(), UNREACHABLE)
+            self._require_majority_without(name, failed | unreachable)
             return membership.without_member(current, name)
 
         await self._commit_change(remaining_members, deadline)
-        return lost
+        return lost_writes
 
     def _member(self, name: str) -> Member:
         """Raises MembershipRefused if `name` is not a member."""
@@ -198,7 +210,10 @@ class Membership:
         return member
 
     def _require_still_member(self, name: str, identity: str) -> None:
-        """While a removal waits or travels, other requests can remove its member and give `name` to a successor."""
+        """Raise MembershipRefused unless `name` is still the member with `identity`, if one is given.
+
+        While a removal waits or travels, other requests can remove its member and give `name` to a successor.
+        """
         present = self._member(name)
         if identity and present.identity != identity:
             raise MembershipRefused(f"{name} was replaced while this removal was waiting")
@@ -250,7 +265,10 @@ class Membership:
                 else:
                     future.set_exception(error)
 
-        while (objection := self._engine.change(wanted(self._engine.configuration), done)) is not None:
+        while True:
+            objection = self._engine.change(wanted(self._engine.configuration), done)
+            if objection is None:
+                break
             if not objection.temporary or not await self._wait_for_next_entry(deadline):
                 raise MembershipRefused(objection.text)
             if not self._engine.leads:
@@ -279,7 +297,8 @@ class Membership:
 
     async def _hand_over(self, candidates: list[str], failed: Mapping[str, str], deadline: float) -> None:
         """Transfer leadership to the best of the `candidates` that have not `failed` their check."""
-        target = max((name for name in candidates if name not in failed), key=self._successor_rank, default=None)
+        healthy = [name for name in candidates if name not in failed]
+        target = max(healthy, key=self._successor_rank, default=None)
         if target is None:
             raise _refusal(f"{self._engine.name} remains the leader", failed)
 
@@ -296,6 +315,7 @@ class Membership:
         await self._context.deadlines.wait(future, deadline)
 
     def _successor_rank(self, name: str) -> tuple[int, int, str]:
+        """The best successor has the highest priority, and then the longest log. One without a connection is last."""
         peer = self._engine.peer(name)
         priority = -1 if peer is None else peer.priority
         return priority, self._engine.status().match[name], name
@@ -326,7 +346,7 @@ class Membership:
         self._tasks.cancel()
 
     def _check_members(self) -> None:
-        self.start()
+        self.start()  # schedules the next check
         self._feature_level.raise_if_announced()
         # A node is ready once its identity is recorded, and a new cluster must have its feature level by then.
         if not self._engine.leads or self._feature_level.is_rising:
@@ -334,7 +354,7 @@ class Membership:
 
         present = self._engine.configuration
         identities = {self._engine.name: self.identity}
-        addresses = {self._engine.name: own} if (own := self.own_address()) else {}
+        addresses = {self._engine.name: own_address} if (own_address := self.own_address()) else {}
         for member in present.members:
             if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
                 identities[member.name] = peer.identity

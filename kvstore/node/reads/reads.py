@@ -95,7 +95,7 @@ class Reads:
         pending.level = level
         pending.deadline = deadline
         pending.read_index = 0
-        pending.ended = True  # unless it joins the reads that wait for a read index
+        pending.ended = True  # deadlines and read rounds ignore it, unless it comes to wait for a read index below
 
         if level is Level.ONE or self._context.fence.reason is not None:
             if (refusal := self._status.refusal(level, read=True)) is not None:
@@ -131,7 +131,7 @@ class Reads:
         """Requests one read index for all reads that have arrived together."""
         reads = self._arrived
         self._arrived = []
-        if self._overlay.newest_position:
+        if self._overlay.newest_position:  # this node has pending writes at level ONE
             for pending in reads:
                 if pending.ended:
                     continue
@@ -172,7 +172,7 @@ class Reads:
         """Fails a read whose deadline has passed."""
         pending.ended = True
         self.open -= 1
-        if pending.read_index:
+        if pending.read_index:  # it was waiting for that index to be applied
             self._applied.forget()
             self._fail(pending, DeadlineExceeded(NOT_CAUGHT_UP_DETAIL, read=True))
         else:
@@ -214,6 +214,7 @@ class Reads:
     # -- reads at ALL
 
     def _join_survey(self, pending: Pending) -> None:
+        # A survey's task begins in the next turn of the loop. Until then, more reads can join its list.
         if 0 < len(self._next_survey) < SURVEY_KEYS_MAX:
             self._next_survey.append(pending)
         else:
@@ -256,8 +257,10 @@ class Reads:
         staleness_s_max: float | None = None,
         footprint: Footprint = (),
     ) -> None:
-        """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and has every write
-        that was acknowledged more than `staleness_s_max` before this call. For `footprint`, see `Query`.
+        """Wait until the state is as fresh as `level` requires, and has reached `min_revision`.
+
+        At level ONE it must also have every write that was acknowledged more than `staleness_s_max` before this call.
+        For `footprint`, see `Query`.
         """
         if staleness_s_max is None or level is not Level.ONE:
             waiting = AwaitedFreshness(self._context.loop, footprint)
@@ -278,7 +281,7 @@ class Reads:
     async def wait_for_replay(self, deadline: float) -> None:
         """Returns once the state has everything that it had before this node restarted.
 
-        Every level of `wait` implies it. It is for a backup, which even a node that may not serve level ONE can save.
+        A backup needs this, because even a node that may not serve level ONE can save one. Reads get it from `wait`.
         """
         applied_index = self._state.machine.applied_index
         await self._applied.catch_up(self._context.deadlines, self._status.replay_end, applied_index, deadline)
@@ -291,6 +294,7 @@ class Reads:
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
+            # Compare the key on all voters. After that, only `min_revision` is left to wait for.
             waiting = AwaitedFreshness(self._context.loop)
             self.read(waiting, query.key, level, deadline)
             await waiting.future
@@ -333,7 +337,7 @@ class Reads:
 
     async def _wait_within_read_limit(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
         if self.open >= limits.READS_PENDING_MAX:
-            wait.close()
+            wait.close()  # or Python would warn that the coroutine was never awaited
             raise self._overloaded_error(level)
         self.open += 1
         try:
@@ -362,16 +366,18 @@ class Reads:
 
         Waiting for heartbeats would not do: they prove only a staleness of one to three of their intervals.
         """
-        engine = self._context.engine
         try:
-            while True:
-                try:
-                    return await self._read_index.catch_up(deadline)
-                except (NoLeader, NoQuorum):
-                    await self._context.leaders.wait_change(deadline, read=True)
+            await self._catch_up_with_any_leader(deadline)
         except (NoLeader, NoQuorum, DeadlineExceeded):
-            staleness_s = engine.staleness_s()
-            known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
+            staleness_s = self._context.engine.staleness_s()
+            staleness = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
             raise DeadlineExceeded(
-                f"the state of this node did not become fresh enough in time; its staleness is {known}", read=True
+                f"the state of this node did not become fresh enough in time; its staleness is {staleness}", read=True
             ) from None
+
+    async def _catch_up_with_any_leader(self, deadline: float) -> None:
+        while True:
+            try:
+                return await self._read_index.catch_up(deadline)
+            except (NoLeader, NoQuorum):
+                await self._context.leaders.wait_change(deadline, read=True)

@@ -67,6 +67,7 @@ class Survivor(NamedTuple):
         """Whether it holds what `member` has acknowledged. An emptied or replaced directory only has the same name."""
         if self.is_backup or self.is_empty:
             return False
+        # A member's identity is empty until a leader has recorded it.
         return member.name == self.identity.name and member.identity in ("", self.identity.identity)
 
     @property
@@ -83,7 +84,8 @@ class Survivor(NamedTuple):
     @property
     def last_committed(self) -> EntryId:
         """The last readable entry that it knows to be committed."""
-        for index in range(min(self.log.commit_index, self.log.last.index), self.snapshot_end.index, -1):
+        highest_index = min(self.log.commit_index, self.log.last.index)
+        for index in range(highest_index, self.snapshot_end.index, -1):
             if (term := self.log.term_at(index)) is not None:
                 return EntryId(index, term)
         return self.snapshot_end
@@ -160,7 +162,8 @@ def last_write_ms(disk: Disk, survivor: Survivor, vault: Vault) -> int:
         with suppress(commands.UnknownCommand):
             command = commands.decode(entry.command[1:])
             latest_ms = max(latest_ms, command.stamp.ms)
-            if command.origin is None:  # writes at level ONE may be older than the entries before them
+            is_batch_of_hints = command.origin is not None
+            if not is_batch_of_hints:  # hints may be older than the entries before them, so the search goes past those
                 return latest_ms
 
     origin = None if survivor.snapshot is None else read_origin(disk, survivor.snapshot.path, vault)
@@ -212,6 +215,16 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
     if base.snapshot is None and chosen.last.index < chosen.initial.index:
         raise Unrecoverable(_lost_snapshot_message(chosen))
 
+    losses = _describe_losses(survivors, chosen, missing)
+    # Where no survivor has a certain entry, a doubtful one of the chosen log fills the gap. It still counts as a loss.
+    entries |= {index: chosen.log.doubtful[index] for index in missing if index in chosen.log.doubtful}
+
+    conflicts = list(_describe_conflicts(survivors, chosen, entries))
+    return MergedLog(chosen, reason, base.snapshot, entries, losses, conflicts)
+
+
+def _describe_losses(survivors: Sequence[Survivor], chosen: Survivor, missing: list[int]) -> list[str]:
+    """What damage may have lost. `missing` has the indexes that no survivor can supply, highest first."""
     losses = [
         f"any entries at the end of the log of {survivor.path}"
         for survivor in survivors
@@ -221,10 +234,7 @@ def merge_logs(survivors: Sequence[Survivor]) -> MergedLog:
         losses.append(f"log entry {missing[0]}")
     elif missing:
         losses.append(f"{len(missing):,} log entries from {missing[-1]} to {missing[0]}")
-    entries |= {index: chosen.log.doubtful[index] for index in missing if index in chosen.log.doubtful}
-
-    conflicts = list(_describe_conflicts(survivors, chosen, entries))
-    return MergedLog(chosen, reason, base.snapshot, entries, losses, conflicts)
+    return losses
 
 
 def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
@@ -238,9 +248,11 @@ def choose_log(survivors: Sequence[Survivor]) -> tuple[Survivor, str]:
         return chosen, "it is the only one"
     if chosen is not ranked[0]:
         return chosen, f"{ranked[0].path} lacks the committed entry {committed.index}"
-    if chosen.last.term > others[0].term:
+
+    runner_up = others[0]
+    if chosen.last.term > runner_up.term:
         return chosen, "it ends with the highest term"
-    if chosen.last.index > others[0].index:
+    if chosen.last.index > runner_up.index:
         return chosen, "it is the longest of the highest term"
     return chosen, "no other is newer"
 
@@ -252,12 +264,17 @@ def _choose_snapshot(survivors: Sequence[Survivor], chosen: Survivor) -> Survivo
         return newest
 
     def loses_entries(base: Survivor) -> bool:
+        """Whether starting from `base` needs an unreadable entry that the newest snapshot covers."""
         entries = _entries_newest_first(survivors, chosen.last, after=base.snapshot_end.index)
         return any(entry is None and index <= newest.snapshot_end.index for index, entry in entries)
 
+    # Directories come before backups, and newer snapshots before older ones.
     candidates = [survivor for survivor in survivors if not survivor.has_diverged]
     candidates.sort(key=lambda survivor: (not survivor.is_backup, survivor.snapshot_end), reverse=True)
-    return next((survivor for survivor in candidates if not loses_entries(survivor)), newest)
+    for candidate in candidates:
+        if not loses_entries(candidate):
+            return candidate
+    return newest
 
 
 def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries: dict[int, LogEntry]) -> Iterator[str]:
@@ -270,12 +287,14 @@ def _describe_conflicts(survivors: Sequence[Survivor], chosen: Survivor, entries
         merged = chosen.log.entries | entries
     last_index = chosen.last.index
 
+    def is_dropped(index: int, entry: LogEntry) -> bool:
+        if index > last_index:
+            return True
+        return index in merged and merged[index].term != entry.term
+
     for survivor in survivors:
-        dropped = [
-            entry
-            for index, entry in sorted((survivor.log.doubtful | survivor.log.entries).items())
-            if index > last_index or (index in merged and merged[index].term != entry.term)
-        ]
+        own_entries = survivor.log.doubtful | survivor.log.entries
+        dropped = [entry for index, entry in sorted(own_entries.items()) if is_dropped(index, entry)]
         for term, run in groupby(dropped, key=lambda entry: entry.term):
             first, *others = (entry.index for entry in run)
             span = f"entries {first} to {others[-1]}" if others else f"entry {first}"
