@@ -35,7 +35,7 @@ _log = structlog.get_logger("kvstore.telemetry")
 REQUEST_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _SYNC_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 
-# The outcome of a success or a read follows from its status.
+# The outcome of a request whose response names none. Any other status is "ok" below 400, and "failed" from there on.
 _OUTCOMES = {202: "pending", 404: "absent"}
 
 # The metric families whose recent values are kept for the charts of the web page.
@@ -60,6 +60,8 @@ CHARTED: Final = frozenset(
 )
 
 Value = float | Mapping[str, float] | Mapping[tuple[str, ...], float] | Mapping[tuple[str, str], float]
+"""A number, or for a metric with labels, a number for each value of its label or tuple of its labels."""
+
 Histograms = Mapping[tuple[str, ...], "Seconds"]
 
 
@@ -145,14 +147,15 @@ class Seconds:
 
         The estimate is the lower bound of the quantile's bucket.
         """
-        totals = list(accumulate(now - then for now, then in zip(self.counts, earlier, strict=True)))
+        cumulative_counts = list(accumulate(now - then for now, then in zip(self.counts, earlier, strict=True)))
         lower_bounds = (0.0, *self._bounds)
-        return lower_bounds[bisect_left(totals, share * totals[-1])]
+        observation_count = cumulative_counts[-1]
+        return lower_bounds[bisect_left(cumulative_counts, share * observation_count)]
 
     def buckets(self) -> list[tuple[str, float]]:
         """The cumulative count for each upper bound."""
         bounds = map(floatToGoString, (*self._bounds, math.inf))
-        return [*zip(bounds, map(float, accumulate(self.counts)), strict=True)]
+        return [(bound, float(count)) for bound, count in zip(bounds, accumulate(self.counts), strict=True)]
 
 
 class HttpMeter:
@@ -188,14 +191,16 @@ class HttpMeter:
         """(status, level, outcome, durations)."""
         for (status, level, outcome), cell in list(self._cells.items()):
             if not outcome:
-                outcome = _OUTCOMES.get(status) or ("ok" if status < 400 else "failed")
+                usual_outcome = "ok" if status < 400 else "failed"
+                outcome = _OUTCOMES.get(status, usual_outcome)
             yield status, level, outcome, cell
 
 
 def service_of(route: str) -> str:
     """The part of the API that `route` belongs to: its first segment after the version. A bounded set."""
-    parts = route.removeprefix("/v1").strip("/").split("/")
-    return parts[0].partition(".")[0] or "other"
+    first_segment, _, _ = route.removeprefix("/v1").strip("/").partition("/")
+    name, _, _extension = first_segment.partition(".")
+    return name or "other"
 
 
 class _Meters(Collector):
@@ -318,8 +323,7 @@ class Metrics:
         return meter
 
     def watch(self, name: str, read: Callable[[], Value]) -> None:
-        """Publishes what `read` returns at each scrape: a number, or, for a metric with labels, a number for each of
-        their values (for several labels, of tuples of them).
+        """Publish the `Value` that `read` returns at each scrape.
 
         Raises KeyError if `name` has no row in `metric_table`, and ValueError if it is already published.
         """
@@ -351,11 +355,12 @@ class Metrics:
 
     def record(self) -> None:
         """Record the current values of `CHARTED`, without comments and empty buckets."""
-        lines = [
-            line
-            for line in generate_latest(_Charted(self.registry)).decode().splitlines()
-            if line[0] != "#" and not ("_bucket{" in line and line.endswith(" 0.0"))
-        ]
+        lines = []
+        for line in generate_latest(_Charted(self.registry)).decode().splitlines():
+            is_empty_bucket = "_bucket{" in line and line.endswith(" 0.0")
+            if not line.startswith("#") and not is_empty_bucket:
+                lines.append(line)
+
         self.recent.append(Sample(time.time(), "\n".join(lines)))
         self._sync_counts.append(tuple(self.journal_sync_seconds.counts))
 

@@ -63,7 +63,8 @@ class _Inode:
         if end > len(self.data):
             self.resize(end)
         self.data[offset:end] = data
-        for sector in range(offset // SECTOR_BYTES, (end + SECTOR_BYTES - 1) // SECTOR_BYTES):
+        end_sector = (end + SECTOR_BYTES - 1) // SECTOR_BYTES  # rounded up
+        for sector in range(offset // SECTOR_BYTES, end_sector):
             start = sector * SECTOR_BYTES
             self._states.setdefault(sector, []).append(self.data[start : start + SECTOR_BYTES])
             self._dirty.add(sector)
@@ -107,11 +108,13 @@ class _Inode:
             states = [state.ljust(SECTOR_BYTES, b"\0") for state in (durable, *unsynced)]
             chosen = fate(len(states))
             content = states[chosen]
-            # Tear one write in nine. 4 is neither extreme, so LOST and KEPT tear none.
-            if chosen and fate(9) == 4:
-                torn = 1 + fate(SECTOR_BYTES - 1)
-                content = content[:torn] + states[chosen - 1][torn:]
-            survived[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
+            # One surviving write in nine is torn. LOST draws 0 and KEPT draws 8, so they tear none.
+            if chosen > 0 and fate(9) == 4:
+                written_bytes = 1 + fate(SECTOR_BYTES - 1)
+                previous_content = states[chosen - 1]
+                content = content[:written_bytes] + previous_content[written_bytes:]
+            bytes_to_end_of_file = max(size - start, 0)
+            survived[start : start + SECTOR_BYTES] = content[:bytes_to_end_of_file]
 
         inode = _Inode()
         inode.data = survived
@@ -135,6 +138,7 @@ class _Inode:
         self._is_cache_damaged = True
 
     def repair_cache(self) -> None:
+        """Undo `flip_cached`, by rebuilding the visible bytes from all that was written."""
         if self._is_cache_damaged:
             self.data = self.after_crash(KEPT).data
             self._is_cache_damaged = False
@@ -181,7 +185,7 @@ class _Directory:
     def after_crash(self, fate: Fate) -> "_Directory":
         names = dict(self._durable)
         for source, target, entry in self._changes:
-            survives = fate(2)
+            survives = fate(2)  # 0: lost, 1: kept
             has_source = source is None or names.get(source) is entry  # false if it depends on a lost change
             if survives and has_source:
                 self._apply(names, source, target, entry)
@@ -288,7 +292,7 @@ class SimDisk:
             self.take_step("open")
             if name in directory.names:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            directory.change(None, name, _Inode())
+            directory.change(source=None, target=name, entry=_Inode())
         return SimFile(self, self._inode(path))
 
     def exists(self, path: str) -> bool:
@@ -306,7 +310,7 @@ class SimDisk:
         parent = self._root
         for name in self._split_path(directory):
             if name not in parent.names:
-                parent.change(None, name, _Directory())
+                parent.change(source=None, target=name, entry=_Directory())
             child = parent.names[name]
             if not isinstance(child, _Directory):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
@@ -314,8 +318,8 @@ class SimDisk:
 
     def rename(self, source: str, target: str) -> None:
         directory, name = self._parent(source)
-        other, new_name = self._parent(target)
-        assert directory is other, "renames across directories are not modelled"
+        target_directory, new_name = self._parent(target)
+        assert directory is target_directory, "renames across directories are not modelled"
         inode = self._inode(source)
         self.take_step("rename")
         directory.change(name, new_name, inode)
@@ -324,12 +328,12 @@ class SimDisk:
         directory, name = self._parent(path)
         inode = self._inode(path)
         self.take_step("remove")
-        directory.change(name, None, inode)
+        directory.change(source=name, target=None, entry=inode)
 
     def sync_dir(self, directory: str) -> None:
-        result = self._directory(directory)
+        entry = self._directory(directory)
         self.take_step("sync_dir")
-        result.sync()
+        entry.sync()
 
     def is_on_fuse(self, path: str) -> bool:
         """False: this is a local disk."""

@@ -32,7 +32,7 @@ from kvstore.storage.journal import Journal
 
 ONE_VOTE = "one vote a term"
 _CONFIGURATION_ENTRY_TAG = b"\x04"
-_FIRST_INDEX = 2  # of `Invariants.committed`: every log begins with a no-op at index 1
+_FIRST_INDEX = 2  # the index of `Invariants.committed[0]`: every log begins with a no-op at index 1
 
 
 class InvariantBroken(AssertionError):
@@ -86,9 +86,9 @@ class Invariants:
         self._digests: dict[tuple[int, int], tuple[int, str]] = {}  # (index, term) -> (digest, node)
 
         # After a disk was restored from an older copy; see the module's docstring.
-        self._forgotten_term = -1  # the last term whose acknowledgements a restored disk may have lost
+        self._forgotten_term = -1  # the last term whose acknowledgements a restored disk may have lost; -1: no restore
         self.lost: list[LostEntries] = []
-        self.astray: set[str] = set()
+        self.astray: set[str] = set()  # the nodes that have committed entries which the cluster has lost
         self.losing: Callable[[LostEntries], None] = lambda _lost: None  # called for each new item of `lost`
 
     @property
@@ -154,12 +154,12 @@ class Invariants:
     ) -> None:
         """Check leader completeness for a new leader. `term_at` gives the term of a log entry, None if compacted."""
         # By log matching, it is enough to look for the last entry that was committed in an earlier term.
-        index = max((index for in_term, index in self._commits if in_term < term), default=1)
+        index = max((commit_index for commit_term, commit_index in self._commits if commit_term < term), default=1)
         if index < _FIRST_INDEX:
             return
         entry_term = self._committed_at(index).term
         if entry_term <= self._forgotten_term:
-            return
+            return  # a restored disk may have lost the entry
 
         if last_index < index or term_at(index) not in (None, entry_term):
             raise InvariantBroken(
@@ -237,7 +237,8 @@ class Invariants:
         first_index = entries[0].index
         cluster_term = self.committed[-1].term
         if first_index > self.commit_index and entries[0].term < cluster_term:
-            self.astray.add(node)  # too far ahead to compare, but terms never fall along a log
+            # The logs do not overlap. But terms never fall along a log, so this one cannot continue the cluster's.
+            self.astray.add(node)
             return False
 
         # The log with the later committed term is authoritative, wherever the two diverge.
@@ -250,7 +251,7 @@ class Invariants:
                 continue
             losing_term = cluster_term if node_wins else node_term
             if losing_term > self._forgotten_term:
-                continue  # no restored disk explains this difference, so it is not tolerated
+                continue  # no restored disk explains this difference, so it is left to `check_committed_entries`
 
             if node_wins:
                 self._record_lost_entries(index, winner=node)
@@ -276,6 +277,7 @@ class Invariants:
         other nodes committed.
         """
         first_index = entries[0].index
+        # `entries[0]` is skipped, because it may be a placeholder without its command.
         for index in range(max(start, first_index + 1, _FIRST_INDEX), end + 1):
             entry = entries[index - first_index]
             expected = self._committed_at(index)
@@ -422,10 +424,12 @@ class NodeMonitor:
         if vote is not None:
             invariants.record_vote(self.name, self.identity, journal.durable_term, vote)
 
-        if commit > self._committed and invariants.is_authoritative(self.name, entries, self._committed + 1, commit):
-            if commit > invariants.commit_index:
-                invariants.record_commit(self.name, term, entries, commit, self._why_not_durable)
-            invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
+        if commit > self._committed:
+            first_new = self._committed + 1
+            if invariants.is_authoritative(self.name, entries, first_new, commit):
+                if commit > invariants.commit_index:
+                    invariants.record_commit(self.name, term, entries, commit, self._why_not_durable)
+                invariants.check_committed_entries(self.name, entries, first_new, commit)
         self._committed = max(self._committed, commit)
 
         is_newly_elected = role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity)
@@ -446,7 +450,7 @@ class NodeMonitor:
         journal = self.journal
         term = self._core.term
         is_only_voter = journal.configuration.voters == (self.member_name,)
-        has_proposed = journal.log.term_at(journal.last_index - 1) == term
+        has_proposed = journal.log.term_at(journal.last_index - 1) == term  # the term has a second entry
         if self._core.role == LEADER and is_only_voter and journal.durable_term < term and not has_proposed:
             self._invariants.forget_leader(term)
 
@@ -469,12 +473,13 @@ class NodeMonitor:
         """Check the entries that were appended since the last check."""
         entries = self.journal.log
         first_index = entries.first_index
-        _, index, _ = self._checked
-        position = index - first_index
+        position = self._checked.index - first_index
         length = len(entries)
-        if not (0 <= position < length and entries[position] is self._checked):
+        is_still_in_log = 0 <= position < length and entries[position] is self._checked
+        if not is_still_in_log:
             # The log was truncated: treat every entry after the commit index as new.
-            position = max(min(self._committed, entries[-1].index) - first_index, 0)
+            last_committed = min(self._committed, entries[-1].index)
+            position = max(last_committed - first_index, 0)
 
         if position + 1 < length:
             self._invariants.check_log_matching(self.name, entries, position + 1)

@@ -34,7 +34,7 @@ DEAD: Final = 2
 # 2024-01-01 in milliseconds: where virtual wall clocks start.
 EPOCH_MS: Final = 1_704_067_200_000
 
-# What awaits an asynchronous generator. Closing one of these does not reach the generator.
+# The types of the objects with which an asynchronous generator is awaited. Closing one does not reach the generator.
 _GENERATOR_STEPS: Final = ("async_generator_asend", "async_generator_athrow", "anext_awaitable")
 _CLOSE_ATTEMPTS_MAX: Final = 20
 
@@ -51,10 +51,10 @@ class SimHandle(msgspec.Struct, eq=False):
     """A scheduled callback, with the part of asyncio.TimerHandle that futures, tasks and timeouts need."""
 
     loop: "SimLoop"
-    callback: Callable[..., object] | None
+    callback: Callable[..., object] | None  # None once it is cancelled or has run
     args: tuple[Any, ...]
     context: contextvars.Context | None
-    at: float
+    at: float  # when it is due, in virtual time
 
     def cancel(self) -> None:
         """Cancel the callback."""
@@ -102,7 +102,7 @@ class VirtualTime:
                     self._advance(until)
 
                 left_in_turn = len(ready)  # callbacks that these schedule belong to the next turn
-                while left_in_turn and ready:
+                while left_in_turn and ready:  # a callback may empty `ready`, by calling `stop`
                     left_in_turn -= 1
                     handle = ready.popleft()
                     callback = handle.callback
@@ -229,7 +229,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         try:
             for task, context in list(self._tasks.items()):
                 coroutine = task.get_coro()
-                if not task.done() and not getattr(coroutine, "cr_running", False):
+                is_calling_kill = getattr(coroutine, "cr_running", False)  # a running coroutine cannot be closed
+                if not task.done() and not is_calling_kill:
                     with suppress(Exception):
                         context.run(_close_coroutine, coroutine)
         finally:
@@ -300,6 +301,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         """
         context = contextvars.copy_context() if context is None else context
         task = asyncio.Task(coro, loop=self, name=name or "sim", context=context)
+        # The tasks of a killed loop stay pending, which asyncio would log.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._tasks[task] = context
         if self.state == DEAD:
@@ -338,7 +340,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     async def getaddrinfo(self, host: str, port: int, **_wanted: Any) -> Any:  # type: ignore[override]
         """Return `host` unresolved, because host names serve as addresses on the simulated network."""
-        return [(0, 0, 0, "", (host, port))]
+        return [(0, 0, 0, "", (host, port))]  # family, type, protocol, canonical name, address
 
     def run_in_executor(  # type: ignore[override]
         self, _executor: object, work: Callable[..., _T], *arguments: Any
@@ -361,7 +363,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         if self.on_error is not None:
             self.on_error(error)
 
-    get_debug = staticmethod(bool)  # always False; every new future asks, so it is not a Python function
+    get_debug = staticmethod(bool)  # `bool()` is False, and faster than a Python function; every new future calls it
 
     def is_running(self) -> bool:
         """Whether a callback of this loop runs right now."""
@@ -382,8 +384,9 @@ def _close_coroutine(coroutine: object) -> None:
             try:
                 cast(Any, coroutine).throw(asyncio.CancelledError())
             except (asyncio.CancelledError, Exception):
-                return
-            continue
+                return  # the generator has ended
+            continue  # it has awaited during its cleanup
+
         if not inspect.iscoroutine(coroutine):
             return
         _close_coroutine(coroutine.cr_await)
@@ -416,7 +419,8 @@ DISK_THREAD_DELAY_S_MAX: Final = 0.005
 
 
 def _error_of(loop: SimLoop, work: Callable[[], None]) -> OSError | None:
-    loop.in_thread = True  # like `loop.thread()`, which costs as much as a simulated sync
+    """Run `work` as if in another thread, and return the OSError that it raises, if any."""
+    loop.in_thread = True  # `loop.thread()` is inlined, because it costs as much as a simulated sync
     try:
         work()
     except OSError as error:
@@ -498,8 +502,11 @@ class SimDiskExecutor:
         blocked_until = self._loop.blocked_until
         is_early = timer.at > self._loop.now
         error, transfer_s = self._measure(work)
-        # The work ran in parallel: the loop blocks only for its remaining time.
-        self._loop.blocked_until = timer.at if is_early and self._sync_s() else blocked_until
+        # The work ran in parallel, so undo its blocking of the loop, except for the rest of a sync that is waited for.
+        if is_early and self._sync_s():
+            self._loop.blocked_until = timer.at
+        else:
+            self._loop.blocked_until = blocked_until
 
         if not transfer_s:
             done(error)

@@ -79,7 +79,8 @@ class _Server:
 
     def close(self) -> None:
         """Stop listening."""
-        self._network.listeners.pop(self._address[0], None)
+        host, _ = self._address
+        self._network.listeners.pop(host, None)
 
     async def wait_closed(self) -> None:
         """Return at once, because a simulated server closes immediately."""
@@ -103,10 +104,10 @@ class SimStream(asyncio.Transport):
         self.in_flight: deque[tuple[float, bytes | None]] = deque()  # (due time, data); None ends the stream
         self.in_flight_bytes = 0
         self._unread: list[bytes] = []  # has arrived here, and waits for the process
-        self.unread_since_s = math.inf
+        self.unread_since_s = math.inf  # infinite while nothing is unread
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.delivery_scheduled = False
-        self.retransmissions = 0  # of the first piece in flight
+        self.retransmissions = 0  # how often the first piece in flight has been lost
         self.closed = False  # this end no longer sends or receives
         self.silent_since: float | None = None  # since when a block or a power loss has cut it off
 
@@ -123,17 +124,20 @@ class SimStream(asyncio.Transport):
         now = self.loop.now
         packet_bytes = max(1, int(rate * PACKET_S))
         # The connections of this host that are still sending share its bandwidth.
-        rate /= 1 + sum(
+        other_senders = sum(
             stream.sending_until > now
             for stream in self.network.streams
             if stream.host == self.host and stream is not self
         )
+        rate /= 1 + other_senders
+
         for start in range(0, len(data), packet_bytes):
             packet = bytes(data[start : start + packet_bytes])
             self.sending_until = max(self.sending_until, now) + len(packet) / rate
             self._schedule_delivery(packet, self.sending_until - now)
 
     def _schedule_delivery(self, data: bytes | None, queued_s: float = 0.0) -> None:
+        """Put `data` in flight after `queued_s`, its wait for the host's bandwidth. None is the end of the stream."""
         network = self.network
         link = (self.host, self.other.host)
         due = self.loop.now + queued_s + network.delay(link) + network.extra_s.get(link, 0.0)
@@ -348,7 +352,8 @@ class SimNetwork:
             await loop.create_future()  # never done: the SYN gets no answer
 
         accept = self.listeners.get(host)
-        if accept is None or self.ports.get(host, _port) != _port:
+        is_wrong_port = host in self.ports and self.ports[host] != _port
+        if accept is None or is_wrong_port:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
         near = SimStream(self, loop, loop.name)
@@ -358,6 +363,7 @@ class SimNetwork:
         near.dialed = True
         self.streams[near] = None
         self.streams[far] = None
+
         far.loop.call_soon(self._accept, far, accept)
         protocol = factory()
         near.protocol = protocol
@@ -480,6 +486,7 @@ class SimNetwork:
     # -- silence
 
     def _is_silent(self, stream: SimStream) -> bool:
+        """Whether either direction is blocked, or the process at the other end is gone."""
         host = stream.host
         peer = stream.other.host
         return (
@@ -497,7 +504,8 @@ class SimNetwork:
         since = stream.silent_since
         if since is None or stream not in self.streams or not self._is_silent(stream):
             return
-        if self.time.now - since < SILENCE_S_MAX - 1e-6:  # a new silence has begun since this timer was set
+        # A new silence may have begun since this timer was set. The microsecond allows for rounding.
+        if self.time.now - since < SILENCE_S_MAX - 1e-6:
             self._loop.call_later(since + SILENCE_S_MAX - self.time.now, self._time_out_if_silent, stream)
             return
         self._break_connection(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))

@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol, cast
 from kvstore import limits
 from kvstore.tls.reasons import CLOSED, GARBLED, NOT_TLS, REASONS, TIMEOUT, describe_error, reason_of
 
-_HANDSHAKE_RECORD: Final = 0x16
+_HANDSHAKE_RECORD: Final = 0x16  # the first byte that every TLS client sends
 
 
 def _in_records(data: bytes | bytearray | memoryview) -> Sequence[bytes | bytearray | memoryview]:
@@ -86,18 +86,18 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._closing = False  # closed, aborted or lost: no more data passes to or from the protocol above
         self._reading_paused = False
         self._writing_paused = False
-        self._eof_seen = False
-        self._error: Exception | None = None
+        self._eof_seen = False  # the other side sends no more
+        self._error: Exception | None = None  # a TLS error after the handshake, for `connection_lost` to pass up
 
     # -- for the loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._raw = cast(asyncio.Transport, transport)
+        self._raw = cast(asyncio.Transport, transport)  # the transport below
         self._timer = self._loop.call_later(limits.TLS_HANDSHAKE_S_MAX, self.refuse, TIMEOUT)
         self._ssl = self._context().wrap_bio(self._in, self._out, server_side=self._server_side)
         self._peer_certificate: dict[str, Any] | None = None
         self._handshakes.started(self)
-        if not self._server_side and not self._aborted:
+        if not self._server_side and not self._aborted:  # a client speaks first
             self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
@@ -116,14 +116,16 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._raw.write(self._plain_answer())
             self.refuse(NOT_TLS)
             return
-        if self._has_sent and len(data) > limits.TLS_RECORD_BYTES:  # a large request may follow the handshake's end
+        if self._has_sent and len(data) > limits.TLS_RECORD_BYTES:
+            # A large request may follow the handshake's end. Split it off, so that it does not enter `_in` all at once.
             self.data_received(data[: limits.TLS_RECORD_BYTES])
             self.data_received(data[limits.TLS_RECORD_BYTES :])
             return
 
         self._handshake_bytes += len(data)
         self._in.write(data)
-        # No real hello is larger than a record. Larger ones do not queue, which bounds the memory of the queue.
+        # The response to a hello is expensive, so it waits for its turn. A hello that is larger than a record, which no
+        # real one is, does not wait: that bounds the memory of the waiting connections.
         if self._has_sent or self._handshake_bytes > limits.TLS_RECORD_BYTES:
             self._continue_handshake()
         else:
@@ -177,7 +179,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 self.refuse(GARBLED)
             return
         except ssl.SSLError as error:
-            self._flush()  # the alert
+            self._flush()  # sends the alert that OpenSSL has written
             self._refuse(reason_of(error), describe_error(error))
             return
 
@@ -188,7 +190,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         protocol.connection_made(self)
         if self._writing_paused:
             protocol.pause_writing()
-        self._deliver()
+        self._deliver()  # data may have arrived together with the end of the handshake
 
     def refuse(self, reason: str) -> None:
         """Reject a handshake that is still in progress."""
@@ -337,13 +339,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._closing:
             return
         self._closing = True
-        if self._protocol is None or self._eof_seen or self._error is not None:
-            self._send_close_notify()
+        expects_close_notify = self._protocol is not None and not self._eof_seen and self._error is None
+        self._send_close_notify()
+        if not expects_close_notify:
             self._raw.close()
             return
 
         # Wait briefly for the close_notify of the other side.
-        self._send_close_notify()
         self._raw.resume_reading()
         self._timer = self._loop.call_later(limits.TLS_CLOSE_S_MAX, self._raw.close)
 
@@ -383,7 +385,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _send_close_notify(self) -> None:
         """Send the close_notify alert."""
-        with suppress(ssl.SSLError, ValueError):  # the other side's has not arrived yet, or the connection is broken
+        # `unwrap` raises if the other side's close_notify has not arrived yet, or if the connection is broken.
+        with suppress(ssl.SSLError, ValueError):
             self._ssl.unwrap()
         self._flush()
 

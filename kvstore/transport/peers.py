@@ -107,7 +107,7 @@ class PeerTransport:
                 hello.address,
                 features=hello.announced_level,
                 calls=hello.calls,
-                start=self._rng.getrandbits(62),
+                start=self._rng.getrandbits(62),  # tells this process from all others of the node
                 etcd=hello.etcd,
                 redis=hello.redis,
                 sentinel=hello.sentinel,
@@ -171,13 +171,13 @@ class PeerTransport:
         if self._server is not None or self._registry.closing:
             return
         server = await asyncio.get_running_loop().create_server(self._tls_listener or self._accept, host, port)
-        if self._registry.closing:
+        if self._registry.closing:  # `close` was called during the await
             server.close()
         else:
             self._server = server
 
     def _accept(self) -> Incoming:
-        return Incoming(self._registry, "")
+        return Incoming(self._registry, name="")
 
     async def start(self) -> None:
         """Listen and start dialing. Raises OSError if the port cannot be bound."""
@@ -205,7 +205,8 @@ class PeerTransport:
 
         await self._tasks.wait()
         while self._registry.links:
-            await next(iter(self._registry.links)).closed.wait()
+            oldest_link = next(iter(self._registry.links))
+            await oldest_link.closed.wait()  # a closed link has removed itself from `links`
         if server is not None:
             await server.wait_closed()
 
@@ -315,7 +316,7 @@ class PeerTransport:
 
     def connections(self) -> dict[str, asyncio.Transport | None]:
         """The outgoing connection to each peer, or None while there is none."""
-        return {name: link.transport if (link := self._ready.get(name)) else None for name in self._dialers}
+        return {name: self._ready[name].transport if name in self._ready else None for name in self._dialers}
 
     def peer(self, name: str) -> Peer | None:
         link = self._ready.get(name)
@@ -412,7 +413,7 @@ class _Dialer:
             if tls is None:
                 await connector.connect(self._new_link)
             else:
-                # The handshake, in which the peer's process has to do something, has a bound of its own.
+                # The timeout is lifted once TCP has connected: the TLS handshake has a timeout of its own.
                 address = config.Address(*self.address)
                 await tls.dial(connector, address, self._new_link, lambda: timeout.reschedule(None), self.name)
         self._registry.log.reset("peer_dial_failed", self.name)
@@ -434,10 +435,10 @@ class _Dialer:
         assert self._link is not None
         await self._link.closed.wait()
         if self._link.peer is None or self._connected_at is None:
-            self._on_dial_failed()
+            self._on_dial_failed()  # the connection has ended before its handshake was done
         elif asyncio.get_running_loop().time() - self._connected_at > limits.PEER_REDIAL_S_MAX:
-            # Only a connection that has lasted resets the backoff, or one that ends at once would cause a tight loop.
-            # There is no pause, because a failover waits for the result of this redial.
+            # Redial without a pause, because a failover waits for the result. A short-lived connection keeps its
+            # backoff, so that it cannot cause a tight loop.
             self._pause_s = 0.0
 
     def _on_dial_failed(self) -> None:
@@ -445,8 +446,8 @@ class _Dialer:
         if not self._registry.closing:
             self._registry.events.peer_dial_failed(self.name)
 
-        position = self._addresses.index(self.address) if self.address in self._addresses else -1
-        self.address = self._addresses[(position + 1) % len(self._addresses)]
+        next_position = self._addresses.index(self.address) + 1 if self.address in self._addresses else 0
+        self.address = self._addresses[next_position % len(self._addresses)]
 
     async def _pause(self) -> None:
         pause_s = self._pause_s * self._rng.uniform(0.5, 1.0)

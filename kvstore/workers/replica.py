@@ -68,11 +68,11 @@ class ConsensusView:
         self.why_unhealthy: str | None = _CUT_OFF
         self.may_be_outdated = True
         self._applied_index = applied_index
-        self._status: Status
+        self._status: Status  # set by the first `update`
         self._peers: dict[str, Peer] = {}
 
     def update(self, wire: Any) -> None:
-        """Takes a `NodeStatus`."""
+        """Adopt a report of the main process. `wire` is a `NodeStatus` as the link has decoded it."""
         status = _parse(wire, NodeStatus)
         self.not_ready = status.not_ready
         self.why_unhealthy = status.why_unhealthy
@@ -87,7 +87,7 @@ class ConsensusView:
         self.configuration = Configuration.from_wire(status.configuration)
 
     def outdate(self) -> None:
-        """No report has arrived for too long."""
+        """Consider the node unavailable, because the link is closed or has been silent for too long."""
         self.leader = None
         self.not_ready = _CUT_OFF
         self.why_unhealthy = _CUT_OFF
@@ -140,9 +140,9 @@ class Replica(AppliedState):
         self.consensus = ConsensusView(name, lambda: self.machine.applied_index)
         self.failed_write_bytes = 0
 
-        self._loader: MachineLoader | None = None
-        self._overlay = Overlay()
-        self._stamp = ZERO_STAMP
+        self._loader: MachineLoader | None = None  # set while a snapshot arrives
+        self._overlay = Overlay()  # the node's hints that are not applied yet
+        self._stamp = ZERO_STAMP  # the node's stamp, as last reported
 
         # The requests of this loop iteration, by what they must have in common to be sent as one: see `group_key`
         # in `ensure_fresh` and `submit`.
@@ -160,7 +160,7 @@ class Replica(AppliedState):
             await_auth_change=self._await_auth_change,
             frame=self._add_frame,
             snapshot_ends=self._install_snapshot,
-            chunk_ends=partial(link.notify, "load"),
+            chunk_ends=partial(link.notify, "load"),  # asks for the next chunk of the state
             loaded=partial(self.loaded.set_result, None),
             entry=self._apply,
             hint_added=self._add_hint,
@@ -244,13 +244,15 @@ class Replica(AppliedState):
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
-        is_alone = not all_plain or (context is not None and context.traceparent)
-        has_hints = self._overlay.newest_position
+        is_traced = context is not None and bool(context.traceparent)
+        is_alone = not all_plain or is_traced
+        has_hints = self._overlay.newest_position > 0
         if has_hints and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
-            is_alone = True  # its wait must not delay the writes of other keys
+            is_alone = True  # it has to wait for those hints, which must not delay the writes of other keys
 
-        own_group_id = id(pending) if is_alone else 0
-        group_key = level, int(deadline / DEADLINE_TOLERANCE_S), self._auth_revision, all_idempotent, own_group_id
+        own_group_id = id(pending) if is_alone else 0  # no other request has this id
+        deadline_slot = int(deadline / DEADLINE_TOLERANCE_S)
+        group_key = level, deadline_slot, self._auth_revision, all_idempotent, own_group_id
         self._writes.setdefault(group_key, []).append(pending)
         self.link.flush_soon()
 
@@ -291,7 +293,10 @@ class Replica(AppliedState):
         )
 
     async def _abandoned_places(self, number: int) -> list[int] | None:
-        """Rule WK6. None if the whole group has timed out here."""
+        """The positions of the operations in the group `number` that their clients have abandoned (rule WK6).
+
+        None if the whole group has timed out here.
+        """
         group = self._sent_writes.get(number)
         return None if group is None else sorted(await abandoned_places(group))
 
@@ -337,7 +342,8 @@ class Replica(AppliedState):
             self.link.request("wait_until_fresh", arguments, done, deadline=deadline + limits.WORKER_GRACE_S, read=True)
             return
 
-        group_key = level, int(deadline / DEADLINE_TOLERANCE_S)
+        deadline_slot = int(deadline / DEADLINE_TOLERANCE_S)
+        group_key = level, deadline_slot
         group = self._reads.get(group_key)
         if group is not None:
             group.append(pending)
@@ -346,7 +352,7 @@ class Replica(AppliedState):
             self.link.flush_soon()
 
     def _send_reads(self, group: list[Pending], level: Level) -> None:
-        self._request_freshness(level, group[-1].deadline, (), partial(self._on_group_fresh, group))
+        self._request_freshness(level, group[-1].deadline, footprint=(), done=partial(self._on_group_fresh, group))
 
     def _request_freshness(
         self, level: Level, deadline: float, footprint: Footprint, done: Callable[[KvError | None], None]
@@ -355,7 +361,10 @@ class Replica(AppliedState):
         self.link.request("ensure_fresh", arguments, done, deadline=deadline + limits.WORKER_GRACE_S, read=True)
 
     def _on_group_fresh(self, group: list[Pending], error: KvError | None) -> None:
-        """Only now is the overlay known to be current (rule WK1). A read that overlaps it waits once more, alone."""
+        """Complete the reads of `group`. One that overlaps a pending hint waits once more, alone.
+
+        That cannot be checked earlier, because only now is the overlay known to be current (rule WK1).
+        """
         if error is not None or not self._overlay.newest_position:
             self._complete_reads(group, error)
             return
@@ -366,7 +375,7 @@ class Replica(AppliedState):
                     read.level, read.deadline, read.footprint(), partial(self._complete_reads, [read])
                 )
             else:
-                self._complete_reads([read], None)
+                self._complete_reads([read], error=None)
 
     def _complete_reads(self, group: list[Pending], error: KvError | None) -> None:
         for pending in group:
@@ -387,7 +396,8 @@ class Replica(AppliedState):
         """See NodeStore."""
         deadline = self._loop.time() + timeout_s
         has_revision = query.min_revision is None or query.min_revision <= self.machine.revision
-        if level is not Level.ALL and has_revision and query.max_staleness_s is None:
+        can_join_group = level is not Level.ALL and has_revision and query.max_staleness_s is None
+        if can_join_group:
             await self._fresh(level, query.footprint, timeout_s)
         else:
             conditions = query.key, query.min_revision, query.max_staleness_s, tuple(query.footprint)
@@ -450,7 +460,7 @@ class Replica(AppliedState):
         return self.consensus.data_bytes_max
 
     def ready(self) -> str | None:
-        """See NodeStore."""
+        """Why the node cannot serve, or None if it can."""
         return self.consensus.not_ready
 
     def why_unhealthy(self) -> str | None:
@@ -502,7 +512,7 @@ class Replica(AppliedState):
         if resume is not None:
             return await self._open_backup(level, timeout_s, resume)
 
-        # A call to the main process has a deadline, so a long wait takes several.
+        # A call to the main process has a deadline, so a long wait takes several calls, each resuming the one before.
         index = 0
         while True:
             try:

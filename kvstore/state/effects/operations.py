@@ -90,7 +90,7 @@ def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, ter
     entry = new_tuple(EntryContext, (stamp, term))
     auth = contents.auth
     results = []
-    pack = None
+    pack = None  # made for the first put that needs it, and shared by the others
 
     for op in ops:
         if auth.enabled or type(op) is Checked:
@@ -115,8 +115,9 @@ def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, ter
 
 def apply_valid_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, term: int) -> list[OpResult]:
     """Like `apply_operations`, for an entry in which some operations are invalid (SM2)."""
-    results = iter(apply_operations(contents, [*filter(is_well_formed, ops)], stamp, term))
-    return [next(results) if is_well_formed(op) else INVALID_RESULT for op in ops]
+    valid_ops = [op for op in ops if is_well_formed(op)]
+    valid_results = iter(apply_operations(contents, valid_ops, stamp, term))
+    return [next(valid_results) if is_well_formed(op) else INVALID_RESULT for op in ops]
 
 
 def _put_unconditional(
@@ -166,7 +167,7 @@ def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tup
         checked_revision = op.auth_revision
         op = op.op
     else:
-        checked_revision = 0
+        checked_revision = 0  # the revision before any change of users or roles
 
     from_leader = type(op) is commands.SetSetting and op.name in (FEATURE_LEVEL, RESTORED_MS)
     if checked_revision == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or from_leader:
@@ -208,7 +209,7 @@ def _apply_exactly_once(contents: Contents, entry: EntryContext, op: PlainOp, wr
     return result
 
 
-# -- one function for each kind: (contents, entry, name of the bound on its answer, operation)
+# -- one function for each kind of operation. All have the signature of `Effect.apply`.
 
 
 def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.PutLeased) -> OpResult:
@@ -216,7 +217,8 @@ def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.Put
     value = op.value
     condition = op.condition
     if condition == ANY_TYPE:
-        return _put_unconditional(contents, entry, record_packer(entry.stamp), key, value, condition, None)
+        pack = record_packer(entry.stamp)
+        return _put_unconditional(contents, entry, pack, key, value, condition, write_name=None)
 
     lease = NO_LEASE if type(op) is Put else op.lease
     old = contents.records.get(key)
@@ -229,9 +231,10 @@ def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.Put
         if lease not in contents.leases:
             return OpResult(LEASE_NOT_FOUND, 0, 0)
         attached = contents.leases.count(lease)
-        # A full lease still accepts a key that is attached to it already.
-        if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[METADATA_LEASE] != lease):
-            return OpResult(TOO_LARGE, 0, attached)
+        if attached >= contents.settings[LEASE_KEYS_MAX]:
+            is_attached_already = old is not None and metadata(old)[METADATA_LEASE] == lease
+            if not is_attached_already:
+                return OpResult(TOO_LARGE, 0, attached)
 
     revision = contents.revision + 1
     pack = record_packer(entry.stamp)
@@ -247,7 +250,8 @@ def _put_ttl(contents: Contents, entry: EntryContext, _: str, op: commands.PutTt
         return _WRONG_TYPE
 
     frees_lease = old is not None and contents.leases.ends_with_next_detach(metadata(old)[METADATA_LEASE])
-    if len(contents.leases) - frees_lease >= contents.settings[LEASES_MAX]:
+    other_leases = len(contents.leases) - 1 if frees_lease else len(contents.leases)
+    if other_leases >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
 
     lease = contents.leases.grant(op.ttl_ms, own=True)
@@ -323,8 +327,13 @@ def _revoke_lease(contents: Contents, entry: EntryContext, _: str, op: commands.
 def _expire_leases(contents: Contents, entry: EntryContext, _: str, op: commands.ExpireLeases) -> OpResult:
     if op.term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
-    ended = [expiry.expire_lease(contents, lease, entry.stamp) for lease in op.leases if lease in contents.leases]
-    return OpResult(APPLIED, contents.revision, len(ended))
+
+    ended_count = 0
+    for lease in op.leases:
+        if lease in contents.leases:
+            expiry.expire_lease(contents, lease, entry.stamp)
+            ended_count += 1
+    return OpResult(APPLIED, contents.revision, ended_count)
 
 
 def _checkpoint_leases(contents: Contents, entry: EntryContext, _: str, op: commands.Checkpoint) -> OpResult:
@@ -355,7 +364,7 @@ def _change_setting(contents: Contents, entry: EntryContext, _: str, op: command
         contents.raise_feature_level(op.value)
     else:
         contents.change_setting(op.name, op.value)
-    contents.expires_ms = 0  # the setting may make something expire sooner
+    contents.expires_ms = 0  # the next entry checks for expired data, because the setting may shorten its life
     return OpResult(APPLIED, contents.revision, 0)
 
 
@@ -363,8 +372,12 @@ def _change_auth(contents: Contents, _entry: EntryContext, _: str, op: commands.
     action = op.parsed
     assert action is not None  # the entry was checked
     result = contents.auth.apply(action, contents.settings)
+    has_idempotency_key = isinstance(op.token, bytes)
+    if result.status != APPLIED or not has_idempotency_key:
+        return result
 
-    change = password_change(action) if result.status == APPLIED and isinstance(op.token, bytes) else None
+    # A change of a password is stored with the result, under the idempotency key.
+    change = password_change(action)
     if change is None or contents.feature_level < STORED_PASSWORD_CHANGES:
         return result
     return result._replace(detail=msgspec.msgpack.encode(change))
@@ -392,6 +405,8 @@ class Effect(Generic[T]):
 
     kind: type[T]
     apply: Callable[[Contents, EntryContext, str, T], OpResult]
+    """Its third argument names the setting that bounds the size of the result. Only `_transact` uses it."""
+
     changes: Callable[[Contents, T], int]
 
 
@@ -455,7 +470,10 @@ def estimate_changes(contents: Contents, op: Op) -> int:
 def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
     if condition == MUST_BE_ABSENT:
         return old is None
-    return old is not None and (condition == MUST_EXIST or metadata(old)[METADATA_MOD_REVISION] == condition)
+    if old is None:
+        return False
+    # Any other condition is the revision that the key must have.
+    return condition == MUST_EXIST or metadata(old)[METADATA_MOD_REVISION] == condition
 
 
 def _accepts_any_value(condition: int | None) -> bool:
@@ -519,6 +537,7 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
     last_written = hint_order.last_written(contents, key, old)
     if stamp < last_written:
         result = _SUPERSEDED
+        # No earlier write of the key may be backdated below this one (SM16). A named hint is recorded at the end.
         if idempotency_key is None:
             contents.idempotency_keys.hint_stamps.raise_floor(key, stamp)
     elif type(hint) is HintedPut:

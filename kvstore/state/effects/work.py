@@ -34,8 +34,8 @@ _HASHED_BYTES_PER_UNIT: Final = 16
 _HASHED_BYTES_PER_CHANGE: Final = 4_096
 COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
-_UNCOUNTED_MATCHES_MAX: Final = 16
-_EXAMINED_PER_CLAIM: Final = 10
+_UNCOUNTED_MATCHES_MAX: Final = 16  # an LREM of up to this many elements is assumed to find them all
+_EXAMINED_PER_CLAIM: Final = 10  # the pending entries that a ClaimIdle examines for each one that it may claim
 
 
 class Budget:
@@ -82,7 +82,8 @@ class _SizeBounds:
             self.length += sum(len(group.pending) + len(group.consumers) for group in stored.groups.values())
             self.removal_work += VISIT_COST * len(stored.groups)
         elif stored is not None:
-            self.removal_work += stored.size // len(stored) // _HASHED_BYTES_PER_UNIT
+            average_element_bytes = stored.size // len(stored)
+            self.removal_work += average_element_bytes // _HASHED_BYTES_PER_UNIT
 
         self.charged = range(0)  # the positions in `stored` whose removal has been charged
         self.renamed = False  # whether a rename may have replaced `stored`
@@ -103,13 +104,16 @@ class _SizeBounds:
         Positions that an earlier call has counted are not counted again.
         """
         if self.renamed:
-            return self.remove(self.removable)
+            return self.remove(self.removable)  # `positions` may be those of other elements, so assume the worst
         if not positions:
             return 0
 
         already_charged = self.charged
-        to_extend = already_charged or positions
-        self.charged = range(min(to_extend.start, positions.start), max(to_extend.stop, positions.stop))
+        if already_charged:
+            # One range covers both, including any gap between them.
+            self.charged = range(min(already_charged.start, positions.start), max(already_charged.stop, positions.stop))
+        else:
+            self.charged = positions
         return self.remove(len(self.charged) - len(already_charged))
 
     def search(self, element: bytes) -> int:
@@ -132,7 +136,7 @@ class Estimator:
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self._sizes: dict[tuple[int, bytes], _SizeBounds] = {}
+        self._sizes: dict[tuple[int, bytes], _SizeBounds] = {}  # by (kind, name)
         self._added: dict[tuple[int, bytes], int] = {}  # the elements written to names that have no bounds yet
 
     def rewrite_string(self, step: steps.Expire | steps.StringIncrement) -> int:
@@ -159,7 +163,7 @@ class Estimator:
     def list_remove(self, step: steps.ListRemove) -> int:
         """The list is searched; twice if the matches have to be counted."""
         target = self._size_bounds(LIST, step.name)
-        count = abs(step.count) or target.length
+        count = abs(step.count) or target.length  # as in LREM, the sign is the direction, and 0 removes all matches
         element = step.element
         if count > _UNCOUNTED_MATCHES_MAX and not target.renamed:
             matches = target.stored.elements.count(element) if isinstance(target.stored, List) else 0
@@ -179,11 +183,12 @@ class Estimator:
     def list_trim(self, step: steps.ListTrim) -> int:
         """The elements outside the range are removed."""
         target = self._size_bounds(LIST, step.name)
-        return target.remove(target.removable - len(index_range(step.start, step.stop, target.removable)))
+        remaining = index_range(step.start, step.stop, target.removable)
+        return target.remove(target.removable - len(remaining))
 
     def hash_set(self, step: steps.HashSet) -> int:
         """Each field is written."""
-        return self._write(HASH, step.name, len(step.elements) // 2)
+        return self._write(HASH, step.name, len(step.elements) // 2)  # fields and values alternate
 
     def hash_increment(self, step: steps.HashIncrement) -> int:
         """One field is written."""
@@ -195,7 +200,7 @@ class Estimator:
 
     def score(self, step: steps.Score) -> int:
         """Each member is written."""
-        return self._write(SORTED_SET, step.name, len(step.elements) // 2)
+        return self._write(SORTED_SET, step.name, len(step.elements) // 2)  # each member comes with its score
 
     def remove(self, step: steps.Remove) -> int:
         """Each member may be removed."""
@@ -251,12 +256,14 @@ class Estimator:
         for kind in (LIST, HASH, SET, SORTED_SET, EVENTS):
             self._size_bounds(kind, target).include(self._size_bounds(kind, source))
 
-        stream = self._size_bounds(EVENTS, source)
-        renamed = self._size_bounds(EVENTS, target)
-        if isinstance(stream.stored, Stream) and len(stream.stored):  # a stream is hashed again under its new name
-            per_event = CHANGE_COST + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
-            renamed.removal_work = max(renamed.removal_work, per_event)
-        return self._rewrite_string(source) + stream.length * renamed.removal_work
+        source_bounds = self._size_bounds(EVENTS, source)
+        target_bounds = self._size_bounds(EVENTS, target)
+        stream = source_bounds.stored
+        if isinstance(stream, Stream) and len(stream):  # a stream is hashed again under its new name
+            average_event_bytes = stream.bytes // len(stream)
+            per_event = CHANGE_COST + average_event_bytes // _HASHED_BYTES_PER_UNIT
+            target_bounds.removal_work = max(target_bounds.removal_work, per_event)
+        return self._rewrite_string(source) + source_bounds.length * target_bounds.removal_work
 
 
 def _ranks(stored: Collection | Stream | None, step: steps.RemoveScores) -> range:
@@ -287,8 +294,10 @@ def _stream_work(target: _SizeBounds, action: actions.Change) -> int:
 def _trim_work(target: _SizeBounds, trim: actions.TrimRule | None) -> int:
     if trim is None:
         return 0
-    count = target.stored.count_to_trim(replace(trim, limit=0)) if isinstance(target.stored, Stream) else 0
-    if trim.limit:  # it applies on top of what earlier steps have trimmed
+
+    unlimited_trim = replace(trim, limit=0)
+    count = target.stored.count_to_trim(unlimited_trim) if isinstance(target.stored, Stream) else 0
+    if trim.limit:  # the limit applies on top of what earlier steps have trimmed
         count = min(count, len(target.charged) + trim.limit)
     return target.stored_removal_work(range(count))
 
@@ -318,7 +327,7 @@ def named_elements(_: Contents, step: steps.Push | steps.HashSet | steps.SetAdd 
 
 def rehashed(contents: Contents, step: steps.Expire | steps.Rename) -> int:
     """Hashing a string or a renamed stream again, as a number of changes that would take as long."""
-    name = next(iter(step.names))
+    name = step.names[0]  # for a rename, the source
     record = contents.records.get(name)
     if record is not None:
         return 1 + value_bytes(record) // _HASHED_BYTES_PER_CHANGE
@@ -346,7 +355,8 @@ def settled_handouts(_: Contents, step: steps.Release | steps.Return) -> int:
 
 def popped_elements(contents: Contents, step: steps.Pop) -> int:
     """The changes of a pop from the longest of its names."""
-    return 1 + min(step.count, max(len(contents.collections.get(name) or ()) for name in step.names))
+    longest = max(len(contents.collections.get(name) or ()) for name in step.names)
+    return 1 + min(step.count, longest)
 
 
 def searched_elements(contents: Contents, step: steps.ListRemove | steps.ListSet | steps.ListInsert) -> int:
@@ -358,7 +368,8 @@ def elements_by_position(contents: Contents, step: steps.ListTrim | steps.Remove
     """The changes of a step that keeps or removes a range of positions."""
     length = len(contents.collections.get(step.name) or ())
     selected = len(index_range(step.start, step.stop, length))
-    return 1 + (length - selected if isinstance(step, steps.ListTrim) else selected)
+    removed = length - selected if isinstance(step, steps.ListTrim) else selected
+    return 1 + removed
 
 
 def elements_by_score(contents: Contents, step: steps.RemoveScores) -> int:

@@ -45,7 +45,7 @@ _HINT_EPOCHS_KEPT: Final = 1_024
 class _ResultRuns:
     """The results of one node's hints (writes at level ONE) since one start of its process, run-length encoded.
 
-    The four lists are parallel, with one item for each run. `starts` has each run's first sequence number.
+    The four lists are parallel, with one item for each run. `starts` and `revisions` describe a run's first hint.
     """
 
     __slots__ = ("counts", "revisions", "starts", "statuses")
@@ -77,7 +77,8 @@ class _ResultRuns:
         self.revisions.append(revision)
 
     def find(self, sequence: int) -> OpResult | None:
-        run = bisect_right(self.starts, sequence) - 1
+        """The result of the hint `sequence`, or None if it is not stored."""
+        run = bisect_right(self.starts, sequence) - 1  # the last run that starts at or before it
         if run < 0:
             return None  # its run has been dropped
         offset = sequence - self.starts[run]
@@ -89,6 +90,7 @@ class _ResultRuns:
         return OpResult(status, revision, 0)
 
     def count_superseded(self, first_sequence: int) -> int:
+        """How many hints from `first_sequence` on were superseded. That may lie in the middle of a run."""
         count = 0
         first_run = max(bisect_right(self.starts, first_sequence) - 1, 0)
         for run in range(first_run, len(self.starts)):
@@ -128,7 +130,7 @@ class _NodeHintResults:
     def record(self, results: Iterable[OpResult], runs_max: int) -> None:
         """Record the results of the node's next hints. Old runs beyond `runs_max` are dropped."""
         runs = self.runs[self.epoch]
-        next_revision = None  # the one that continues the last run
+        next_revision = None  # the revision with which an applied hint would continue the last run
         for status, revision, _, _ in results:
             self.mark += 1
             if revision == next_revision and status == APPLIED:
@@ -142,6 +144,7 @@ class _NodeHintResults:
             runs.add(self.mark, status, revision)
             self.count += len(runs.starts) - old_run_count
             self._trim(runs_max)
+            # `_trim` may have dropped every run, and then there is none to continue.
             next_revision = revision + 1 if status == APPLIED and runs.starts else None
 
     def drop(self, epoch: int) -> None:
@@ -224,10 +227,11 @@ class AppliedHints:
         if progress is None:
             while len(self._nodes) >= settings[ORIGINS_MAX]:
                 self._nodes.popitem(last=False)  # O5
-            progress = _NodeHintResults(origin.epoch, 0)
+            progress = _NodeHintResults(origin.epoch, mark=0)
             self._nodes[origin.node] = progress
         elif not progress.runs[progress.epoch].starts:
-            # A snapshot does not show an epoch without results, so it must not push out another one here either.
+            # Drop the ending epoch, which has no results. A replica that was loaded from a snapshot would not have it,
+            # so it must not count against _HINT_EPOCHS_KEPT here either.
             progress.drop(progress.epoch)
 
         # An epoch that reappears becomes the newest.
@@ -237,7 +241,8 @@ class AppliedHints:
         progress.runs[origin.epoch] = _ResultRuns()
 
         while len(progress.runs) > _HINT_EPOCHS_KEPT:
-            progress.drop(next(iter(progress.runs)))
+            oldest_epoch = next(iter(progress.runs))
+            progress.drop(oldest_epoch)
         return progress
 
     def record(self, node: str, results: Iterable[OpResult], settings: Mapping[str, int]) -> None:
@@ -277,7 +282,7 @@ class AppliedHints:
         return None if runs is None else runs.find(sequence)
 
     def count_superseded(self, node: str, first_epoch: int, first_sequence: int) -> int:
-        """How many hints of `node` were superseded, from this applied one on. Expired results do not count (O4)."""
+        """How many hints of `node` were superseded, from the given hint on. Expired results do not count (O4)."""
         count = 0
         for epoch, runs in reversed(self._nodes[node].runs.items()):
             if epoch < first_epoch:
@@ -342,7 +347,8 @@ class AppliedHints:
         # `add_row` has added the current epoch first, but it is the newest.
         node.runs.move_to_end(node.epoch)
 
-        _check_row(not runs.starts or runs.starts[-1] + runs.counts[-1] <= start)
+        follows_last_run = not runs.starts or runs.starts[-1] + runs.counts[-1] <= start
+        _check_row(follows_last_run)
         runs.append_run(start, count, status, revision)
         node.count += 1
 

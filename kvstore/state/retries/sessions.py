@@ -61,8 +61,8 @@ _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
 _SESSION_BYTES: Final = 400
 _ANSWER_BYTES: Final = 220
 
-_SESSION_ANSWERS_NEAR_LIMIT_MAX: Final = 16
-_EVICTION_CANDIDATES_MAX: Final = 64
+_SESSION_ANSWERS_NEAR_LIMIT_MAX: Final = 16  # what each session may hold once half of the total is used (S5)
+_EVICTION_CANDIDATES_MAX: Final = 64  # how many of the oldest sessions are searched for one to close
 # The default deadline of a call: a session that was used more recently may still be retrying. Part of the format.
 _IDLE_MS_MIN: Final = 5_000
 # Clients number their writes from 1, so a snapshot stores a session's user as the answer of sequence 0.
@@ -88,7 +88,7 @@ class Sessions:
     def __init__(self) -> None:
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         self.next_number = 1
-        self.answers = 0
+        self.answers = 0  # how many all sessions hold together
         self.bytes = 0  # counts only details; the rest of an answer has a fixed size
 
     def __len__(self) -> int:
@@ -178,7 +178,8 @@ class Sessions:
         if answer is not None:
             return OpResult(*answer[_STATUS:]) if answer[_DIGEST] == digest else _CONFLICT  # S4
 
-        # The write is new. It may be executed only if its answer can be kept (S5).
+        # The write is new. It may be executed only if its answer can be kept. The rules are stricter once half of the
+        # total number or bytes of answers are used (S5, S8).
         if 2 * self.answers >= settings[ANSWERS_MAX] or 2 * self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
             self._make_room(now_ms, settings)
             return self._refusal_near_bounds(session, sequence, settings)
@@ -303,7 +304,8 @@ class Sessions:
     def _close_unused(self) -> bool:
         """Close an old session that has never stored a result. Returns False if none is found."""
         for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
-            if session.floor == 1 and not session.answers:
+            has_never_stored = session.floor == 1 and not session.answers  # the floor begins at 1
+            if has_never_stored:
                 return self.close(number)
         return False
 
@@ -336,7 +338,8 @@ class Sessions:
         if number == previous_number and answers and user_entry is None:
             # A further row of a session that `rows` has split.
             session = self._sessions[number]
-            if (used_ms, floor) != (session.used_ms, session.floor) or answers.keys() & session.answers.keys():
+            repeats_sequence = bool(answers.keys() & session.answers.keys())
+            if (used_ms, floor) != (session.used_ms, session.floor) or repeats_sequence:
                 raise ValueError("the rows of a session contradict each other")
             session.answers.update(answers)
         else:
@@ -349,7 +352,8 @@ class Sessions:
     def _add_session(self, number: int, session: _Session) -> None:
         if number in self._sessions or not 0 < number < self.next_number:
             raise ValueError("a session occurs twice, or its number was never issued")
-        if self._sessions and session.used_ms < next(reversed(self._sessions.values())).used_ms:
+        previous = next(reversed(self._sessions.values()), None)
+        if previous is not None and session.used_ms < previous.used_ms:
             raise ValueError("the sessions are not sorted by their last use")
         self._sessions[number] = session
 
@@ -383,11 +387,16 @@ def _split_by_bytes(answers: Mapping[int, RawAnswer]) -> Iterator[dict[int, RawA
 
 
 def _has_byte_shares(settings: Mapping[str, int]) -> bool:
+    """Whether the feature level is high enough for rule S8."""
     return settings.get(FEATURE_LEVEL, 1) >= SESSION_BYTE_SHARES
 
 
 def _answers_with_user_entry(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:
-    return {_SEQUENCE_STORING_USER: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
+    """A copy of `answers` for a snapshot. A user is added as the detail of an otherwise empty answer."""
+    if not user:
+        return dict(answers)
+    user_entry = (0, 0, 0, 0, user.encode())
+    return {_SEQUENCE_STORING_USER: user_entry, **answers}
 
 
 def _detail_bytes(answers: Mapping[int, RawAnswer]) -> int:

@@ -65,7 +65,7 @@ _VERIFIED_FIELDS: Final = (
     "history",
 )
 
-_MANY_DEADLINES_SHARE: Final = 0.1  # of the records
+_MANY_DEADLINES_SHARE: Final = 0.1  # deadlines per record above which `_keys` is filled
 
 # A frame of rows is loaded in slices of about this size. Larger frames have long values, which cost little per byte.
 _SLICE_BYTES: Final = 16 << 10
@@ -87,7 +87,7 @@ class SnapshotLoader:
         self._contents = contents
         self._required_fields = header_of(contents).keys()
         self._header: dict[str, Any] | None = None
-        self._digest = 0  # of the records and tombstones so far
+        self._digest = 0  # the sum of the hashes of the records and tombstones so far
 
         # What was read last.
         self._last_type = Frame.HEADER
@@ -152,7 +152,8 @@ class SnapshotLoader:
         if header is None:
             raise CorruptSnapshot("no header")
 
-        self._advance_to(max(self._add_row))  # the last sections may have had no frames
+        last_frame_type = max(self._add_row)
+        self._advance_to(last_frame_type)  # the last sections may have had no frames
         if (auth_header := header.get("auth")) is not None:
             self._finish_auth(auth_header)
 
@@ -274,9 +275,14 @@ class SnapshotLoader:
     def _add_stored_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord], nodes: Any) -> None:
         records = with_local_nodes(records, nodes)
         self._keep_keys(keys)
-        if self._rehash and not (self._are_next_keys(keys) and are_intact(keys, records, self._contents.revision)):
-            self._add_suspect_records(keys, records)
-        elif keys and _share_database(keys[0], keys[-1]):
+        if self._rehash:
+            is_valid = self._are_next_keys(keys) and are_intact(keys, records, self._contents.revision)
+            if not is_valid:
+                self._add_suspect_records(keys, records)
+                return
+
+        # Sizes are counted for each Redis database.
+        if keys and _share_database(keys[0], keys[-1]):
             self._add_records_of_one_database(keys, records)
         else:
             for _, entries in groupby(zip(keys, records, strict=True), lambda entry: database_of(entry[0])):
@@ -286,7 +292,7 @@ class SnapshotLoader:
     def _are_next_keys(self, keys: Sequence[bytes]) -> bool:
         """Whether `keys` rise strictly, and follow the last key of the previous frame."""
         sequence = keys if self._last_key is None else (self._last_key, *keys)
-        return all(map(lt, sequence, sequence[1:]))
+        return all(map(lt, sequence, sequence[1:]))  # each key is less than the next
 
     def _add_suspect_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
         """Rebuild the records from their fields. That finds the fault, or repairs it if only a stored hash is wrong."""
@@ -342,12 +348,12 @@ class SnapshotLoader:
 
     def _attach(self, lease: int, key: bytes) -> None:
         self._contents.leases.attach(lease, key)
-        self._missing_leases.add(lease)  # leases follow the records
+        self._missing_leases.add(lease)  # until `_add_lease` reads it: the leases come after the records
 
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:
         for key, raw_stamp, revision, *optional in rows:
             self._check_order(key)
-            (expired_ms,) = optional or (0,)
+            (expired_ms,) = optional or (0,)  # a row has at most this one further field
             _check(type(expired_ms) is int and expired_ms >= 0, "time of expiry")
             _check(type(revision) is int and 0 < revision <= self._contents.revision, "revision")
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
@@ -370,6 +376,7 @@ class SnapshotLoader:
     # -- the history
 
     def _add_change(self, row: Any) -> None:
+        """Check and keep one change. `prior` is the revision of the key's previous change, `before` its old record."""
         revision, key, prior, before = row
         _check(type(revision) is type(prior) is int and type(key) is bytes, "change")
         _check(self._is_next_change(revision, key) and 0 <= prior < revision, "order of changes")
@@ -378,11 +385,13 @@ class SnapshotLoader:
         if before is not None:
             value, create, mod, version, lease, stamp = self._parse_record(before)
             _check(mod == prior, "the record before a change")
-            # As a tuple, and without its hash: it is superseded, and soon forgotten.
+            # A superseded record is soon forgotten, so it stays a plain tuple, with 0 in place of its hash.
             record = (value, create, mod, version, lease, stamp, 0)
 
         # The changes of a key form a chain: each names the revision of the one before it.
-        _check(self._outdated.pop(key, prior) == prior, "change between two of a key")
+        if key in self._outdated:
+            previous_revision = self._outdated.pop(key)
+            _check(previous_revision == prior, "change between two of a key")
         if revision != _last_revision(self._contents, key):
             self._outdated[key] = revision
         self._last_change = revision, key
@@ -407,7 +416,9 @@ class SnapshotLoader:
     def _restore_history(self) -> None:
         """Rebuild the history. Each change's new record is found by walking back from the current state."""
         contents = self._contents
-        last_revision = self._last_change[0] if self._last_change else contents.history.compacted
+        last_revision = contents.history.compacted
+        if self._last_change is not None:
+            last_revision, _ = self._last_change
         _check(last_revision == contents.revision, "history: its end is not the present")
         _check(not self._outdated, "last change of a key")
 
@@ -465,7 +476,7 @@ class SnapshotLoader:
         position, target, stamp = row
         # The digest does not cover their order, which decides which of them is dropped next.
         _check(position == len(self._contents.delete_marks), "order of delete marks")
-        if type(target) is not bytes:
+        if type(target) is not bytes:  # a range, not a single key
             start, end = target
             _check(type(start) is bytes and (end is None or type(end) is bytes), "range of a delete mark")
         self._contents.delete_marks.add(target, self._parse_stamp(stamp))
@@ -533,8 +544,10 @@ def _last_revision(contents: Contents, key: bytes) -> int:
 
 def _share_database(first: bytes, last: bytes) -> bool:
     """Whether all keys from `first` to `last` certainly belong to one Redis database."""
-    database = database_of(first)
-    return database == database_of(last) and not any(first < prefix <= last for prefix in DATABASE_PREFIXES)
+    if database_of(first) != database_of(last):
+        return False
+    # The keys of database 0 have no prefix, so those of another database can lie between two of them.
+    return not any(first < prefix <= last for prefix in DATABASE_PREFIXES)
 
 
 def _check(holds: bool, what: str) -> None:
