@@ -148,7 +148,8 @@ class OsFile:
         """
         with suppress(OSError):
             status = os.fstat(self._fd)
-            if status.st_nlink == 0 and status.st_size > CLOSE_IN_PLACE_BYTES_MAX:
+            is_removed = status.st_nlink == 0
+            if is_removed and status.st_size > CLOSE_IN_PLACE_BYTES_MAX:
                 threading.Thread(target=os.close, args=(self._fd,), name="close", daemon=True).start()
                 return
         os.close(self._fd)
@@ -158,7 +159,9 @@ class OsDisk:
     """A `Disk` backed by the real file system."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
-        flags = os.O_CLOEXEC | os.O_RDWR | (os.O_CREAT | os.O_EXCL if create else 0)
+        flags = os.O_CLOEXEC | os.O_RDWR
+        if create:
+            flags |= os.O_CREAT | os.O_EXCL
         return OsFile(os.open(path, flags, 0o600))
 
     def exists(self, path: str) -> bool:
@@ -265,10 +268,10 @@ class DiskThread:
         self._latest: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS_MAX)  # start and end of each sync
 
         self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
-        self._busy = threading.Lock()  # held while work is in progress
+        self._busy = threading.Lock()  # the loop acquires it to start a job, and the thread releases it at the end
         self._failed: OSError | None = None  # what the latest job has raised
         self._done: _WorkDoneCallback | None = None  # the callback of the latest job, until it is called
-        self._number = 0  # of the latest job
+        self._number = 0  # counts the jobs, so that a late wake-up for one does not complete the next
         self._awaited = False  # the loop is blocked on `_busy`, and needs no wake-up
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()

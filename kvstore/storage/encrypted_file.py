@@ -116,7 +116,7 @@ def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
     if key_id == PLAIN:
         return file, PLAIN
 
-    fixed = _HEADER.pack(FORMAT_VERSION, 0, key_id)
+    fixed = _HEADER.pack(FORMAT_VERSION, 0, key_id)  # no flags
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed)
     checksummed = struct.pack("<I", _HEADER_BYTES) + fixed + wrapped
     try:
@@ -145,14 +145,15 @@ def _read_header(file: File, path: str) -> _Header:
         )
 
     fixed_end = _PREAMBLE.size + _HEADER.size
-    return _Header(key_id, data[fixed_end:], MAGIC + data[_PREAMBLE.size : fixed_end])
+    return _Header(key_id, wrapped=data[fixed_end:], context=MAGIC + data[_PREAMBLE.size : fixed_end])
 
 
 def _chunk_count(size: int, path: str) -> int:
     full_chunks, rest = divmod(size - _HEADER_BYTES, _stored_chunk_bytes())
-    if size <= _HEADER_BYTES or 0 < rest < _CRC.size + TAG_BYTES:
+    empty_chunk_bytes = _CRC.size + TAG_BYTES
+    if size <= _HEADER_BYTES or 0 < rest < empty_chunk_bytes:
         raise CorruptData(path, size, "the file ends within a chunk", _CORRUPTION_ADVICE)
-    return full_chunks + (rest > 0)
+    return full_chunks + 1 if rest else full_chunks
 
 
 def _read_chunk(file: File, path: str, number: int, chunk_count: int) -> bytes:
@@ -185,7 +186,7 @@ class _DecryptingReader:
         size = file.size()
         self._chunk_count = _chunk_count(size, path)
         self._size = size - _HEADER_BYTES - self._chunk_count * (_CRC.size + TAG_BYTES)
-        self._cached_number = -1  # of the chunk that was read last
+        self._cached_number = -1  # the chunk that was read last; -1 before the first
         self._cached_plaintext = b""
 
     def size(self) -> int:
@@ -210,7 +211,8 @@ class _DecryptingReader:
             return self._cached_plaintext
 
         sealed = _read_chunk(self._file, self._path, number, self._chunk_count)
-        nonce = _NONCE.pack(number, number == self._chunk_count - 1)
+        is_last = number == self._chunk_count - 1
+        nonce = _NONCE.pack(number, is_last)
         try:
             plaintext = self._cipher.open(nonce, sealed, _CHUNK_ASSOCIATED_DATA)
         except BrokenSeal:

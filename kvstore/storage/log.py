@@ -81,6 +81,7 @@ class Log(Sequence[LogEntry]):
     @overload
     def __getitem__(self, position: slice) -> list[LogEntry]: ...
     def __getitem__(self, position: int | slice) -> LogEntry | list[LogEntry]:
+        # Indexing a range turns a position or slice into log indices, by Python's rules for negative ones.
         indices = range(self.first_index, self.last_index + 1)[position]
         return self._entry(indices) if isinstance(indices, int) else list(map(self._entry, indices))
 
@@ -139,7 +140,7 @@ class Log(Sequence[LogEntry]):
     def _pinned_batches(self, after: int, last: int) -> Generator[list[LogEntry], None, None]:
         self.pinned.append(after)
         try:
-            yield []
+            yield []  # `entries_after` runs the generator up to here
             index = after
             while index < last:
                 batch = self.read(index + 1, last - index)
@@ -161,7 +162,8 @@ class Log(Sequence[LogEntry]):
             entries = self._read_block(block, self._blocks[following].base_index)
         cached[block.base_index] = entries
         if len(cached) > LOG_CACHED_BLOCKS_MAX:
-            del cached[next(iter(cached))]
+            least_recently_used = next(iter(cached))
+            del cached[least_recently_used]
         return entries
 
     def _read_block(self, block: _Block, last_index: int) -> list[LogEntry]:
@@ -196,6 +198,8 @@ class Log(Sequence[LogEntry]):
         """Account for the changes that recovery has made to `tail`."""
         self.first_index = min(self.first_index, self.tail[0].index)
         self.last_index = self.tail[-1].index
+
+        # Compute the cumulative sizes again, from the first entry of `tail` on.
         start = self.tail[0].index - self.first_index
         sizes = (ENTRY_OVERHEAD_BYTES + len(entry.command) for entry in islice(self.tail, 1, None))
         self._sizes[start:] = array("Q", accumulate(sizes, initial=self._sizes[start]))
@@ -237,8 +241,10 @@ class Log(Sequence[LogEntry]):
         # The latest committed entries stay, because they may still have to be applied, or sent to a follower.
         evictable_bytes = self._sizes[commit_index - self.first_index] - self._tail_bytes_min
         last_evictable = self.first_index + max(0, bisect_right(self._sizes, evictable_bytes) - 1)
-        block = self._blocks[bisect_right(self._blocks, last_evictable, key=_get_base_index) - 1]
-        count = max(0, block.base_index - self.tail[0].index)
+
+        # Eviction stops at the start of the block that reaches beyond that entry.
+        first_kept_block = self._blocks[bisect_right(self._blocks, last_evictable, key=_get_base_index) - 1]
+        count = max(0, first_kept_block.base_index - self.tail[0].index)
 
         term_starts = self._evicted_term_starts
         for entry in islice(self.tail, count):

@@ -63,10 +63,11 @@ def salvage_log(disk: Disk, directory: str, vault: Vault, *, must_exist: bool) -
         if has_segments(disk, directory):
             _read_journal(disk, SegmentFiles(disk, directory, limits.SEGMENT_BYTES, vault), builder)
         elif must_exist:
-            builder.on_gap(f"{directory}: all segments are missing", math.inf)
+            builder.on_gap(f"{directory}: all segments are missing", changes_max=math.inf)
         return builder.log
 
-    builder.log.unreadable_tail_max = math.inf  # the directory cannot be listed
+    # A read error was suppressed: the directory cannot be listed.
+    builder.log.unreadable_tail_max = math.inf
     return builder.log
 
 
@@ -104,6 +105,7 @@ class _LogBuilder:
         return self.log.unreadable_tail_max >= 2
 
     def _set_last(self, last: EntryId) -> None:
+        """Make `last` the end of the log. Earlier entries that a gap may have replaced become doubtful."""
         log = self.log
         if last.index <= log.last.index and last != log.last:
             # The log was truncated: drop what `last` replaces.
@@ -113,7 +115,7 @@ class _LogBuilder:
 
         if self._may_have_replaced_entries():
             uncommitted = [entry for entry in log.entries.values() if entry.index > log.commit_index]
-            # An entry of the same term has the same leader, so it and all earlier ones are still in the log.
+            # If one has the term of `last`, one leader wrote both, so it and all earlier ones are still in the log.
             if all(entry.term != last.term for entry in uncommitted):
                 for entry in uncommitted:
                     log.doubtful[entry.index] = log.entries.pop(entry.index)
@@ -148,7 +150,7 @@ class _Segment(NamedTuple):
         record = form.record_at(self.data, start)
         is_one_record = record.end == end
         if is_one_record and (record.kind, end - start) == (form.KIND_GROUP, form.GROUP_RECORD_BYTES):
-            return 0
+            return 0  # a GROUP record holds no change
         # One encrypted record holds all changes of its group.
         if self.cipher is not None or record.kind == form.KIND_SEALED:
             return max(end - start - form.ENCRYPTION_OVERHEAD_BYTES, 0) // form.ENTRY_OVERHEAD_BYTES
@@ -173,12 +175,12 @@ def _read_journal(disk: Disk, files: SegmentFiles, builder: _LogBuilder) -> None
         if sequence == last_sequence:
             _check_last_write(segment, end, files.allocated_bytes(sequence), builder)
         elif sequence + 1 not in segments:
-            builder.on_gap(f"{files.path(sequence + 1)}: the segment is missing", math.inf)
+            builder.on_gap(f"{files.path(sequence + 1)}: the segment is missing", changes_max=math.inf)
         else:
             successor = segments[sequence + 1].header
-            written = segment.written_end if successor is None else successor.previous_end
-            if end < written:
-                builder.on_gap(segment.damage_at(end), segment.changes_max(end, written))
+            written_end = segment.written_end if successor is None else successor.previous_end
+            if end < written_end:
+                builder.on_gap(segment.damage_at(end), segment.changes_max(end, written_end))
 
 
 def _load_segments(disk: Disk, files: SegmentFiles, damage: list[str]) -> dict[int, _Segment]:
@@ -208,9 +210,11 @@ def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> 
         # The usual size of a header locates the first GROUP record, which has the salt too.
         position = limits.SEGMENT_HEADER_BYTES
         first_group = form.record_at(data, position)
-        builder.on_gap(f"{path}: an unreadable header", 0 if first_group.is_intact else math.inf)
+        problem = f"{path}: an unreadable header"
         if not first_group.is_intact:
+            builder.on_gap(problem, changes_max=math.inf)
             return position
+        builder.on_gap(problem, changes_max=0)
         salt = first_group.body[: form.SALT_BYTES]
     else:
         _, position = form.decode_header(data, path, checks_padding=False)
@@ -230,14 +234,23 @@ def _read_segment(segment: _Segment, builder: _LogBuilder, *, is_last: bool) -> 
         if may_be_torn and form.find_proof_of_durability(data, position, salt) is None:
             return position  # the end, or a torn write that was never acknowledged
 
-        # The gap ends after this record, if its length is credible, or at the next group, whichever comes first.
-        is_one_record = record.is_intact or form.record_at(data, record.end).is_intact
-        possible_ends = (record.end if is_one_record else None, form.find_group(data, position, salt))
-        end = min((offset for offset in possible_ends if offset is not None), default=None)
+        end = _end_of_gap(data, record, salt)
         if end is None:
             return position
         builder.on_gap(segment.damage_at(position), segment.changes_max(position, end))
         position = end
+
+
+def _end_of_gap(data: bytes, unreadable: form.Record, salt: bytes) -> int | None:
+    """Where reading can continue after the record `unreadable`, or None.
+
+    That is after the record, if its length is credible, or at the next group, whichever comes first.
+    """
+    next_group = form.find_group(data, unreadable.start, salt)
+    is_length_credible = unreadable.is_intact or form.record_at(data, unreadable.end).is_intact
+    if not is_length_credible:
+        return next_group
+    return unreadable.end if next_group is None else min(unreadable.end, next_group)
 
 
 def _check_last_write(segment: _Segment, end: int, allocated_bytes: int, builder: _LogBuilder) -> None:
@@ -245,9 +258,10 @@ def _check_last_write(segment: _Segment, end: int, allocated_bytes: int, builder
     try:
         check_not_truncated(segment.data, end, allocated_bytes, segment.path)
     except CorruptData as error:
-        builder.on_gap(f"{error.path}: {error.problem}", math.inf)
+        builder.on_gap(f"{error.path}: {error.problem}", changes_max=math.inf)
     else:
         if segment.may_hide_records(end):
             builder.on_gap(segment.damage_at(end), segment.changes_max(end, segment.written_end))
         elif end < segment.written_end and all(offset < end for offset in segment.bad_blocks):
-            builder.on_gap(f"{segment.path}: an incomplete last write at offset {end}, as after a power cut", 0)
+            problem = f"{segment.path}: an incomplete last write at offset {end}, as after a power cut"
+            builder.on_gap(problem, changes_max=0)

@@ -47,7 +47,7 @@ _NAME: Final = "n1"
 _SEGMENT_BYTES: Final = 64 << 10
 _TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.001
-# TCP may delay an acknowledgement by up to 0.5 s.
+# At least a second in all, because TCP may delay the acknowledgement of a popped element by up to 0.5 s.
 _POP_POLLS_MAX: Final = 1_000
 
 
@@ -166,7 +166,9 @@ class InProcessStore:
         node.leases.advance(duration_s)
         node.expiry.check()
         await _wait_until(lambda: not node.expiry.overdue_s and not node.leases.overdue)
-        with suppress(LeaseNotFound):  # any entry will do: sessions and idempotency keys age when one is applied
+
+        # Sessions and idempotency keys age only when an entry is applied. Revoking an unknown lease is a harmless one.
+        with suppress(LeaseNotFound):
             await self._write(commands.revoke(limits.REVISION_MAX))
 
     async def _settle_pops(self) -> None:
@@ -185,7 +187,7 @@ class InProcessStore:
         machine = self._node.machine
         await self._delete_keys()  # so that nothing more is popped
         while popped := tuple(islice(machine.collections.handouts, limits.REDIS_FLUSHED_KEYS_MAX)):
-            await self._write(commands.atomic_batch((), [steps.Release((), popped)]))
+            await self._write(commands.atomic_batch((), [steps.Release(names=(), handouts=popped)]))
         await self._delete_keys()  # elements that have returned meanwhile
         for lease in list(machine.leases):
             with suppress(LeaseNotFound):
@@ -194,7 +196,8 @@ class InProcessStore:
     async def _delete_keys(self) -> None:
         machine = self._node.machine
         while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
-            await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in dict.fromkeys(names)]))
+            unique_names = dict.fromkeys(names)  # a string and a stream can share a name
+            await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in unique_names]))
 
     async def _write(self, op: commands.Op) -> None:
         auth = self._node.auth
@@ -289,6 +292,6 @@ def _mute_this_thread() -> Callable[[], None]:
 
     processors = structlog.get_config()["processors"]
     if not isinstance(processors, list):
-        return lambda: None
+        return lambda: None  # the application's processors cannot be changed in place, so nothing is muted
     processors.insert(0, drop)
     return partial(processors.remove, drop)

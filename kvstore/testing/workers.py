@@ -24,9 +24,9 @@ from kvstore.workers.replica import Replica
 
 T = TypeVar("T")
 
-_DELAY_S: Final = (0.00002, 0.002)
-_SERVED_SHARE: Final = 0.7
-_LAST_RESPONSES_S: Final = 0.05
+_DELAY_S: Final = (0.00002, 0.002)  # the lowest and the highest delay of a pipe
+_SERVED_SHARE: Final = 0.7  # the share of a node's requests that go to its worker
+_LAST_RESPONSES_S: Final = 0.05  # how long a worker keeps running after its link has closed
 
 
 class SimReplica(Replica, RequestHelpers):
@@ -122,11 +122,11 @@ class SimClusterWithWorkers(SimCluster):
         main_link = Link(main.loop)
         worker_link = Link(loop)
         worker = SimWorker(
-            SimProcess(main.name, main.incarnation, loop, main.clock),
-            SimReplica(main.node.name, worker_link, loop, main.clock),
-            Feed(main.node, main_link, main.loop),
-            Pipe(worker_link, loop, self._workers_rng),
-            Pipe(main_link, main.loop, self._workers_rng),
+            process=SimProcess(main.name, main.incarnation, loop, main.clock),
+            replica=SimReplica(main.node.name, worker_link, loop, main.clock),
+            feed=Feed(main.node, main_link, main.loop),
+            to_worker=Pipe(worker_link, loop, self._workers_rng),
+            to_main=Pipe(main_link, main.loop, self._workers_rng),
         )
         self.workers[main.name] = worker
         self.worker_starts_total += 1

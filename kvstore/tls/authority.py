@@ -36,7 +36,7 @@ DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 _CA: Final = "ca"
 _KEY_MODE: Final = 0o600
 _CERT_MODE: Final = 0o644
-# Clocks differ a little; a certificate is valid as soon as it is made.
+# A certificate's validity begins this long before it is made, so that hosts whose clocks are behind accept it at once.
 _BEFORE: Final = datetime.timedelta(hours=1)
 
 
@@ -98,7 +98,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Iss
     name = _x509_name(f"kvstore CA {secrets.token_hex(4)}")
     usage = _key_usage(is_ca=True)
     builder = (
-        _builder(name, name, key.public_key(), days)
+        _builder(subject=name, issuer=name, key=key.public_key(), days=days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -131,7 +131,7 @@ def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, force: boo
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
-    return _make_leaf(directory, f"client-{name}", name, usage, None, days=days, force=force)
+    return _make_leaf(directory, f"client-{name}", name, usage, alternatives=None, days=days, force=force)
 
 
 def paths(directory: Path, stem: str) -> tuple[Path, Path]:
@@ -254,7 +254,7 @@ def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivat
     cert_path, key_path = paths(directory, _CA)
     try:
         ca = x509.load_pem_x509_certificate(ascii_of(cert_path.read_bytes()).encode())
-        key = load_pem_private_key(ascii_of(key_path.read_bytes()).encode(), None)
+        key = load_pem_private_key(ascii_of(key_path.read_bytes()).encode(), password=None)
     except FileNotFoundError as missing:
         raise CertError(f"{missing.filename}: there is no CA; make one with: kv cert ca --dir {directory}") from None
     except (ValueError, TypeError) as error:

@@ -82,7 +82,7 @@ class Contexts(NamedTuple):
 
 def load(files: ServerFiles, node: str) -> Contexts:
     """Build the contexts from `files` and test them. Raises BadCertificates. Blocks for a few milliseconds."""
-    content = files.read()
+    files_digest = files.read()
 
     client_ca = files.client_ca or files.ca
     clients = _server_context(files, client_ca, _VERIFY[files.client_auth])
@@ -101,10 +101,10 @@ def load(files: ServerFiles, node: str) -> Contexts:
         )
 
     ca_expires_s = ca_expiry(read_file(files.cert).decode(errors="replace") + ascii_of(read_file(files.ca)))
-    if files.read() != content:
+    if files.read() != files_digest:
         raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: the files changed while they were being read")
     expires_s = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
-    return Contexts(clients, http2, peers, dialing, names, expires_s, content, ca_expires_s)
+    return Contexts(clients, http2, peers, dialing, names, expires_s, files_digest, ca_expires_s)
 
 
 def client_context(ca: str, cert: str, key: str, *, version_min: str = "1.3") -> ssl.SSLContext:
@@ -153,17 +153,19 @@ def _server_context(files: ServerFiles, ca: str, verify: ssl.VerifyMode) -> ssl.
 
 
 def _load_own_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
-    def passphrase() -> str:
+    def refuse_passphrase() -> str:
+        """OpenSSL calls this only for an encrypted key. Without it, OpenSSL would prompt on the terminal."""
         raise BadCertificates(f"{key}: the key is encrypted; give one without a passphrase, readable by its owner only")
 
+    # Read each file first, because the errors of `load_cert_chain` do not say which one is missing or not text.
     for path in (cert, key):
         try:
-            without_mark(read_file(path))  # reports which one is missing
+            without_mark(read_file(path))
         except NotText as error:
             raise BadCertificates(f"{path} {error}") from None
 
     try:
-        context.load_cert_chain(cert, key, passphrase)
+        context.load_cert_chain(cert, key, refuse_passphrase)
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise BadCertificates(f"{key}: is not the key of the certificate in {cert}") from None
@@ -188,6 +190,7 @@ def _verify_by_handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: 
     client_side = client.wrap_bio(to_client, to_server)
     server_side = server.wrap_bio(to_server, to_client, server_side=True)
 
+    # The two sides take turns until both have completed the handshake.
     waiting = [client_side, server_side]
     try:
         while waiting:

@@ -74,7 +74,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     address: _Text = ""
     has_log: bool = True
     features: Annotated[int, msgspec.Meta(ge=1, le=limits.FEATURE_LEVEL_MAX)] = 1
-    """The announced feature level. A node with a hold announces that, so that older versions respect it too."""
+    """The announced feature level. A node that holds a lower level announces that one, so older versions respect it."""
     calls: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
     start: Index = 0
     """A random number of this start; 0 from older versions."""
@@ -164,7 +164,7 @@ def encode_frame(payload: bytes) -> bytes:
         if len(compressed) < len(payload):
             flags = _FLAG_LZ4
             payload = compressed
-        if len(payload) >= limits.FRAME_BYTES_MAX:
+        if len(payload) >= limits.FRAME_BYTES_MAX:  # the flags need one byte of the limit
             raise FrameTooLong(f"a frame of {len(payload)} bytes")
     return _pack_head(len(payload) + 1, _extend_crc32c(_FLAG_CRCS[flags], payload), flags) + payload
 
@@ -203,7 +203,7 @@ class FrameDecoder:
         self._position = 0
         self._partial = bytearray()  # the beginning of a frame that takes _needed_bytes bytes, prefix included
         self._needed_bytes = _PREFIX.size
-        self._broken: str | None = None
+        self._broken: str | None = None  # the problem of the first bad frame
         self.more = False  # whether any bytes follow the last payload
 
     def feed(self, data: bytes) -> None:
@@ -211,6 +211,7 @@ class FrameDecoder:
         if self._broken is not None:
             return
 
+        # Unread bytes are in `_data` or in `_partial`, never in both.
         if self._data:
             data = self._data[self._position :] + data
         elif self._partial:

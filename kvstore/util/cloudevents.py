@@ -23,6 +23,7 @@ _JSON: Final = "application/json"
 _ATTRIBUTE: Final = re.compile(r"[a-z0-9]{1,64}")
 _PREFIX: Final = "ce-"
 _REQUIRED: Final = ("id", "source", "type")
+_YEAR_10000_MS: Final = 253_402_300_800_000  # the first time that `datetime` cannot express
 # Not escaped in a header: printable ASCII except space, double quote and percent.
 _SAFE: Final = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 
@@ -56,9 +57,9 @@ def of_event(fields: Mapping[str, bytes], event: str, stream: str) -> CloudEvent
         attributes = {"type": PLAIN_TYPE, "datacontenttype": _JSON}
         data = json.dumps(_as_text(fields)).encode()
 
-    ms = int(event.partition("-")[0])
+    ms = int(event.partition("-")[0])  # an id is "<milliseconds>-<sequence>"
     defaults = {"id": event, "source": f"/streams/{quote(stream, safe='')}"}
-    if ms < 253_402_300_800_000:  # an id that is not a time can lie beyond the year 9999
+    if ms < _YEAR_10000_MS:  # a client may choose ids that are not times
         defaults["time"] = datetime.fromtimestamp(ms / 1_000, UTC).isoformat(timespec="milliseconds")
     if data and "datacontenttype" not in attributes:
         defaults["datacontenttype"] = _guess_content_type(data)
@@ -204,7 +205,7 @@ def _canonical(name: Any, value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str | int):
-        return _encoded(str(value)).decode()
+        return _encoded(str(value)).decode()  # the round trip rejects an unpaired surrogate
     raise NoCloudEvent(f"the attribute {str(name)[:64]} is neither text, nor a whole number, nor true or false")
 
 

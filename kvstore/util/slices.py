@@ -117,7 +117,7 @@ async def each(
     results: list[U] = []
     now = asyncio.get_running_loop().time
     async for part in split(items, weight=weight, size=size):
-        if results and now() >= until:
+        if results and now() >= until:  # the first slice is always processed
             raise DeadlineExceeded("the request takes too long: ask for less at a time", read=True)
         results += map(function, part)
     return results
@@ -128,8 +128,8 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
     one chunk is copied at a time, so many connections can send the same pieces.
     """
     bytes_left = sum(map(len, pieces))
-    index = 0  # of the current piece
-    offset = 0  # within that piece
+    piece_index = 0
+    offset = 0  # within the current piece
     while bytes_left:
         room = min(size, bytes_left)
         bytes_left -= room
@@ -137,11 +137,13 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
 
         chunk = []
         while room:
-            chunk.append(pieces[index][offset : offset + room])
-            room -= len(chunk[-1])
-            offset += len(chunk[-1])
-            if offset == len(pieces[index]):
-                index += 1
+            piece = pieces[piece_index]
+            part = piece[offset : offset + room]
+            chunk.append(part)
+            room -= len(part)
+            offset += len(part)
+            if offset == len(piece):
+                piece_index += 1
                 offset = 0
         yield b"".join(chunk)
 
@@ -157,6 +159,7 @@ def _next_slice(rest: Iterator[T], weight: int, size: Callable[[T], int] | None)
 
     part: list[T] = []
     part_bytes = 0
+    # Items are converted to bytes (SL2), so that weights and sizes count against one limit.
     weight_bytes = weight * limits.SLICE_ITEM_BYTES
     room = limits.SLICE_ITEMS_MAX * limits.SLICE_ITEM_BYTES
     for element in rest:
@@ -226,7 +229,7 @@ class Budget:
     def _attempt(self, waiter: _Waiter, callback: Callable[[], object]) -> None:
         if self._may_run(waiter):
             del self._queue[waiter]
-            del waiter.wake  # a reference cycle
+            del waiter.wake  # it refers to the waiter, which would be a reference cycle
             self.spend(waiter.items)
             callback()
 
@@ -252,7 +255,7 @@ class Budget:
 
         planned_items = 0
         for waiter in self._queue:
-            waiter.is_head = not planned_items
+            waiter.is_head = not planned_items  # true only for the first
             waiter.wake()
             planned_items += max(waiter.items, _WAKE_ITEMS)
             if planned_items >= limits.TURN_ITEMS_MAX:

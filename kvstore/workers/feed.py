@@ -28,7 +28,7 @@ from kvstore.transport.interfaces import Peer
 from kvstore.workers.link import Link
 from kvstore.workers.requests import WorkerRequests
 
-# The sources of subscriber counts. In a worker, THIS_PROCESS is the worker itself.
+# The sources of subscriber counts. A worker knows the main process by this number, because THIS_PROCESS means itself.
 _MAIN_PROCESS: Final = -1
 _WORKER_NUMBERS: Final = count(1)
 
@@ -92,7 +92,7 @@ class Feed:
         self._node.unsubscribe(self)
         if self._loaded:
             self._node.subscriber_counts.observers.remove(self._send_subscribers)
-            self._node.subscriber_counts.update(self._worker_number, None)
+            self._node.subscriber_counts.update(self._worker_number, None)  # forgets the worker's subscribers
             self._node.token_renewals.observers.remove(self._send_renewals)
         self._initial_messages = None
         self._backlog.clear()
@@ -101,7 +101,7 @@ class Feed:
     # -- loading
 
     def _send_chunk(self) -> None:
-        self._unanswered_heartbeats = 0  # a loading worker gets none; its request shows that it is alive
+        self._unanswered_heartbeats = 0  # a loading worker gets no heartbeats, but its request shows that it is alive
         if self._initial_messages is None:
             self._initial_messages = self._subscribe()
 
@@ -167,7 +167,7 @@ class Feed:
         """See `Subscriber`."""
         self._send_change(self.link.pack("entry", index, term, command))
         if self._node.auth.revision != self._sent_auth_revision:
-            # Ahead of the response to this change, so that the client's next request finds it in every worker.
+            # Flush before this change is answered, so that the client's next request finds it in every worker.
             self._sent_auth_revision = self._node.auth.revision
             self.link.flush()
 
@@ -201,7 +201,7 @@ class Feed:
         self._send_change(self.link.pack("token_renewals", renewals))
 
     def _send_stamp_and_status(self) -> None:
-        """Precedes the messages of each flush, so that responses show the present stamp and leader."""
+        """Put any new stamp and status ahead of the messages of a flush, so that responses show the present ones."""
         if not self._loaded:
             return
         if (stamp := self._node.stamp()) is not self._sent_stamp:

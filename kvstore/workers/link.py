@@ -63,7 +63,7 @@ class _Request:
         self.respond(outcome)
 
     def set_exception(self, _cause: Exception | None = None) -> None:
-        """No response has arrived (rule WK3)."""
+        """Fail the request, because it has timed out or the link has closed (rule WK3)."""
         if self.read:
             self.complete(DeadlineExceeded("the node's main process did not respond", read=True))
         else:
@@ -87,6 +87,7 @@ class Link(asyncio.Protocol):
         self._handlers: dict[str, Callable[..., object]] = {}
         self._tasks = Tasks("worker link", loop)
         self._packer = msgpack.Packer(default=_error_to_wire, unicode_errors=_TEXT_ERRORS)
+        # A `max_buffer_size` of 0 selects the largest that msgpack supports.
         self._unpacker = msgpack.Unpacker(use_list=False, unicode_errors=_TEXT_ERRORS, max_buffer_size=0)
         self._transport: asyncio.Transport | None = None
         self._queued: list[bytes] = []
@@ -232,9 +233,9 @@ class Link(asyncio.Protocol):
                     if name is None:  # a response, with a fourth item if the request has failed
                         if (request := self.requests.get(number)) is not None:
                             request.complete(error_from_wire(body) if failed else body)
-                    elif number:
+                    elif number:  # a request
                         self._handlers[name](partial(self._respond, number), *body)
-                    else:
+                    else:  # a notification
                         self._handlers[name](*body)
         except Exception as error:
             self.on_fault(error)

@@ -31,6 +31,7 @@ log = structlog.get_logger("kvstore.workers")
 ARGUMENTS: tuple[str, ...] = ("-m", "kvstore.workers")
 """Python's arguments, which are followed by the descriptors of the link and of the socket for connections."""
 
+# These values replace the node's own in the settings that a worker gets.
 _NOT_FOR_WORKERS: Final = {"peers": {}, "cluster_token": "", "encryption_key_command": ""}
 _EXIT_POLL_S: Final = 0.01
 
@@ -45,6 +46,7 @@ class Worker:
             self._connections, child_connections = socket.socketpair(type=socket.SOCK_DGRAM)
             with child_connections:
                 descriptors = child_stream.fileno(), child_connections.fileno()
+                # The worker must import the same code: it gets this process's path, and -P adds nothing to it.
                 self.process = subprocess.Popen(
                     [sys.executable, "-P", *ARGUMENTS, *map(str, descriptors)],
                     stdin=subprocess.DEVNULL,
@@ -172,7 +174,7 @@ class Pool:
             except OSError as error:
                 served = False
                 log.error("worker_cannot_start", worker=number, error=str(error))
-            self._started(number)
+            self._on_start_settled(number)
 
             pause_s = limits.WORKER_RESTART_S_MIN if served else min(2 * pause_s, limits.WORKER_RESTART_S_MAX)
             with suppress(TimeoutError):
@@ -201,10 +203,12 @@ class Pool:
         return worker.serving
 
     def _set_up(self, number: int, worker: Worker) -> None:
+        """Register the handlers of the worker's messages, and send it the parameters of its start."""
+
         def serving() -> None:
             worker.serving = True
             log.info("worker_serving", worker=number, pid=worker.process.pid)
-            self._started(number)
+            self._on_start_settled(number)
 
         def drained(report: Sequence[Family]) -> None:
             self._metrics.reports[worker] = report
@@ -226,7 +230,7 @@ class Pool:
         addresses = {protocol: listener.address for protocol, listener in self._listeners.items()}
         link.notify("start", kvstore.__version__, settings, number, self._cluster_id, addresses)
 
-    def _started(self, number: int) -> None:
+    def _on_start_settled(self, number: int) -> None:
         """A worker serves, or has failed. Once that holds for all, dispatch the connections that have waited."""
         self._starting.discard(number)
         if not self._starting:
@@ -244,7 +248,7 @@ class Pool:
     # -- metrics
 
     async def _collect_reports(self) -> None:
-        """A worker that does not respond in time keeps its last report."""
+        """Fetch the metrics of all ready workers. One that does not respond in time keeps its last report."""
 
         async def collect(worker: Worker) -> None:
             with suppress(KvError):

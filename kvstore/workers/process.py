@@ -63,8 +63,9 @@ class WorkerAuthenticator(Authenticator):
     async def new_record(self, caller: Caller | None, user: str, password: str | None, address: str) -> bytes:
         if password is None:
             return b""
-        # Each process numbers the versions of the key file by itself.
-        caller = caller and caller._replace(generation=None)
+        if caller is not None:
+            # Each process numbers the versions of the key file by itself, so this number means nothing to another.
+            caller = caller._replace(generation=None)
         record: bytes = await self.store.link.call(
             "hash_password", caller, user, password, address, timeout_s=_HASH_S_MAX
         )
@@ -79,7 +80,8 @@ def run(link_descriptor: int, connections_descriptor: int) -> NoReturn:
 
     status = 1
     try:
-        loop.run_until_complete(_Process(loop, _socket(connections_descriptor)).run(_socket(link_descriptor)))
+        process = _Process(loop, _socket(connections_descriptor))
+        loop.run_until_complete(process.run(_socket(link_descriptor)))
         status = 0
     except LocalError as error:
         log.error("worker_cannot_start", error=str(error))
@@ -104,7 +106,7 @@ class _Process:
         self._connections = connections
         self._link = Link(loop)
         self._tasks = Tasks("worker", loop, essential=True)
-        # `_on_start` sets these, and `_serve` waits for them.
+        # (config, replica, worker number, cluster id, addresses): `_on_start` sets them, and `_serve` waits for them.
         self._parameters: asyncio.Future[tuple[Any, ...]] = loop.create_future()
         self._draining = asyncio.Event()
         self._servers: dict[str, protocols.ProtocolServer] = {}
@@ -118,7 +120,7 @@ class _Process:
         ends: list[asyncio.Future[Any]] = [serving, link.closed]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if serving.done():
-            serving.result()
+            serving.result()  # raises its error, if any
         else:
             await asyncio.sleep(_LAST_RESPONSES_S)
 
@@ -188,7 +190,7 @@ class _Process:
             try:
                 message, descriptors, _, _ = socket.recv_fds(self._connections, _MESSAGE_BYTES_MAX, 1)
             except OSError:
-                return
+                return  # usually BlockingIOError: no more connections wait
 
             protocol, _, address = message.decode().partition(" ")
             on_closed = partial(self._link.notify, "connection_closed", protocol, address)
@@ -199,7 +201,8 @@ class _Process:
 
     def _set_up_process(self, config: ServerConfig, replica: Replica) -> None:
         self._loop.add_signal_handler(signal.SIGTERM, self._link.notify, "terminate")
-        memory_bytes = memory.node_memory_bytes(config) // (1 + config.workers)
+        process_count = 1 + config.workers  # including the main process
+        memory_bytes = memory.node_memory_bytes(config) // process_count
         collector = garbage.GarbageCollector(
             memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
         )

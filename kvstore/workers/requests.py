@@ -47,7 +47,7 @@ class _Writes(RemoteWrites):
 
     async def abandoned_places(self) -> Iterable[int]:
         try:
-            # The link's grace period is all that a worker gets, because the writes of others may be waiting too.
+            # With a timeout of 0, the worker has only WORKER_GRACE_S to respond: others' writes may be waiting too.
             places: Iterable[int] | None = await self._link.call("abandoned_places", self._number, timeout_s=0.0)
         except KvError:
             places = None
@@ -125,6 +125,7 @@ class WorkerRequests:
         context: Any,
     ) -> None:
         ops = decode_ops(encoded_ops)
+        # At the other levels, the auth revision is checked when the write is applied.
         if Level(level) is Level.ONE and self._is_outdated(auth_revision):
             refusal = OpResult(AUTH_OLD, self._node.auth.revision, 0)
             respond(_write_response([refusal] * len(ops), NO_ACKS))
@@ -141,6 +142,7 @@ class WorkerRequests:
 
     async def _wait_until_fresh(self, name: str, conditions: Sequence[Any], level: str, timeout_s: float) -> None:
         """Waits as for a query with these `conditions`: key, minimum revision, maximum staleness and footprint."""
+        # The query reads nothing: the worker runs the real one on its own copy afterwards.
         query = Query(name, permissions.any_user, lambda _state: None, *conditions)
         await self._node.view(query, level=Level(level), timeout_s=timeout_s)
 
@@ -191,7 +193,8 @@ class WorkerRequests:
         return backup.index, backup.size
 
     async def _read_backup(self, number: int, offset: int) -> bytes:
-        return await (await self._backup(number)).read(offset)
+        backup = await self._backup(number)
+        return await backup.read(offset)
 
     def _close_backup(self, number: int) -> None:
         opening = self._backups.pop(number)

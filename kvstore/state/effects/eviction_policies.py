@@ -59,7 +59,7 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
         contents.deadlines.evicted_total += len(expiry.delete_keys(contents, list(keys), stamp))
         return
 
-    # An entry may evict as many more keys as it has written, so that eviction keeps up with any load.
+    # The budget grows by the number of keys that the entry has written, so that eviction keeps up with any load.
     written = list(contents.databases.changed)
     budget = _KEYS_EVICTED_AT_ONCE_MAX + len(written)
     _record_changes(contents)
@@ -98,8 +98,10 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
         size = contents.database_bytes(database)
         unevictable = size
         if (cache := contents.caches.get(database)) is not None:
-            if len(cache.evictable) or cache.scan_from is not None:
-                unevictable = min(cache.spared_bytes, size, bytes_max - 1)  # it is not full yet (EV4)
+            may_evict_more = len(cache.evictable) > 0 or cache.scan_from is not None
+            if may_evict_more:
+                # Kept below `bytes_max`, so that the database does not count as full (EV4).
+                unevictable = min(cache.spared_bytes, size, bytes_max - 1)
         elif policy and any(contents.deadlines.evictable(database)):
             unevictable = 0  # not known below level 9
         usages[database] = DatabaseUsage(size, unevictable, bytes_max)
@@ -112,7 +114,8 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
 def _record_changes(contents: Contents) -> None:
     """Classify the keys that have changed since the last call, and count each change as a use."""
     changed = contents.databases.changed
-    # Markers first: otherwise a member that has just loaded a snapshot would use other prefixes than the rest.
+    # Changes of protected prefixes come first. Otherwise a member that has just loaded a snapshot would classify the
+    # keys by other prefixes than the other members.
     for name in changed:
         if name.startswith(PROTECTION_MARKER_PREFIX):
             for affected_cache in contents.caches.values():
@@ -122,7 +125,8 @@ def _record_changes(contents: Contents) -> None:
     for name in sorted(changed):
         if (cache := contents.caches.get(database_of(name))) is not None:
             # A possible lock stops waiting for its pin once it has a deadline, or is gone (P3 of `pins`).
-            if cache.unpinned_locks.get(name) is not None and (_has_deadline(contents, name) or not contents.has(name)):
+            awaits_pin = cache.unpinned_locks.get(name) is not None
+            if awaits_pin and (_has_deadline(contents, name) or not contents.has(name)):
                 pins.cancel_pending(contents, name)
                 pins.pin(contents, (name,))
             _classify(contents, cache, name, is_use=True)
@@ -176,8 +180,10 @@ def _is_spared(contents: Contents, cache: Cache, name: bytes) -> bool:
 
     record = contents.records.get(name)
     lease = 0 if record is None else metadata(record)[METADATA_LEASE]
-    if name.startswith(cache.protected) or (lease and not contents.leases.ends_with_last_key(lease)):
+    if name.startswith(cache.protected):
         return True
+    if lease and not contents.leases.ends_with_last_key(lease):
+        return True  # a granted lease, not the key's own time to live
     if cache.policy == EVICT_ANY:
         return False
 
@@ -196,9 +202,10 @@ def _has_deadline(contents: Contents, name: bytes) -> bool:
 
 def _is_small(contents: Contents, name: bytes) -> bool:
     """Whether the value or the members of `name` are small enough for a lock. Only the first ones are examined."""
-    parts: Iterable[object] = ()
     if (record := contents.records.get(name)) is not None:
         return value_bytes(record) <= _LOCK_VALUE_BYTES_MAX
+
+    parts: Iterable[object] = ()
     if (collection := contents.collections.get(name)) is not None:
         parts = collection.flat()
     elif stream := contents.streams.get(name):
@@ -245,8 +252,9 @@ def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[byte
 
     for position, name in enumerate(cache.least_recently_used(), start=1):
         size = _size(contents, name)
-        if position == len(cache.evictable) and excess < size < bytes_max:
-            return  # the most recently used key stays (EV3)
+        is_most_recent = position == len(cache.evictable)
+        if is_most_recent and excess < size < bytes_max:
+            return  # the database would be below its bound without this key, so it stays (EV3)
         if cache.scan_from is not None and cache.evictable.get(name) and excess < bytes_max:
             # This key has a known use, and the scan may find older ones. Wait for it, up to twice the bound.
             return
@@ -266,7 +274,7 @@ def _evict_keys(contents: Contents, cache: Cache, names: list[bytes], stamp: Raw
         is_string = contents.records.get(name) is not None
         keys.append((name, is_string))
         if is_string and contents.streams.get(name) is not None:
-            keys.append((name, False))
+            keys.append((name, False))  # the stream of the same name goes too
     contents.deadlines.evicted_total += len(expiry.delete_keys(contents, keys, stamp))
 
 

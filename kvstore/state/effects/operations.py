@@ -472,8 +472,10 @@ def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
         return old is None
     if old is None:
         return False
+    if condition == MUST_EXIST:
+        return True
     # Any other condition is the revision that the key must have.
-    return condition == MUST_EXIST or metadata(old)[METADATA_MOD_REVISION] == condition
+    return metadata(old)[METADATA_MOD_REVISION] == condition
 
 
 def _accepts_any_value(condition: int | None) -> bool:
@@ -537,7 +539,7 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
     last_written = hint_order.last_written(contents, key, old)
     if stamp < last_written:
         result = _SUPERSEDED
-        # No earlier write of the key may be backdated below this one (SM16). A named hint is recorded at the end.
+        # No retry may lower the key's stamp below this write's (SM16). A named hint is recorded further down.
         if idempotency_key is None:
             contents.idempotency_keys.hint_stamps.raise_floor(key, stamp)
     elif type(hint) is HintedPut:

@@ -56,11 +56,11 @@ _RESULT_OVERHEAD_BYTES: Final = 80
 
 
 class _Refused(Exception):
-    """The transaction is refused."""
+    """The transaction is refused. With TOO_LARGE, `amount` is the count or size to report."""
 
-    def __init__(self, status: int, version: int) -> None:
+    def __init__(self, status: int, amount: int = 0) -> None:
         super().__init__(status)
-        self.result = OpResult(status, 0, version)
+        self.result = OpResult(status, 0, amount)
 
 
 class _Plan:
@@ -94,17 +94,20 @@ class _Plan:
         return [succeeded, [self._step(step) for step in branch]]
 
     def _step(self, step: Step) -> Any:
+        """Plan one step, and return its result or a placeholder for it."""
         self._reserve_bytes(_RESULT_OVERHEAD_BYTES)
         records = self._contents.records
         match step:
             case Put():
                 self._put(step)
-                return step.key
+                return step.key  # a placeholder for the key's new version
             case Delete():
                 self.delete_targets.append(step.key)
-                return self._delete([step.key] if records.get(step.key) is not None else [])
+                existing_keys = [] if records.get(step.key) is None else [step.key]
+                return self._delete(existing_keys)
             case DeleteRange():
                 self.delete_targets.append((step.start, step.end))
+                # Counted first, so that a range that is too large is refused before its keys are listed.
                 self._count_changes(records.count(step.start, step.end))
                 return self._delete(list(records.keys(step.start, step.end)), counted=True)
             case Get():
@@ -126,7 +129,7 @@ class _Plan:
         self._count_changes(1)
         if lease > 0:
             if lease not in self._contents.leases:
-                raise _Refused(LEASE_NOT_FOUND, 0)
+                raise _Refused(LEASE_NOT_FOUND)
             self._attached[lease] = self._attached.get(lease, self._contents.leases.count(lease)) + 1
             if self._attached[lease] > self._contents.settings[LEASE_KEYS_MAX]:
                 raise _Refused(TOO_LARGE, self._attached[lease])
@@ -134,7 +137,7 @@ class _Plan:
 
     def _check_type(self, name: bytes) -> None:
         if self._contents.collections.get(name) is not None:
-            raise _Refused(WRONG_TYPE, 0)
+            raise _Refused(WRONG_TYPE)
 
     def _delete(self, keys: list[bytes], *, counted: bool = False) -> int:
         if not counted:
@@ -225,7 +228,7 @@ def transact(
         contents.mark_deleted(target, stamp)
 
     stream_context = contents.stream_context(stamp[STAMP_MS])
-    results = [contents.streams.change(stream_context, *step) for step in plan.streams]
+    results = [contents.streams.change(stream_context, name, action) for name, action in plan.streams]
     # The id of each new event, and the number of events of each acknowledgement.
     stream_results = iter([result.detail or result.amount for result in results])
 

@@ -34,7 +34,7 @@ from kvstore.state.lifetimes.deadline_index import DATABASE_SHIFT, DEADLINE_BITS
 _MS_BITS: Final = 42
 _MS_MAX: Final = (1 << _MS_BITS) - 1
 _EPOCH_MAX: Final = (1 << 13) - 1
-_PINNED_BIT: Final = 1 << 55
+_PINNED_BIT: Final = 1 << 55  # above the 42 bits of the milliseconds and the 13 of the epoch
 _DEADLINE_END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
@@ -62,6 +62,11 @@ def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
         return None
     without_database = deadline % (1 << DATABASE_SHIFT)
     return database_of(name) << DATABASE_SHIFT | without_database
+
+
+def _epoch_of(deadline: int) -> int:
+    """The epoch in which a stored deadline was set."""
+    return (deadline >> _MS_BITS) & _EPOCH_MAX
 
 
 class _EndedEpoch(NamedTuple):
@@ -185,16 +190,17 @@ class Deadlines:
                 base_ms = self._offset_ms - downtime_ms
             self._ended[epoch] = _EndedEpoch(downtime_ms, base_ms)
 
-        self._epoch = next(epoch for epoch in count() if epoch not in in_use)
+        self._epoch = next(epoch for epoch in count() if epoch not in in_use)  # the lowest free number
         self._subtract_downtime_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
 
     def _subtract_downtime(self, offset_ms: int) -> None:
+        """Add the pending downtime to each ended epoch (D5). `offset_ms` is log time minus the expiry clock."""
         for epoch, (downtime_ms, base_ms) in self._ended.items():
             if base_ms is not None:
                 self._ended[epoch] = _EndedEpoch(max(downtime_ms, offset_ms - base_ms), base_ms=None)
 
         self._subtract_downtime_at_ms = 0
-        self.earliest_ms = 0
+        self.earliest_ms = 0  # any key may be due now
         self.credits += 1
 
     # -- deadlines
@@ -203,7 +209,7 @@ class Deadlines:
         """The stored form of a deadline `ttl_ms` from now, for the key `name`."""
         ms = min(self.clock_ms + ttl_ms, _MS_MAX)
         self.earliest_ms = min(self.earliest_ms, ms)
-        return database_of(name) << DATABASE_SHIFT | pinned * _PINNED_BIT | self._epoch << _MS_BITS | ms
+        return (database_of(name) << DATABASE_SHIFT) | (pinned * _PINNED_BIT) | (self._epoch << _MS_BITS) | ms
 
     def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
         """The milliseconds left until `deadline`; 0 if it has passed, None if `deadline` is None.
@@ -235,8 +241,10 @@ class Deadlines:
         self.earliest_ms = min(self.earliest_ms, self._due_ms(deadline))
 
     def _due_ms(self, deadline: int) -> int:
-        ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
-        return (deadline & _MS_MAX) - (0 if ended is None else ended.downtime_ms)
+        """The reading of the expiry clock after which a stored deadline is due."""
+        ended = self._ended.get(_epoch_of(deadline))
+        downtime_ms = 0 if ended is None else ended.downtime_ms
+        return (deadline & _MS_MAX) - downtime_ms
 
     def ascending(self) -> Iterator[ExpiringKey]:
         """Yield all keys that have a deadline, earliest first. The iterator is invalid after any change."""
@@ -244,7 +252,9 @@ class Deadlines:
 
     def evictable(self, database: int) -> Iterator[ExpiringKey]:
         """Yield the keys of one database that may be evicted below feature level 9, earliest deadline first."""
-        return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED_BIT)
+        database_start = database << DATABASE_SHIFT
+        first_pinned = database_start | _PINNED_BIT
+        return self._ascending(database_start, first_pinned)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
         # Stored deadlines are in the order of time only within a group: one database, pin and epoch.
@@ -276,15 +286,16 @@ class Deadlines:
         self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
 
-        counts = [self.clock_ms, self.resumed_term, self._subtract_downtime_at_ms, self._epoch]
+        non_negative_fields = [self.clock_ms, self.resumed_term, self._subtract_downtime_at_ms, self._epoch]
         for epoch, downtime_ms, _ in ended:
-            counts += (epoch, downtime_ms)
-        offsets = (
+            non_negative_fields += (epoch, downtime_ms)
+        other_fields = (
             self._offset_ms,
             self.first_lease,
             *(ended_epoch.base_ms or 0 for ended_epoch in self._ended.values()),
         )
-        if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
+        are_integers = all(type(number) is int for number in (*non_negative_fields, *other_fields))
+        if not are_integers or min(non_negative_fields) < 0:
             raise ValueError("a malformed expiry clock")
         if max([self._epoch, *self._ended]) > _EPOCH_MAX or self._epoch in self._ended:
             raise ValueError("malformed epochs")
@@ -306,7 +317,7 @@ class Deadlines:
         if not has_right_database:
             raise ValueError("a malformed deadline")
 
-        epoch = deadline >> _MS_BITS & _EPOCH_MAX
+        epoch = _epoch_of(deadline)
         has_known_epoch = epoch == self._epoch or epoch in self._ended
         if not self.running or not has_known_epoch or index.get(name) is not None:
             raise ValueError("a malformed deadline")

@@ -40,7 +40,7 @@ _SCOPE_MARK: Final = b"\0"  # the first byte of a `user_scoped_key`
 
 
 def _key_bytes(key: bytes) -> int:
-    """A key that is scoped to a user is also stored without its scope."""
+    """The memory that `key` takes. One that is scoped to a user is also stored without its scope."""
     return 2 * len(key) + _SCOPE_BYTES if key[:1] == _SCOPE_MARK else len(key)
 
 
@@ -58,7 +58,7 @@ class IdempotencyKeys:
         self._order: list[bytes] = []
         self._first = 0
 
-        self._bytes = 0  # of details
+        self._bytes = 0  # the total size of the results' details
         self._key_bytes = 0
         self.hint_count = 0
         self.hint_stamps = HintStamps()
@@ -85,7 +85,8 @@ class IdempotencyKeys:
         shrink(self._results)
         shrink(self._scoped_keys)
         self.hint_stamps.shrink()
-        if 2 * self._first > len(self._order):  # only then, because it moves all remaining keys
+        # Shortening the list moves all remaining keys, so it waits until more than half have been dropped.
+        if 2 * self._first > len(self._order):
             del self._order[: self._first]
             self._first = 0
 
@@ -160,7 +161,7 @@ class IdempotencyKeys:
 
     def is_full(self, now_ms: int, settings: Mapping[str, int]) -> bool:
         """Whether new keys are refused at some level (I3, I4), and none has expired by `now_ms`."""
-        count = max(len(self) - self.hint_count, self.hint_count)
+        count = max(len(self) - self.hint_count, self.hint_count)  # the limit applies to each kind separately (I4)
         if count < settings[IDEMPOTENCY_KEYS_MAX] and self._bytes < settings[KEPT_ANSWERS_BYTES_MAX]:
             return False
         return now_ms - self._oldest_ms() < settings[IDEMPOTENCY_WINDOW_MS]
@@ -207,7 +208,10 @@ class IdempotencyKeys:
         """
         for key in islice(self._order, self._first, None):
             row = (key, *self._results[key])
-            yield (*row, self.hint_stamps.row(key)) if key in self.hint_stamps else row
+            if key in self.hint_stamps:
+                yield (*row, self.hint_stamps.row(key))
+            else:
+                yield row
 
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
@@ -230,4 +234,5 @@ class IdempotencyKeys:
             self._add_hint_stamp(key, parse_row(*optional))
 
     def _add_hint_stamp(self, key: bytes, row: HintStampRow) -> None:
+        """A method of its own, so that `snapshot_verifier` can override it."""
         self.hint_stamps.add_row(key, row)

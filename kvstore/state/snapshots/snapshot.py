@@ -86,7 +86,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
         yield b""
         yield header_frame
         yield from _record_frames(records, _stored_records if has_stored_records else record_rows)
-        records.close()
+        records.close()  # now, so that further writes of records need no copies
         yield from _tombstone_frames(tombstones)
         # Fewer rows per frame, because the row of one session can hold a thousand answers.
         yield from _row_frames(Frame.SESSIONS, sessions, rows_max=max(SNAPSHOT_FRAME_RECORDS // 10, 1))
@@ -137,6 +137,7 @@ def _row_frames(frame_type: int, rows: Iterable[Any], *, rows_max: int | None = 
     """Encode `rows` as frames that are bounded in rows and in bytes."""
     rows_max = rows_max or SNAPSHOT_FRAME_RECORDS
     packer = msgpack.Packer()
+    # A frame is the array [type, rows]. Its rows are packed one by one, so that their sizes are known.
     frame_head = packer.pack_array_header(2) + packer.pack(frame_type)
 
     def frame_of(chunk: list[bytes]) -> bytes:
@@ -145,7 +146,8 @@ def _row_frames(frame_type: int, rows: Iterable[Any], *, rows_max: int | None = 
     chunk: list[bytes] = []
     size = _FRAME_OVERHEAD_BYTES
     for row in map(packer.pack, rows):
-        if chunk and (len(chunk) == rows_max or size + len(row) > SNAPSHOT_FRAME_BYTES_MAX):
+        is_frame_full = len(chunk) == rows_max or size + len(row) > SNAPSHOT_FRAME_BYTES_MAX
+        if chunk and is_frame_full:
             yield frame_of(chunk)
             chunk = []
             size = _FRAME_OVERHEAD_BYTES

@@ -61,7 +61,7 @@ class SnapshotVerifier(SnapshotLoader):
         contents.value_stamps = _record_summary()
         contents.tombstones = _TombstoneSummary(
             revision_of=lambda tombstone: tombstone[TOMBSTONE_REVISION],
-            placeholder=lambda revision: (ZERO_STAMP, revision, 0, 0),
+            placeholder=lambda revision: (ZERO_STAMP, revision, 0, 0),  # without a hash or a time of expiry
         )
         self._history = _HistorySummary()
         contents.history = self._history
@@ -86,7 +86,7 @@ class SnapshotVerifier(SnapshotLoader):
             cache.unpinned_locks = _DeadlineSummary(cache.unpinned_locks)
 
     def _add_suspect_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
-        super()._add_suspect_records(keys, records)
+        super()._add_suspect_records(keys, records)  # raises a more exact error, unless only a hash is wrong
         # A restore repairs a wrong stored hash, but a node's start does not.
         raise CorruptSnapshot("a record does not match its hash")
 
@@ -138,14 +138,15 @@ class _KeySummary(Keyspace[V]):
 def _find_key(
     first_keys: list[bytes], blocks: list[bytearray], placeholder: Callable[[int], V], key: bytes
 ) -> V | None:
+    """The `get` of a `_KeySummary`: search the only block that can hold `key` for its hash."""
     position = bisect_right(first_keys, key)
-    if not position:
-        return None
+    if position == 0:
+        return None  # it is below the first key
 
     block = blocks[position - 1]
     wanted = _KEY_HASH.pack(hash(key))
     offset = block.find(wanted)
-    while offset > 0 and offset % _KEY_ENTRY.size:  # a match that is not the hash of an entry
+    while offset > 0 and offset % _KEY_ENTRY.size:  # skip accidental matches, which are not at the start of an entry
         offset = block.find(wanted, offset + 1)
     if offset < 0:
         return None
@@ -161,6 +162,7 @@ class _TombstoneSummary(_KeySummary[RawTombstone], Tombstones):
 def _record_summary() -> _KeySummary[PackedRecord]:
     return _KeySummary(
         revision_of=lambda record: metadata(record)[METADATA_MOD_REVISION],
+        # Value, create_revision, mod_revision, version, lease, stamp and hash.
         placeholder=lambda revision: (b"", revision, revision, 1, NO_LEASE, ZERO_STAMP, 0),
     )
 
@@ -181,7 +183,8 @@ class _SessionSummary(Sessions):
         super().add_row(row)
         number, *_ = row
         session = self._sessions[number]
-        session.answers = dict.fromkeys(session.answers, (0, 0, 0, 0, b""))
+        empty_answer = (0, 0, 0, 0, b"")
+        session.answers = dict.fromkeys(session.answers, empty_answer)
 
 
 class _IdempotencyKeySummary(IdempotencyKeys):
@@ -190,7 +193,7 @@ class _IdempotencyKeySummary(IdempotencyKeys):
     def _add(self, key: bytes, stored: StoredResult) -> None:
         stored_ms, *_ = stored
         self._results[key] = (stored_ms, 0, 0, 0, 0, b"", 0)
-        self._order = [key]  # the next row must not be older
+        self._order = [key]  # only the last key is needed, to check that the next row is not older
 
     def _add_hint_stamp(self, key: bytes, row: HintStampRow) -> None:
         pass
@@ -232,7 +235,7 @@ class _LeaseSummary(Leases):
         super().add_row(row)
         lease, ttl_ms, *_ = row
         self._ids.append(lease)
-        self._ttls = {lease: ttl_ms}  # the next row must have a higher id
+        self._ttls = {lease: ttl_ms}  # only the last lease is needed, to check that the next id is higher
         self._own.clear()
         self._owners.clear()
 
@@ -258,7 +261,7 @@ class _StreamSummary(Streams):
         """The loader calls this after each event."""
         super()._add_bytes(name, size)
         self._event_count += 1
-        del self._streams[name]._events[:-1]  # the next event must have a higher id than the newest
+        del self._streams[name]._events[:-1]  # only the last event is needed, to check that the next id is higher
 
     def _on_group_changed(self, name: bytes, group: Group) -> None:
         """The loader calls this after each row of a group. A pending event is in the digest by now, and is dropped."""
@@ -273,7 +276,7 @@ class _CollectionSummary(Collections):
 
     def __init__(self, leases: Leases, deadlines: Deadlines, databases: DatabaseSizes) -> None:
         super().__init__(leases, deadlines, databases)
-        self._table = _KeySummary(lambda collection: collection.changed, lambda _: Collection())
+        self._table = _KeySummary(revision_of=lambda collection: collection.changed, placeholder=lambda _: Collection())
         self.get = self._table.get
 
     def _new_collection(self, kind: int) -> Collection:

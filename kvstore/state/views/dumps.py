@@ -95,8 +95,9 @@ def page(
         copy = _copy_key(machine, position, info)
         room_bytes -= len(info.key)
         part, count, size = _read_part(copy, Cursor(position), room_elements, room_bytes)
-        if parts and (part.more or size > room_bytes or room_elements <= 0):
-            return parts, Cursor(position)  # the key does not fit, so it begins the next page
+        overflows_page = part.more or size > room_bytes or room_elements <= 0
+        if parts and overflows_page:
+            return parts, Cursor(position)  # the key begins the next page
 
         # The key is too large even for a page of its own.
         if part.more:
@@ -111,10 +112,12 @@ def page(
 
 
 def _cached_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int | None) -> Copy:
+    """The copy of the key at `cursor`. A missing one is made again if the key is unchanged. Raises KeyChanged."""
     position, version, _, _ = cursor
     copy = copies.get((position, version))
     if copy is None:
-        exists = next(positions(machine, position, None), None) == position
+        first_existing = next(positions(machine, position, None), None)
+        exists = first_existing == position
         if not exists or position.table == STRING or _version(machine, position) != version:
             raise KeyChanged
         copy = _copy_key(machine, position, key_info_at(machine, position, now_ms))
@@ -204,7 +207,7 @@ def _collection_section(collection: Collection) -> _ElementSequence:
 def _stream_sections(live: Stream) -> list[_ElementSequence]:
     stream = live.without_groups()
     sections = [_ElementSequence(len(stream), partial(_dump_event, stream))]
-    if stream.last_id > stream.newest_id:
+    if stream.last_id > stream.newest_id:  # the events alone would not restore the last id
         sections.append(_section_of([StreamLastId(show_id(stream.last_id))]))
     for name in sorted(live.groups):
         sections += _group_sections(stream, name, live.groups[name])
@@ -220,7 +223,8 @@ def _dump_event(stream: Stream, index: int) -> StreamEvent:
 
 
 def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_ElementSequence]:
-    read = stream.count(FIRST_ID, group.last_id) if len(stream) and group.last_id < stream.last_id else UNKNOWN
+    is_behind = len(stream) > 0 and group.last_id < stream.last_id
+    read_count = stream.count(FIRST_ID, group.last_id) if is_behind else UNKNOWN
     consumers = sorted(group.consumers)
     events = list(group.pending)
     deliveries = list(map(group.pending.__getitem__, events))
@@ -228,11 +232,11 @@ def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_ElementS
     def pending(index: int) -> StreamPending | None:
         if events[index] not in stream:
             return _SKIPPED_ELEMENT
-        consumer, ms, times = deliveries[index]
-        return StreamPending(name, consumer, show_id(events[index]), ms, times)
+        consumer, delivered_ms, delivery_count = deliveries[index]
+        return StreamPending(name, consumer, show_id(events[index]), delivered_ms, delivery_count)
 
     return [
-        _section_of([StreamGroup(name, show_id(group.last_id), read)]),
+        _section_of([StreamGroup(name, show_id(group.last_id), read_count)]),
         _ElementSequence(len(consumers), lambda index: StreamConsumer(name, consumers[index])),
         _ElementSequence(len(events), pending),
     ]
