@@ -33,11 +33,12 @@ class SnapshotTransfer:
         self._is_probing = False
         """Whether chunks were lost or refused. Only one is then sent at a time, until the follower accepts it."""
         self._may_not_fit = may_not_fit
+        """Whether the follower's disk is full. The first chunk is then only a small offer."""
 
     def next_chunk(self) -> tuple[int, bytes] | None:
         """The (offset, bytes) to send next; None if all is sent or the window is full. Raises CorruptData, OSError."""
         unacknowledged_bytes = self.sent - self.acknowledged
-        is_offer = self._may_not_fit and not self.acknowledged
+        is_offer = self._may_not_fit and not self.acknowledged  # see _OFFER_BYTES
         chunk_bytes = _OFFER_BYTES if is_offer else limits.SNAPSHOT_CHUNK_BYTES
         chunks_max = 1 if is_offer or self._is_probing else limits.SNAPSHOT_CHUNKS_AHEAD_MAX
         if self.sent >= self.info.size or unacknowledged_bytes >= chunks_max * chunk_bytes:
@@ -161,16 +162,17 @@ class Progress:
     @property
     def presumed_match(self) -> int:
         """`match`, or a guess until the follower has acknowledged something. It only decides how much log is kept."""
+        # 0 means unknown. The guess is the match of earlier connections, or else the log's end when tracking began.
         return self.match or min(self.previous_match or self._initial_index, self.next - 1)
 
     @property
     def syncs_promptly(self) -> bool:
-        """Whether its disk keeps up with the majority. A slower follower applies entries before it has synced them."""
+        """Whether the follower's disk keeps up with the majority. If not, it applies entries before it syncs them."""
         return self.match >= self.applied and not self.last_sync_was_slow
 
     @property
     def last_sync_was_slow(self) -> bool:
-        """Whether it has caught up after a slow sync. Only a further entry can show that its disk has recovered."""
+        """Whether the follower has just caught up after a slow sync. Only a further entry can show a recovery."""
         return self.match == self._slow_index
 
     def may_send(self) -> bool:
@@ -221,6 +223,7 @@ class Progress:
                 self._record_sync_lag(now_s)
 
     def _record_sync_lag(self, now_s: float) -> None:
+        """Time how long `match` stays at one index behind `applied`: that is how long the follower's sync takes."""
         if self.match != self._lagging_match:
             self._lagging_match = self.match
             self._lagging_since_s = now_s

@@ -107,6 +107,7 @@ class Stepper:
             self.schedule()
 
     def _needs_step_after_sync(self) -> bool:
+        """Whether a step has work after a sync: another sync, a failure, held messages, waiters or a commit."""
         journal = self._journal
         lead = self._roles.leadership
         if journal.dirty or journal.failed or self._context.held:
@@ -185,7 +186,7 @@ class Stepper:
         if roles.leadership is not None:
             roles.leadership.complete_waiters()
         if self._core.applied_index < self._core.commit_index:
-            self.schedule()
+            self.schedule()  # for the next slice of committed entries
 
     def _advance_leader(self, lead: Leadership) -> None:
         if not lead.is_current:
@@ -216,7 +217,7 @@ class Stepper:
         lead.replicate()
 
         transfer = self._roles.transfer
-        if transfer is not None and not transfer.step():
+        if transfer is not None and not transfer.step():  # `step` returns whether the transfer goes on
             self._roles.transfer = None
             self.schedule()  # for the proposals that the failed transfer has held up
 
@@ -262,7 +263,7 @@ class Stepper:
         if self._pending.completions:
             self._pending.resolve()
         if core.applied_index < core.commit_index:
-            self.schedule()
+            self.schedule()  # for the next slice of committed entries
 
     def _lean_leader_step(self, lead: Leadership) -> None:
         core = self._core
@@ -298,7 +299,7 @@ class Stepper:
         if lead.reads.in_flight or lead.level_all_waiters:
             lead.complete_waiters()
         if core.applied_index < core.commit_index:
-            self.schedule()
+            self.schedule()  # for the next slice of committed entries
 
     # -- stalling and stopping
 
@@ -311,7 +312,7 @@ class Stepper:
         self._follower.abort_snapshot()  # it cannot go on, and may hold the space of the reserve
 
         lead = self._roles.leadership
-        if lead is not None and lead.peers:
+        if lead is not None and lead.peers:  # without peers, no other node could take over
             self._core.step_down(self._core.term)
             self._roles.update()
 

@@ -27,8 +27,10 @@ from kvstore.redis.wire.replies import RESP2, Error, bulk
 from kvstore.util import slices
 from kvstore.util.tasks import Tasks
 
+# The work of a delivery, in items of `kvstore.util.slices`: so many for each subscriber, and one for so many messages.
 _DELIVERY_ITEMS: Final = 4
 _MESSAGES_PER_ITEM: Final = 16
+
 _MESSAGE_OVERHEAD_BYTES: Final = 250
 _BATCH_BYTES_MAX: Final = limits.BUFFER_SMALL_BYTES
 # The backlog serves all subscribers. Up to this share of the memory budget, slow clients are evicted in its place.
@@ -53,6 +55,7 @@ class _Subscription(NamedTuple):
     first: int
     """The number of the first message that it gets."""
     accepts: Callable[[bytes], bool] | None
+    """Filters the channels; None accepts all."""
 
 
 class Subscriber(Protocol):
@@ -81,7 +84,7 @@ class _Feed(NamedTuple):
 
     def head(self, protocol: int) -> bytes:
         """What precedes the body of each message."""
-        mark = b"*" if protocol == RESP2 else b">"
+        mark = b"*" if protocol == RESP2 else b">"  # an array, or a push
         if self.pattern is None:
             return mark + b"3\r\n$7\r\nmessage\r\n"
         return mark + b"4\r\n$8\r\npmessage\r\n" + bulk(self.pattern)
@@ -153,7 +156,7 @@ class Channels:
 
         self._tasks = Tasks("Redis channels", loop)
         store.on_collections_changed(self._on_applied)
-        self._listening = ExitStack()  # to the node's health, while there are subscribers
+        self._health_listener = ExitStack()  # open while there are subscribers
 
     def subscribe(
         self,
@@ -169,19 +172,20 @@ class Channels:
         The subscriber is disconnected when it loses `need`. Channels that `accepts` rejects are skipped.
         """
         if not (self.by_channel or self.by_pattern):
-            self._listening.enter_context(self._store.on_unavailable(lambda _reason: self._disconnect_all()))
+            self._health_listener.enter_context(self._store.on_unavailable(lambda _reason: self._disconnect_all()))
         table = self.by_pattern if pattern else self.by_channel
         table.setdefault(name, {})[subscriber] = _Subscription(need, self._published, accepts)
         self._counts.update(THIS_PROCESS, [(name, pattern, len(table[name]))])
 
         def unsubscribe() -> None:
-            if table.get(name, {}).pop(subscriber, None) is None:
+            if subscriber not in table.get(name, {}):
                 return
+            del table[name][subscriber]
             self._counts.update(THIS_PROCESS, [(name, pattern, len(table[name]))])
             if not table[name]:
                 del table[name]
                 if not (self.by_channel or self.by_pattern):
-                    self._listening.close()
+                    self._health_listener.close()
 
         return unsubscribe
 
@@ -195,7 +199,8 @@ class Channels:
 
     def _compile_patterns(self, _source: Source, rows: Sequence[Row] | None) -> None:
         """Compile the patterns among `rows`. Drop the unused ones once they outnumber the others."""
-        if self._globs and len(self._globs) > 2 * sum(len(table.patterns) for table in self._counts.tables.values()):
+        used_count = sum(len(table.patterns) for table in self._counts.tables.values())
+        if len(self._globs) > 2 * used_count:
             self._globs = {pattern: self._globs[pattern] for pattern in self._counts.patterns()}
         for name, is_pattern, count in rows or ():
             if is_pattern and count and name not in self._globs:
@@ -207,9 +212,11 @@ class Channels:
             return
 
         for channel, payload in published:
+            may_have_subscribers = channel in self.by_channel or self.by_pattern
+            # The channels of the throttle and of claims are internal, and are not delivered.
             if channel == publisher_throttle.CHANNEL:
                 self.throttle.on_notice()
-            elif channel != claims.CHANNEL and (channel in self.by_channel or self.by_pattern):
+            elif channel != claims.CHANNEL and may_have_subscribers:
                 message = _Message(self._published, channel, bulk(channel) + bulk(payload), self._loop.time())
                 self._published += 1
                 self._backlog.append(message)
@@ -218,6 +225,7 @@ class Channels:
             self._tasks.start_unless_running(self._deliver_backlog)
 
     def _charge(self, size: int) -> None:
+        """Add `size` bytes to the backlog's account, which can be evicted only beyond _PROTECTED_SHARE."""
         is_protected = self._account.size + size <= self._store.budget.bytes_max * _PROTECTED_SHARE
         self._account.evict = None if is_protected else self._drop_backlog
         self._account.add(size)
@@ -231,14 +239,14 @@ class Channels:
 
     async def _deliver_next_batch(self) -> None:
         batch = [self._backlog.popleft()]
-        account = self._account
+        account = self._account  # an eviction during the delivery closes this one, and opens another
         size = batch[0].size
         while self._backlog and size + self._backlog[0].size <= _BATCH_BYTES_MAX:
             batch.append(self._backlog.popleft())
             size += batch[-1].size
 
         await self._deliver(batch)
-        if not account.closed:  # an eviction has released everything
+        if not account.closed:
             self._charge(-size)
 
     async def _deliver(self, batch: list[_Message]) -> None:
@@ -263,21 +271,21 @@ class Channels:
     async def _feeds(self, batch: list[_Message]) -> list[_Feed]:
         """The messages by channel, followed by the messages by pattern."""
         await slices.take(len(batch))
-        of_channel: dict[bytes, list[_Message]] = {}
-        of_pattern: dict[bytes, list[_Message]] = {}
+        channel_messages: dict[bytes, list[_Message]] = {}
+        pattern_messages: dict[bytes, list[_Message]] = {}
         for message in batch:
-            of_channel.setdefault(message.channel, []).append(message)
+            channel_messages.setdefault(message.channel, []).append(message)
 
-        for channel, messages in of_channel.items():
+        for channel, messages in channel_messages.items():
             weight = 1 + match_size(channel) // limits.SLICE_ITEM_BYTES
             subscribed_globs = [(pattern, self._globs[pattern]) for pattern in self.by_pattern]
             async for globs in slices.split(subscribed_globs, weight=weight):
                 for pattern, glob in globs:
                     if glob.matches(channel):
-                        of_pattern.setdefault(pattern, []).extend(messages)
+                        pattern_messages.setdefault(pattern, []).extend(messages)
 
-        feeds = [_Feed(None, messages, self.by_channel.get(name, {})) for name, messages in of_channel.items()]
-        for pattern, messages in of_pattern.items():
+        feeds = [_Feed(None, messages, self.by_channel.get(name, {})) for name, messages in channel_messages.items()]
+        for pattern, messages in pattern_messages.items():
             await slices.take(1 + len(messages) // _MESSAGES_PER_ITEM)
             feeds.append(_Feed(pattern, sorted(messages), self.by_pattern.get(pattern, {})))
         return feeds

@@ -20,14 +20,14 @@ from kvstore.redis.wire.replies import Reply
 from kvstore.state.effects import work
 
 _OFFSET_END: Final = 1 << 32
-_CONVERTED_BYTES_PER_UNIT: Final = 4  # of work, to turn a string into an integer and compute with it
+_CONVERTED_BYTES_PER_UNIT: Final = 4  # turning so many bytes into an integer, and computing with it, is a unit of work
 _BAD_OFFSET: Final = "bit offset is not an integer or out of range"
 _OPERATORS: Final[dict[str, Callable[[int, int], int]]] = {
     "AND": operator.and_,
     "OR": operator.or_,
     "XOR": operator.xor,
 }
-_INVERTED: Final = bytes(range(255, -1, -1))
+_INVERTED: Final = bytes(range(255, -1, -1))  # the table with which `bytes.translate` flips every bit
 _FIELD_TYPES: Final = {
     **{b"i%d" % width: (width, -(1 << (width - 1))) for width in range(1, 65)},
     **{b"u%d" % width: (width, 0) for width in range(1, 64)},
@@ -50,7 +50,8 @@ def _read(value: bytes | bytearray, bits: range) -> int:
 def _write(value: bytearray, bits: range, number: int) -> None:
     """Store `number` in `bits`, which `value` must have; a negative one in two's complement."""
     span = _bytes_of(bits)
-    flipped = _read(value, bits) ^ (number % (1 << len(bits)))
+    unsigned = number % (1 << len(bits))
+    flipped = _read(value, bits) ^ unsigned  # has a 1 for each bit that must change
     trailing_bits = -bits.stop % 8
     whole = int.from_bytes(value[span]) ^ (flipped << trailing_bits)
     value[span] = whole.to_bytes(span.stop - span.start)
@@ -90,7 +91,10 @@ def _searched_bits(view: View, value: bytes, start: int, end: int, unit: int) ->
 
 def _unit(option: Sequence[bytes]) -> int:
     """The number of bits that `[BYTE | BIT]` stands for."""
-    return 1 if option and one_of(option[0], "BIT", "BYTE") else 8
+    if not option:
+        return 8
+    counts_bits = one_of(option[0], "BIT", "BYTE")
+    return 1 if counts_bits else 8
 
 
 def bitcount(view: View, arguments: list[bytes]) -> Reply:
@@ -103,9 +107,10 @@ def bitcount(view: View, arguments: list[bytes]) -> Reply:
     if len(range_arguments) not in (2, 3):
         raise syntax_error()
     start, end = map(integer, range_arguments[:2])
-    if end < start < 0:
+    if end < start < 0:  # clamping could turn this empty range into the first unit
         return 0
-    return _read(value, _searched_bits(view, value, start, end, _unit(range_arguments[2:]))).bit_count()
+    bits = _searched_bits(view, value, start, end, _unit(range_arguments[2:]))
+    return _read(value, bits).bit_count()
 
 
 def bitpos(view: View, arguments: list[bytes]) -> Reply:
@@ -117,7 +122,7 @@ def bitpos(view: View, arguments: list[bytes]) -> Reply:
 
     value = view.string(arguments[1])
     has_end = len(range_arguments) > 1
-    if value is None:
+    if value is None:  # an absent key counts as all zeros
         return -1 if bit else 0
     if len(range_arguments) > 3:
         raise syntax_error()
@@ -131,7 +136,7 @@ def bitpos(view: View, arguments: list[bytes]) -> Reply:
     if bit == 0:  # invert the bits, and find a 1
         matches ^= (1 << len(bits)) - 1
     if matches:
-        return bits.stop - matches.bit_length()
+        return bits.stop - matches.bit_length()  # the first match is the most significant 1
     if bit == 0 and bits and not has_end:
         return bits.stop  # without an end, zeros follow the string
     return -1
@@ -156,9 +161,10 @@ def bitop(view: View, arguments: list[bytes]) -> Reply:
         result = reduce(_OPERATORS[name], numbers).to_bytes(len(values[-1]), "little")
 
     if result and target in keys:
+        # The result is computed from the target's own value, so it is an edit. But BITOP removes the time to live.
         view.edit(target, result)
         if view.has_ttl(target):
-            view.set_ttl(target, 0)
+            view.set_ttl(target, ttl_ms=0)
     elif result:
         view.put(target, result, NO_LEASE)
     elif view.has(target):
@@ -187,23 +193,28 @@ class _Field(NamedTuple):
     overflow: str
 
     def wrap(self, number: int) -> int:
+        """`number` wrapped around into the range of the field's type: 128 becomes -128 for i8."""
         return (number - self.lowest) % (1 << len(self.bits)) + self.lowest
 
     def apply(self, value: bytearray) -> int | None:
+        """Run the action on `value`, and return its reply; None if it overflows with OVERFLOW FAIL."""
         old = self.wrap(_read(value, self.bits))
         if self.action == "GET":
             return old
 
         if self.action == "INCRBY":
             exact = old + self.operand
+        elif self.lowest < 0:  # a signed type
+            exact = self.operand
         else:  # for an unsigned type, Redis takes a negative operand as a large positive one
-            exact = self.operand if self.lowest else self.operand % (1 << 64)
+            exact = self.operand % (1 << 64)
 
         new = self.wrap(exact)
         if new != exact and self.overflow == "FAIL":
             return None
         if new != exact and self.overflow == "SAT":
-            new = self.lowest if exact < self.lowest else self.lowest + (1 << len(self.bits)) - 1
+            highest = self.lowest + (1 << len(self.bits)) - 1
+            new = self.lowest if exact < self.lowest else highest
 
         _write(value, self.bits, new)
         return new if self.action == "INCRBY" else old
@@ -238,7 +249,8 @@ def _parse_fields(arguments: list[bytes]) -> list[_Field]:
 def _apply_fields(view: View, key: bytes, fields: Sequence[_Field]) -> list[int | None]:
     """The string grows to hold every field that is written, even if that write then fails."""
     old = view.string(key) or b""
-    value = padded(old, max((_bytes_of(field.bits).stop for field in fields if field.action != "GET"), default=0))
+    written_ends = [_bytes_of(field.bits).stop for field in fields if field.action != "GET"]
+    value = padded(old, max(written_ends, default=0))
     view.charge(len(fields), work.CHANGE_COST)
     replies = [field.apply(value) for field in fields]
     if value != old:

@@ -39,8 +39,10 @@ _QUEUED_FLUSH_KEYS_MAX: Final = limits.REDIS_QUEUED_COMMANDS_MAX
 
 
 def _is_visible(name: bytes, database: bytes) -> bool:
-    """Whether a name that begins with the prefix `database` belongs to it. That of database 0 is empty."""
-    return bool(database) or not name.startswith(DATABASE_PREFIXES)
+    """Whether a name that begins with the prefix `database` belongs to that database."""
+    if database:
+        return True
+    return not name.startswith(DATABASE_PREFIXES)  # the empty prefix of database 0 also covers all other databases
 
 
 def _visible_names(view: View, prefix: bytes = b"") -> Iterator[bytes]:
@@ -50,7 +52,7 @@ def _visible_names(view: View, prefix: bytes = b"") -> Iterator[bytes]:
     while (name := next(names, None)) is not None:
         if _is_visible(name, database):
             yield name
-        else:
+        else:  # continue after the whole of that other database
             other_database = database_prefix(database_of(name))
             names = view.names(prefix, start=prefix_end(other_database))
 
@@ -79,14 +81,14 @@ async def _page(
 
 
 async def _matching(client: Client, glob: Glob, names: list[bytes], deadline: float) -> list[bytes]:
-    """Those of the selected database that match, without its prefix. Raises KvError, CommandError."""
+    """The `names` in the selected database that match `glob`, without its prefix. Raises KvError, CommandError."""
     database = client.session.prefix
     keys = [name.removeprefix(database) for name in glob.candidates(names) if _is_visible(name, database)]
     try:
         matches = await slices.each(glob.matches, keys, size=match_size, until=deadline)
     except DeadlineExceeded as late:
         raise CommandError(late.detail, "TIMEOUT") from None  # not transient: a retry would take as long
-    client.permit(permissions.on_prefix(READ, database + glob.prefix))
+    client.permit(permissions.on_prefix(READ, database + glob.prefix))  # it may have been revoked during the matching
     return [key for key, match in zip(keys, matches, strict=True) if match]
 
 
@@ -244,7 +246,7 @@ def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
     for name in changed:
         if _is_visible(name, prefix):
             was_counted = machine.kind_of(name) is not None
-            count += view.has(name) - was_counted
+            count += int(view.has(name)) - int(was_counted)  # 1 for an added key, -1 for a removed one
     return count
 
 
@@ -306,12 +308,16 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
 
 async def _commit_flush_steps(client: Client, flush_steps: Sequence[steps.Step], need: permissions.Need) -> Reply:
     """Apply one part of a flush atomically. `need` is the permission for the whole database."""
+
+    def add_steps(view: View, _arguments: list[bytes]) -> Reply:
+        return view.defer(flush_steps, lambda *_: OK)
+
     # A call of DEL supplies the connection's context. Its function and its permission check are replaced.
     call = client.call(client.services.commands["DEL"], [b"DEL"])
-    call = call._replace(function=lambda view, _: view.defer(flush_steps, lambda *_: OK))
+    call = call._replace(function=add_steps)
     if call.check is not None:
         call = call._replace(check=partial(client.permit, need))
-    (reply,) = await client.services.executor.commit([call], client.session.write_level, {})
+    (reply,) = await client.services.executor.commit([call], client.session.write_level, watched={})
     return reply
 
 
@@ -325,12 +331,14 @@ def _mark_steps(machine: Machine, prefix: bytes, everything: bool) -> list[steps
     if machine.feature_level < DELETE_MARKS:
         return []
     spared = protected_prefixes(machine)
-    if not (prefix or everything):
-        spared += DATABASE_PREFIXES  # they lie within database 0
-    return [steps.MarkDeleted((), *part) for part in without_prefixes(prefix_range(prefix), spared)]
+    flushes_only_database_0 = not prefix and not everything
+    if flushes_only_database_0:
+        spared += DATABASE_PREFIXES  # the other databases lie within its range
+    flushed_ranges = without_prefixes(prefix_range(prefix), spared)
+    return [steps.MarkDeleted((), start, end) for start, end in flushed_ranges]
 
 
-_NOT_AT_ALL: Final = "Not at level `all`."
+_NOT_AT_LEVEL_ALL: Final = "Not at level `all`."
 _FLUSHDB: Final = Command(
     "FLUSHDB",
     -1,
@@ -356,7 +364,7 @@ COMMANDS: Final = (
         "2.8.0",
         "Iterates over the keys, in their order. MATCH, COUNT, TYPE.",
         f"A cursor is valid at the node that returned it, which keeps the last {limits.REDIS_SCAN_CURSORS_MAX:,}. "
-        f"COUNT is {limits.REDIS_SCAN_COUNT_MAX:,} at most. {_NOT_AT_ALL}",
+        f"COUNT is {limits.REDIS_SCAN_COUNT_MAX:,} at most. {_NOT_AT_LEVEL_ALL}",
         served=scan,
         queued=queued_scan,
         needs="keys",
@@ -369,7 +377,7 @@ COMMANDS: Final = (
         "generic",
         "1.0.0",
         "All keys that match a pattern; the strings at one revision.",
-        f"{limits.REDIS_KEYS_MAX:,} keys at most. {_NOT_AT_ALL}",
+        f"{limits.REDIS_KEYS_MAX:,} keys at most. {_NOT_AT_LEVEL_ALL}",
         pure=queued_keys,
         served=keys,
         needs="keys",
@@ -382,7 +390,7 @@ COMMANDS: Final = (
         "server",
         "1.0.0",
         "The number of keys.",
-        _NOT_AT_ALL,
+        _NOT_AT_LEVEL_ALL,
         served=dbsize,
         queued=_queued_dbsize,
         needs="keys",

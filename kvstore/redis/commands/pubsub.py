@@ -21,8 +21,9 @@ from kvstore.redis.wire.replies import NO_REPLY, Push, Reply
 from kvstore.service.guards import GuardedWatch
 from kvstore.util import slices
 
-_SUBSCRIPTION_ITEMS: Final = 4
+_SUBSCRIPTION_ITEMS: Final = 4  # the work of one subscription, in items of `kvstore.util.slices`
 _PATTERN_SIZE: Final = 8  # compiling a pattern costs so many times as much as matching a text of its length
+# The two kinds of subscriptions, named as in their confirmations.
 _CHANNEL: Final = "subscribe"
 _PATTERN: Final = "psubscribe"
 _MISSPELT_EVENT: Final = b"switch-master"  # node-redis subscribes to this pattern together with Sentinel's events
@@ -37,7 +38,8 @@ class _Subscription:
 
     def end(self) -> None:
         while self.on_end:
-            self.on_end.pop()()
+            clean_up = self.on_end.pop()
+            clean_up()
 
 
 class _Request(NamedTuple):
@@ -59,6 +61,7 @@ def _allows(client: Client, need: Need) -> bool:
 
 def _channel_request(client: Client, channel: bytes) -> _Request:
     if channel in sentinel_events.CHANNELS or client.session.on_sentinel_port:
+        # On the Sentinel port, any other channel is accepted too, but selects nothing.
         return _Request(events=sentinel_events.CHANNELS & {check_key(channel)})
     if channel.startswith(RESERVED):
         return _notifications_request(by_channel(channel))
@@ -81,7 +84,7 @@ def _pattern_request(client: Client, pattern: bytes) -> _Request:
     if pattern.startswith(RESERVED) and not client.session.on_sentinel_port:
         request = _notifications_request(by_pattern(pattern))
         if request.need is not None:
-            _channel_glob(pattern)  # it is matched with published messages, so their bound applies
+            _channel_glob(pattern)  # raises if it is too long to be matched with published messages
         return request
 
     glob = _channel_glob(pattern)
@@ -95,7 +98,8 @@ def _pattern_request(client: Client, pattern: bytes) -> _Request:
     if not glob.prefix and not _allows(client, _need_of(topic)):
         topic = None
     # Sentinel's events are open to all, so such a pattern is not refused. Its other channels are checked one by one.
-    checks_each_channel = (events or pattern == _MISSPELT_EVENT) and not _allows(client, need)
+    selects_events = bool(events) or pattern == _MISSPELT_EVENT
+    checks_each_channel = selects_events and not _allows(client, need)
 
     def accepts(channel: bytes) -> bool:
         if channel.startswith(RESERVED):  # its messages are the names of keys
@@ -109,15 +113,17 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
     if len(session.subscriptions) + len(new) > limits.REDIS_CHANNELS_MAX:
         raise too_large(f"a connection may have at most {limits.REDIS_CHANNELS_MAX:,} channels")
 
-    def costly(subscriptions: Iterable[tuple[str, bytes]]) -> int:
-        return sum(its_kind == _PATTERN or name.startswith(RESERVED) for its_kind, name in subscriptions)
-
-    added = costly((kind, name) for name in new)
-    if added and costly(session.subscriptions) + added > limits.REDIS_SUBSCRIPTIONS_MAX:
+    added = _count_costly((kind, name) for name in new)
+    if added and _count_costly(session.subscriptions) + added > limits.REDIS_SUBSCRIPTIONS_MAX:
         raise too_large(
             f"a connection may have at most {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions to patterns and keyspace "
             f"channels"
         )
+
+
+def _count_costly(subscriptions: Iterable[tuple[str, bytes]]) -> int:
+    """How many of `subscriptions` are to patterns or keyspace channels, which have a bound of their own."""
+    return sum(kind == _PATTERN or name.startswith(RESERVED) for kind, name in subscriptions)
 
 
 async def _subscribe(
@@ -126,13 +132,14 @@ async def _subscribe(
     session = client.session
     services = client.services
     _check_count(session, kind, {name for name in names if (kind, name) not in session.subscriptions})
-    # All are checked before one begins.
+    # All requests are checked before any subscription begins.
     requests = await slices.each(partial(parse, client), names, size=lambda name: _PATTERN_SIZE * match_size(name))
     for request in requests:
         client.permit(permissions.all_of(request.need or permissions.any_user, _need_of(request.topic)))
 
     topics = [request.topic for request in requests if request.topic is not None and request.topic.messages is not None]
-    if topics or any(request.need is not None for request in requests):
+    selects_published = any(request.need is not None for request in requests)
+    if topics or selects_published:
         watched = [WatchTarget(topic.key, topic.prefix, None).key_range for topic in topics]
         await services.executor.wait_until_fresh(Level.QUORUM, watched)  # so that nothing earlier is delivered
 
@@ -183,15 +190,19 @@ async def psubscribe(client: Client, arguments: list[bytes]) -> Reply:
 
 def _unsubscribe(client: Client, kind: str, names: list[bytes]) -> Reply:
     session = client.session
-    ending: list[bytes | None] = list(names) or [name for of_kind, name in session.subscriptions if of_kind == kind]
+    if not names:  # end all subscriptions of this kind
+        names = [name for subscribed_kind, name in session.subscriptions if subscribed_kind == kind]
+
     word = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe"
     confirmations = []
-    for name in ending or [None]:  # with nothing to end, there is one confirmation without a name
-        subscription = None if name is None else session.subscriptions.pop((kind, name), None)
-        if name is not None and subscription is not None:
+    for name in names:
+        subscription = session.subscriptions.pop((kind, name), None)
+        if subscription is not None:
             subscription.end()
             session.subscribed_memory -= name_memory(name)
         confirmations.append(Push([word, name, len(session.subscriptions)]))
+    if not names:  # with nothing to end, there is one confirmation without a name
+        confirmations.append(Push([word, None, len(session.subscriptions)]))
 
     client.push(*confirmations)
     session.settle()
@@ -213,10 +224,11 @@ def publish(view: View, arguments: list[bytes]) -> Reply:
     _, channel, message = arguments
     if check_key(channel).startswith(RESERVED) or channel in sentinel_events.CHANNELS:
         raise CommandError("only the store publishes to keyspace channels and to those of Sentinel's events")
-    subscribers = view.context.subscribers
-    # Counted first, because a subscriber may leave as soon as it has the message. Another may arrive just in time.
-    count = subscribers(channel)
-    return view.step(steps.Publish((channel,), message), shape=lambda _: count or subscribers(channel))
+    count_subscribers = view.context.subscribers
+    # Count before the write, because a subscriber may leave as soon as it has the message. If there is none, count
+    # again afterwards, because one may have arrived just in time.
+    count = count_subscribers(channel)
+    return view.step(steps.Publish((channel,), message), shape=lambda _: count or count_subscribers(channel))
 
 
 async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
@@ -238,7 +250,8 @@ async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     glob = _channel_glob(operands[0] if operands else b"*")
     client.permit(permissions.subscribe(glob.prefix, prefix=True))
     names = list(counts.channels())
-    return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
+    matches = await slices.each(glob.matches, names, size=match_size)
+    return list(compress(names, matches))
 
 
 _FLAGS: Final = ("pubsub", "noscript", "loading", "stale")

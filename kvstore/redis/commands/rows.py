@@ -27,7 +27,8 @@ POPS: Final = "read write"
 """The permissions of a command that removes elements and returns them."""
 
 _FLOAT: Final = re.compile(rb"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,6})?|(?P<infinity>inf|infinity))", re.IGNORECASE)
-_DECIMAL: Final = Context(prec=400)
+_DECIMAL: Final = Context(prec=400)  # enough for the 309 digits of the largest double, and 17 decimal places
+_CURSOR_DIGITS_MAX: Final = 20  # enough for any number of 64 bits
 # Whatever COUNT says, a page has this many members, as long as they take no more than this many bytes.
 _PAGE_MEMBERS_MIN: Final = 100
 _PAGE_BYTES: Final = 1 << 20
@@ -127,7 +128,7 @@ def pop(
         for name in names:
             view.rely(name)
         return nothing  # polling an empty queue costs no log entry
-    context = view.context
+    context = view.context  # `reply` runs later, when the view may have another command's context
 
     def reply(popped: tuple[bytes, tuple[Any, ...], int] | None) -> Reply:
         if popped is None:
@@ -142,7 +143,10 @@ def pop(
 
 
 def multi_pop_arguments(arguments: list[bytes], position: int, ends: tuple[str, str]) -> tuple[list[bytes], int, int]:
-    """(keys, 1 for the first of `ends`, count) of `numkeys key... end [COUNT count]` at `position`."""
+    """Parse `numkeys key... end [COUNT count]` from `position` on. Raises CommandError.
+
+    Returns (keys, end, count), where `end` is 1 for the first of `ends` and 0 for the second.
+    """
     keys = [arguments[key_position] for key_position in keys_after_count(arguments, position)]
     rest = arguments[position + 1 + len(keys) :]
     if not rest:
@@ -163,7 +167,7 @@ def timeout_of(written: bytes) -> float:
     seconds = number(written, "timeout is not a float or out of range")
     if seconds < 0:
         raise CommandError("timeout is negative")
-    if seconds * 1_000 >= 1 << 63:
+    if seconds * 1_000 >= 1 << 63:  # the milliseconds must fit into a signed number of 64 bits
         raise CommandError("timeout is out of range")
     return seconds or math.inf
 
@@ -177,7 +181,7 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
         keys = command.keys_of(arguments)
 
         async def attempt() -> Reply:
-            """A client that is prepared to wait also waits for room among the node's pending writes."""
+            """Try once; None if there is no element. A blocking client also waits while the node is overloaded."""
             deadline = services.loop.time() + limits.REDIS_COMMAND_S_MAX
             while True:
                 call = client.call(command, arguments)
@@ -217,15 +221,19 @@ def listing(view: View, length: int, part: Callable[[slice], Reply]) -> Reply:
         return Paged(length, part)
 
     reply = part(slice(None))
-    view.counted((member for member, _ in reply) if type(reply) is Pairs else reply)
-    if type(reply) is dict:
+    if type(reply) is Pairs:
+        view.counted(member for member, _ in reply)
+    elif type(reply) is dict:
+        view.counted(reply.keys())
         view.counted(reply.values())
+    else:
+        view.counted(reply)
     return reply
 
 
 def array(view: View, elements: list[bytes]) -> Reply:
     """`listing` for a list that nothing else changes."""
-    return listing(view, len(elements), elements.__getitem__)
+    return listing(view, len(elements), lambda positions: elements[positions])
 
 
 def sample(view: View, members: Collection[bytes], count: int) -> list[bytes]:
@@ -248,8 +256,8 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
     view.charge(len(members), work.COMPARE_COST)
     names = list(members)
     values = list(members.values()) if with_values else []
-    parts = _random_positions(len(names), count)
-    positions = list[int]()
+    position_slices = _random_positions(len(names), count)
+    positions: list[int] = []
 
     def part(page: slice) -> Reply:
         if with_values:
@@ -257,7 +265,7 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
         return [names[position] for position in positions[page]]
 
     def draw() -> Generator[None, None, Reply]:
-        for drawn in parts:
+        for drawn in position_slices:
             positions.extend(drawn)
             yield
         return Paged(len(positions), part)
@@ -267,26 +275,33 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
 
 def _random_positions(length: int, count: int) -> Iterator[list[int]]:
     """The positions of the members of a `sample`, a slice at a time. Raises CommandError at once."""
-    if -count > limits.REDIS_KEYS_MAX and length:
+    allows_repeats = count < 0
+    draw_count = -count if allows_repeats else min(count, length)
+    if length == 0:
+        draw_count = 0
+    if allows_repeats and draw_count > limits.REDIS_KEYS_MAX:
         raise too_large(f"a sample may have at most {limits.REDIS_KEYS_MAX:,} members")
     moved: dict[int, int] = {}
 
-    def distinct(drawn: int) -> int:
-        """A step of the Fisher-Yates shuffle on the positions, of which only the moved ones are stored."""
+    def draw(drawn: int) -> int:
+        """The next position, after `drawn` earlier ones."""
+        if allows_repeats:
+            return random.randrange(length)
+        # A step of the Fisher-Yates shuffle on the positions, of which only the moved ones are stored.
         chosen = random.randrange(drawn, length)
         position = moved.get(chosen, chosen)
         moved[chosen] = moved.pop(drawn, drawn)
         return position
 
-    draw = distinct if count >= 0 else lambda _: random.randrange(length)
-    draws = range(min(count, length) if count >= 0 or not length else -count)
+    draws = range(draw_count)
     step = limits.SLICE_ITEMS_MAX
     return ([*map(draw, draws[first : first + step])] for first in range(0, len(draws), step))
 
 
 def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, list[bytes]]:
     """(next cursor, members) for `key cursor [MATCH pattern] [COUNT count]`."""
-    if not arguments[2].isdigit() or len(arguments[2]) > 20:
+    written_cursor = arguments[2]
+    if not written_cursor.isdigit() or len(written_cursor) > _CURSOR_DIGITS_MAX:
         raise CommandError("invalid cursor")
     if not len(source):
         return b"0", []
@@ -303,7 +318,12 @@ def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, 
         else:
             raise syntax_error()
 
-    count_min = min(_PAGE_MEMBERS_MIN, _PAGE_BYTES * len(source) // source.size)
-    cursor, page = source.scan(int(arguments[2]), max(count_min, min(count, limits.REDIS_SCAN_COUNT_MAX)))
+    members_that_fit = _PAGE_BYTES * len(source) // source.size  # by their mean size
+    count_min = min(_PAGE_MEMBERS_MIN, members_that_fit)
+    count = max(count_min, min(count, limits.REDIS_SCAN_COUNT_MAX))
+
+    next_cursor, page = source.scan(int(written_cursor), count)
     view.charge(len(page), _SCAN_WORK)
-    return b"%d" % cursor, page if glob is None else list(filter(glob.matches, page))
+    if glob is not None:
+        page = list(filter(glob.matches, page))
+    return b"%d" % next_cursor, page

@@ -17,6 +17,7 @@ from kvstore.redis.command import Client, Command, Session, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.groups import ScriptAcks
 from kvstore.redis.commands.idioms import Idiom
+from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.transactions.view import Call, Function, RemainingTtlNeeded, View
 from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large, wrong_number
 from kvstore.redis.wire.replies import OK, Error, Paged, Reply
@@ -24,20 +25,20 @@ from kvstore.state.datatypes.collection_types import Hash, Set
 from kvstore.util import slices
 from kvstore.util.install_hints import install_command
 
-# A hash or set that is sent to a script as a whole, in place of many calls.
+# The largest hash or set that is sent to a script as a whole, in place of many calls (`_ScriptCommands.lookup`).
 LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
 
 Script = Idiom | bytes
 """A recognized idiom, or the text of a Lua script."""
 
 _FIRST_KEY_POSITION: Final = 3
-# The writes to streams whose result a draft can predict. It has no consumer groups.
+# The writes to streams whose result a draft can predict. The others need consumer groups, which a draft lacks.
 _STREAM_CHANGES: Final = ("XADD", "XTRIM", "XDEL")
-_FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
+_SHEBANG_FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
 _FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
-_LUA_EVENT_BYTES: Final = 256  # the tables and the id of one event
+_LUA_EVENT_BYTES: Final = 256  # the memory that the tables and the id of one event take in Lua
 _NO_LUA: Final = f"this script needs Lua, which is not installed on this node: {install_command('lupa')}"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()
@@ -66,9 +67,10 @@ def _parse_shebang(text: bytes) -> list[bytes]:
     for option in options:
         if not option.startswith(b"flags="):
             raise CommandError(f"Unknown lua shebang option: {option.decode('latin-1')}")
-        flags += filter(None, option.removeprefix(b"flags=").split(b","))
+        listed_flags = option.removeprefix(b"flags=").split(b",")
+        flags += [flag for flag in listed_flags if flag]
     for flag in flags:
-        if flag not in _FLAGS:
+        if flag not in _SHEBANG_FLAGS:
             raise CommandError(f"Unexpected flag in script shebang: {flag.decode('latin-1')}")
     return flags
 
@@ -79,7 +81,7 @@ def _sha1(text: bytes) -> str:
 
 def _digest_of(argument: bytes) -> str:
     """A SHA1 that a client has sent in either case, as a key of the cache."""
-    return upper(argument).lower()
+    return upper(argument).lower()  # `upper` also decodes it
 
 
 def _parse(text: bytes) -> Script:
@@ -214,7 +216,7 @@ class _ScriptCommands:
                 self._audited_keys.add_refused(names)
             else:
                 self._audited_keys.add(names, writes=command.writes)
-        if type(reply) is Paged:
+        if type(reply) is Paged:  # in a script, only a range of events is paged
             return await _decoded_events(reply)
         return reply
 
@@ -256,12 +258,13 @@ class _ScriptCommands:
 
         del self._lookups_by_key[key]
         # The script's further reads of this key are not seen here, so assume that they find data.
-        self._client.on_script_reply(self._client.services.commands[name], words, len(source))
+        command = self._client.services.commands[name]
+        self._client.on_script_reply(command, words, len(source))  # the length stands in for their replies
         return _value_table(source) if name == "HGET" else _membership_table(source)
 
 
 def _value_table(source: Hash) -> lua.Lookup | None:
-    """The replies of HGET, and that for an absent field. None if they are too large."""
+    """The reply of HGET for each field, and the reply for an absent field. None if the hash is too large."""
     if source.size > LUA_LOOKUP_BYTES_MAX:
         return None
     return dict(source.fields), None
@@ -300,10 +303,10 @@ def _is_allowed_in_scripts(command: Command) -> bool:
 
 def _command_of(client: Client, words: list[bytes]) -> Command:
     """The row of the command that a script calls. Raises CommandError if a script cannot call it."""
-    command = client.services.commands.get(upper(words[0])) if words else None
+    name = words[0] if words else b""
+    command = client.services.commands.get(upper(name))
     if command is None:
-        name = streams.shown(words[0]) if words else ""
-        raise CommandError(f"Unknown Redis command called from script: '{name}'")
+        raise CommandError(f"Unknown Redis command called from script: '{streams.shown(name)}'")
     if not command.fits(len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
     if command.name == "SCAN":  # its row has no pure form, because it needs the node's cursors
@@ -353,7 +356,8 @@ def link_queued_script(session: Session, command: Command, arguments: list[bytes
 async def _compile(client: Client, text: bytes) -> Reply:
     """Cache a script and return its SHA1. One that does not compile is not kept, and its error is returned."""
     digest = _sha1(text)
-    if isinstance(_load(text), Idiom):
+    loaded = _load(text)
+    if isinstance(loaded, Idiom):  # it needs no Lua
         return digest
     try:
         reply = await client.services.lua.compile(text, client.new_deadline())
@@ -368,7 +372,7 @@ async def _compile(client: Client, text: bytes) -> Reply:
 _EVAL: Final = Command(
     "EVAL",
     -3,
-    (0, 0, 0),
+    NO_KEYS,
     ("write", "noscript", "stale", "movablekeys"),
     "scripting",
     "2.6.0",
@@ -387,7 +391,7 @@ COMMANDS: Final = (
     Command(
         "SCRIPT",
         -2,
-        (0, 0, 0),
+        NO_KEYS,
         ("noscript",),
         "scripting",
         "2.6.0",

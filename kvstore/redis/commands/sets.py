@@ -1,4 +1,4 @@
-"""Sets."""
+"""Commands on sets."""
 
 import random
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
@@ -32,16 +32,16 @@ from kvstore.state.datatypes.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
 from kvstore.state.effects import work
 from kvstore.util import slices
 
-# Of the operands of a union, intersection or difference, so many members are combined together.
+# A union, intersection or difference of larger operands is computed in shards of about so many members (`_in_shards`).
 REDIS_SET_SHARD_MEMBERS_MAX: Final = 150_000
 
 T = TypeVar("T")
 
-_Steps = Generator[None, None, T]
+_Sliced = Generator[None, None, T]
 """A computation that yields after each slice."""
-_Combine = Callable[[Sequence[Collection[bytes]]], _Steps[dict[bytes, None]]]
+_Combine = Callable[[Sequence[Collection[bytes]]], _Sliced[dict[bytes, None]]]
 
-_MEMBERS_PER_ITEM: Final = 8
+_MEMBERS_PER_ITEM: Final = 8  # combining so many members is one item of work (`kvstore.util.slices`)
 
 
 def _members(view: View, key: bytes) -> Collection[bytes]:
@@ -49,7 +49,10 @@ def _members(view: View, key: bytes) -> Collection[bytes]:
 
 
 def _operands(view: View, keys: Iterable[bytes]) -> list[Collection[bytes]]:
-    """The sets of a union, intersection or difference. The first may come again, the others only once."""
+    """The sets of a union, intersection or difference.
+
+    A repeated key is skipped, unless it is the first one: `SDIFF a a` is empty.
+    """
     first, *others = keys
     sets = [_members(view, key) for key in (first, *dict.fromkeys(others))]
     view.charge(sum(map(len, sets)))
@@ -70,11 +73,14 @@ def spop(view: View, arguments: list[bytes]) -> Reply:
     """SPOP key [count]"""
     if len(arguments) > 3:
         raise syntax_error()
-    count = count_of(arguments[2]) if len(arguments) == 3 else 1
+    has_count = len(arguments) == 3
+    count = count_of(arguments[2]) if has_count else 1
     chosen = view.counted(_some_members(view, view.collection(arguments[1], Set), count))
     if chosen:
         view.step(steps.Remove((arguments[1],), steps.SET, tuple(chosen)))
-    return Members(chosen) if len(arguments) == 3 else next(iter(chosen), None)
+    if has_count:
+        return Members(chosen)
+    return chosen[0] if chosen else None
 
 
 def _some_members(view: View, source: Set, count: int) -> list[bytes]:
@@ -117,9 +123,12 @@ def srandmember(view: View, arguments: list[bytes]) -> Reply:
     """SRANDMEMBER key [count]"""
     if len(arguments) > 3:
         raise syntax_error()
-    count = integer(arguments[2]) if len(arguments) == 3 else 1
+    has_count = len(arguments) == 3
+    count = integer(arguments[2]) if has_count else 1
     chosen = sample_reply(view, view.collection(arguments[1], Set).fields, count, with_values=False)
-    return chosen if len(arguments) == 3 else next(iter(chosen), None)
+    if has_count:
+        return chosen
+    return chosen[0] if chosen else None
 
 
 def sscan(view: View, arguments: list[bytes]) -> Reply:
@@ -147,7 +156,7 @@ def _parts(members: Iterable[bytes]) -> Iterator[list[bytes]]:
         yield part
 
 
-def _union(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
+def _union(sets: Sequence[Collection[bytes]]) -> _Sliced[dict[bytes, None]]:
     members: dict[bytes, None] = {}
     for part in _parts(chain.from_iterable(sets)):
         members.update(dict.fromkeys(part))
@@ -155,9 +164,9 @@ def _union(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
     return members
 
 
-def _intersection(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
+def _intersection(sets: Sequence[Collection[bytes]]) -> _Sliced[dict[bytes, None]]:
     smallest, *others = sorted(sets, key=len)
-    members = yield from _union([smallest])
+    members = yield from _union([smallest])  # copies it in slices
     for other in others:
         common: dict[bytes, None] = {}
         for part in _parts(other):
@@ -167,8 +176,8 @@ def _intersection(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]
     return members
 
 
-def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
-    members = yield from _union(sets[:1])
+def _difference(sets: Sequence[Collection[bytes]]) -> _Sliced[dict[bytes, None]]:
+    members = yield from _union(sets[:1])  # copies the first set in slices
     for part in _parts(chain.from_iterable(sets[1:])):
         for member in part:
             members.pop(member, None)
@@ -176,13 +185,14 @@ def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
     return members
 
 
-def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Steps[list[bytes]]:
+def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Sliced[list[bytes]]:
     """`combine`, for one share of the members at a time: growing or freeing a large dict cannot be interrupted."""
     shard_count = sum(map(len, sets)) // REDIS_SET_SHARD_MEMBERS_MAX + 1
     if shard_count == 1:
         return list((yield from combine(sets)))
 
     # A member goes into the same shard of every set, so the shards can be combined independently.
+    # Both loops pop their input, so that its memory is freed piece by piece.
     sharded = []
     while sets:
         shards: list[list[bytes]] = [[] for _ in range(shard_count)]
@@ -199,22 +209,27 @@ def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Steps[list[bytes]
 
 
 def _narrowed(combine: _Combine, sets: list[Collection[bytes]]) -> list[Collection[bytes]]:
-    """The operands without members that cannot matter, if a small set decides which can."""
+    """Shrink the operands of an intersection or difference, if its result must lie within one small set."""
     if combine is _union:
         return sets
     candidates = min(sets, key=len) if combine is _intersection else sets[0]
     if len(candidates) > _slice_length():
         return sets
-    return [
-        [*filter(operand.__contains__, candidates)] if len(operand) > len(candidates) else operand for operand in sets
-    ]
+
+    narrowed: list[Collection[bytes]] = []
+    for operand in sets:
+        if len(operand) > len(candidates):
+            narrowed.append([member for member in candidates if member in operand])
+        else:
+            narrowed.append(operand)
+    return narrowed
 
 
-def _finish(steps: _Steps[T]) -> T:
-    """Run all steps at once."""
+def _finish(computation: _Sliced[T]) -> T:
+    """Run all slices at once, and return the result."""
     while True:
         try:
-            next(steps)
+            next(computation)
         except StopIteration as end:
             return cast(T, end.value)
 
@@ -227,13 +242,13 @@ def _read(view: View, combine: _Combine, keys: Iterable[bytes], *, count_up_to: 
         members = _finish(combine(sets))
         return Members(view.counted(members)) if count_up_to is None else min(len(members), count_up_to)
 
-    def steps(copies: list[list[bytes]]) -> _Steps[Reply]:
+    def compute(copies: list[list[bytes]]) -> _Sliced[Reply]:
         members = yield from _in_shards(combine, copies)
         if count_up_to is not None:
             return min(len(members), count_up_to)
         return Paged(len(members), lambda part: Members(members[part]))
 
-    return Stepwise(steps(list(map(list, sets))), total)
+    return Stepwise(compute([list(operand) for operand in sets]), total)
 
 
 def _combined(combine: _Combine) -> Function:
@@ -245,9 +260,9 @@ def _stored(combine: _Combine) -> Function:
 
     def store(view: View, target: bytes, members: Iterable[bytes]) -> Reply:
         added = steps.SetAdd((target,), tuple(members))
-        return view.defer([steps.Delete((target,)), added], lambda _, count: count)
+        return view.defer([steps.Delete((target,)), added], lambda _deleted, added_count: added_count)
 
-    async def store_in_slices(view: View, target: bytes, combining: _Steps[list[bytes]]) -> Reply:
+    async def store_in_slices(view: View, target: bytes, combining: _Sliced[list[bytes]]) -> Reply:
         while True:
             await slices.take(limits.SLICE_ITEMS_MAX)
             try:
@@ -260,7 +275,8 @@ def _stored(combine: _Combine) -> Function:
         if view.suspended or sum(map(len, sets)) <= _slice_length():
             return store(view, arguments[1], _finish(combine(sets)))
         view.suspend()
-        return store_in_slices(view, arguments[1], _in_shards(combine, list(map(list, sets))))
+        copies = [list(operand) for operand in sets]
+        return store_in_slices(view, arguments[1], _in_shards(combine, copies))
 
     return run
 
@@ -273,7 +289,8 @@ def sintercard(view: View, arguments: list[bytes]) -> Reply:
         if name != "LIMIT":
             raise syntax_error()
         limit = at_least(value_of(rest), 0, "LIMIT can't be negative")
-    return _read(view, _intersection, (arguments[position] for position in positions), count_up_to=limit or INTEGER_MAX)
+    keys = [arguments[position] for position in positions]
+    return _read(view, _intersection, keys, count_up_to=limit or INTEGER_MAX)  # LIMIT 0 sets no limit
 
 
 _row: Final = rows_of("set")

@@ -30,9 +30,9 @@ REDIS_CLOSE_CHECK_S: Final = 1.0
 
 # Input up to this size is parsed at once, and is not worth the bookkeeping of the memory budget.
 _SMALL_BYTES: Final = 1 << 10
-_PIECE_BYTES: Final = 64 << 10
+_PIECE_BYTES: Final = 64 << 10  # larger input is parsed in pieces of at most this size
 _PIECE_OVERHEAD_BYTES: Final = 48
-_LINES_PER_ITEM: Final = 4
+_LINES_PER_ITEM: Final = 4  # parsing so many lines is one item of work (`kvstore.util.slices`)
 # The least cost of a piece. It bounds the pieces of one turn, which are parsed in nested calls.
 _PARSE_ITEMS: Final = 32
 # Reading ahead leaves this share of the budget to the large requests and replies that must be admitted meanwhile.
@@ -63,7 +63,7 @@ def _pieces(data: bytes) -> Iterator[bytes]:
     """Cut `data` into pieces, if possible in front of a command, because whole commands are parsed fastest."""
     start = 0
     while len(data) - start > _PIECE_BYTES:
-        line_end = data.rfind(b"\r\n*", start, start + _PIECE_BYTES)
+        line_end = data.rfind(b"\r\n*", start, start + _PIECE_BYTES)  # a command begins with `*`
         end = start + _PIECE_BYTES if line_end < 0 else line_end + 2
         yield data[start:end]
         start = end
@@ -182,10 +182,11 @@ class Input:
 
     def _discard_input(self) -> None:
         self._drop_unparsed()
-        self._requests = Requests(lambda _: False)
+        self._requests = Requests(admit=lambda _size: False)  # a new parser frees the incomplete command
         self._account.close()
         if self._paused:
-            self._session.active_s = asyncio.get_running_loop().time()  # the socket probably holds more
+            # The socket probably holds unread input, so `may_be_sending` must be true.
+            self._session.active_s = asyncio.get_running_loop().time()
             self._pause_or_resume()
 
     def may_be_sending(self) -> bool:
@@ -233,7 +234,7 @@ class Input:
 
         self._on_commands()
         self._update()
-        if not is_blocked:
+        if not is_blocked:  # otherwise `_retry_later` has scheduled the next call
             self._parse_scheduled = False
             self._schedule_parse()
 
@@ -244,7 +245,7 @@ class Input:
             self.queued_bytes += sum(map(memory_of, commands))
         else:
             self._refused.add(len(commands))
-        if is_malformed:
+        if is_malformed:  # nothing after the error can be parsed, and the parser must not be used again
             self._drop_unparsed()
             self._requests = Requests(self._admit_argument)
 
@@ -282,11 +283,13 @@ class Input:
     def _may_read_ahead(self) -> bool:
         headroom = int(self._budget.bytes_max * _HEADROOM_SHARE)
         if self._output.paused:
-            # Neither side can continue otherwise, so stalled clients are evicted for it. That may be this one.
+            # Unless this node reads, neither side can continue. So use `admits`, which makes room by evicting stalled
+            # clients, possibly this one.
             return self._budget.admits(headroom)
         return self._budget.can_spare(headroom)
 
     def _pause_or_resume(self) -> None:
+        # Pause if there is a backlog of input, and no memory to let it grow.
         should_pause = (bool(self._unparsed) or self._is_queue_full()) and not self._may_read_ahead()
         if should_pause != self._paused and not self._transport.is_closing():
             self._paused = should_pause
@@ -311,18 +314,18 @@ class Input:
             self._pause_or_resume()  # the budget may have room by now, or evict this client as stalled
 
     def _admit_argument(self, size: int) -> bool | Error:
-        """Whether the memory budget has room for a large argument. After a bounded wait, the error to refuse it."""
+        """True if the memory budget has room for a large argument, False to wait, or an error after too long a wait."""
         now_s = self._budget.clock()
-        since_s = self._blocked_since_s
-        self._blocked_since_s = None
+        blocked_since_s = self._blocked_since_s
+        self._blocked_since_s = None  # set again below if the wait goes on
         if self._refused is not None:
             return self._refused.error
         if self._account.admits(size):
             return True
 
-        if since_s is not None and now_s - since_s >= limits.BUFFER_WAIT_S_MAX:
+        if blocked_since_s is not None and now_s - blocked_since_s >= limits.BUFFER_WAIT_S_MAX:
             return error_reply(self._budget.refusal())
-        self._blocked_since_s = now_s if since_s is None else since_s
+        self._blocked_since_s = now_s if blocked_since_s is None else blocked_since_s
         return False
 
     def _evict(self, reason: Overloaded) -> None:
@@ -335,7 +338,8 @@ class Input:
         self._session.end_transaction()
         if self._refused is None and not self.is_empty:
             # Without a deadlock, the pipeline may fit once other clients need less memory.
-            self._refuse_pipeline(_PIPELINE_TOO_LONG if self._is_deadlocked() else error_reply(reason))
+            error = _PIPELINE_TOO_LONG if self._is_deadlocked() else error_reply(reason)
+            self._refuse_pipeline(error)
         else:  # no command is waiting, or there is not even the memory to count them
             awaits_reply = not self.is_empty or self._requests.waiting > 0
             self.close()
@@ -358,7 +362,7 @@ class Input:
         self._refused = RefusedPipeline(error, self._has_uncounted_input, self._on_refused_pipeline_end)
         self._refused.add(sum(type(item) is not EndOfInput for item in self.queue))
         self.queue.clear()
-        self._reopen_account()  # for the rest, until it is counted
+        self._reopen_account()  # the rest of the pipeline takes memory until its commands are counted
         self._output.touch()
 
         loop = asyncio.get_running_loop()

@@ -31,11 +31,12 @@ SEND: Final = 0
 CALL: Final = 1
 RETURN: Final = 2
 
-_DEPTH_MAX: Final = 64
+_DEPTH_MAX: Final = 64  # the deepest nesting of a script's reply
 _SCRIPTS_MAX: Final = 256
+# Commands that need no reply are collected up to these bounds before they are sent.
 _SENT_WORDS_MAX: Final = 384
 _SENT_BYTES_MAX: Final = 256 << 10
-# Commands are not charged to the script: each adds this much to its processor time.
+# Commands are not charged to the script: each adds this much to its allowance, which is credited every so many calls.
 _CALL_CPU_S: Final = 0.00005
 _CALLS_PER_CREDIT: Final = 128
 _VARIADIC: Final = frozenset((b"rpush", b"lpush", b"sadd", b"srem", b"hdel", b"zrem"))
@@ -50,7 +51,8 @@ class Sandbox:
     def __init__(self, memory_bytes: int) -> None:
         lupa = import_module("lupa.lua51")
         self._msgpack = import_module("msgspec.msgpack")
-        libraries, source = (run_path(str(Path(__file__).with_name(name))) for name in ("libraries.py", "source.py"))
+        libraries = run_path(str(Path(__file__).with_name("libraries.py")))
+        source = run_path(str(Path(__file__).with_name("source.py")))
         self._type_of = lupa.lua_type
 
         lua = lupa.LuaRuntime(
@@ -65,7 +67,7 @@ class Sandbox:
         # Metamethods of a script's tables must not run outside its protected call.
         self._rawget = lua.eval(b"rawget")
 
-        null = lua.eval(b"newproxy()")
+        null = lua.eval(b"newproxy()")  # a unique value, for cjson.null
         serializers = libraries["Serializers"](lua.table_from, lupa.lua_type, null)
         functions: dict[str, dict[str, Callable[..., Any]]] = {
             "internal": {"execute": self._execute, "prepared": source["prepared"]},
@@ -75,10 +77,10 @@ class Sandbox:
             "bit": libraries["BIT"],
             "struct": libraries["STRUCT"],
         }
-        tables = {
-            library.encode(): lua.table_from({name.encode(): _guarded(function) for name, function in members.items()})
-            for library, members in functions.items()
-        }
+        tables = {}
+        for library, members in functions.items():
+            guarded_members = {name.encode(): _guarded(function) for name, function in members.items()}
+            tables[library.encode()] = lua.table_from(guarded_members)
 
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX)
@@ -102,7 +104,7 @@ class Sandbox:
             signal.setitimer(signal.ITIMER_PROF, cpu_s)
             tables = () if keys is None else (self._lua.table_from(keys), self._lua.table_from(arguments))
             try:
-                reply = self._to_reply(self._run(script, *tables), 0)
+                reply = self._to_reply(self._run(script, *tables), depth=0)
             except ValueError as error:
                 reply = {"err": f"ERR {error}".encode()}
             signal.setitimer(signal.ITIMER_PROF, 0)
@@ -120,7 +122,7 @@ class Sandbox:
 
     def _receive(self) -> Any:
         head = sys.stdin.buffer.read(4)
-        if not head:
+        if not head:  # the node has closed the pipe
             signal.raise_signal(signal.SIGKILL)  # an exception could be caught by the script
         return self._msgpack.decode(sys.stdin.buffer.read(int.from_bytes(head, "big")))
 
@@ -129,7 +131,7 @@ class Sandbox:
             raise ValueError("RESP version must be 2 or 3.")
         self._protocol = protocol
         self._lookups.clear()
-        return ()
+        return ()  # no values for Lua; see `_guarded`
 
     def _execute(self, line: int, count: int, *arguments: Any) -> Any:
         """Run a command of `count` words, which are either `arguments` or, if many, in one Lua table there.
@@ -139,7 +141,10 @@ class Sandbox:
         if self._aborted:
             raise ValueError(_ABORTED)
 
-        values = arguments if len(arguments) == count else [arguments[0][index + 1] for index in range(count)]
+        values = arguments
+        if len(arguments) != count:
+            table = arguments[0]
+            values = tuple(table[index] for index in range(1, count + 1))
         if not values:
             return self._to_lua({"err": b"ERR Please specify at least one argument for this redis lib call"})
         try:
@@ -148,7 +153,7 @@ class Sandbox:
             return self._to_lua({"err": b"ERR Lua redis lib command arguments must be strings or integers"})
 
         self._calls += 1
-        if not self._calls % _CALLS_PER_CREDIT:
+        if self._calls % _CALLS_PER_CREDIT == 0:
             left_s, _ = signal.getitimer(signal.ITIMER_PROF)
             signal.setitimer(signal.ITIMER_PROF, left_s + _CALLS_PER_CREDIT * _CALL_CPU_S)
 
@@ -167,7 +172,7 @@ class Sandbox:
         return None
 
     def _queue(self, line: int, words: list[bytes]) -> None:
-        """A loop that adds or removes one element at a time becomes one command with many."""
+        """Collect a command that needs no reply. A loop that adds or removes single elements becomes one command."""
         last_line, last_words = self._sent[-1] if self._sent else (0, [])
         repeats_command_and_key = last_line == line and last_words[:2] == words[:2]
         both_have_elements = len(last_words) > 2 and len(words) > 2
@@ -190,7 +195,9 @@ class Sandbox:
 
         reply, lookup = answer
         if lookup is not None:
-            self._lookups[words[1]] = (words[0], *lookup)
+            command, key = words[:2]
+            replies, default = lookup
+            self._lookups[key] = (command, replies, default)
         return self._to_lua(reply)
 
     def _to_lua(self, reply: Any) -> Any:
@@ -213,9 +220,12 @@ class Sandbox:
         if type(value) is bytes:
             return value
         if type(value) is bool:
-            return int(value) if value or self._protocol == 3 else None  # in RESP2, false is nil
+            if value is False and self._protocol == 2:
+                return None  # in RESP2, false is nil
+            return int(value)
         if type(value) in (int, float):
-            return int(value) if math.isfinite(value) and int(value) in _INTEGERS else _INTEGERS.start
+            fits_64_bits = math.isfinite(value) and int(value) in _INTEGERS
+            return int(value) if fits_64_bits else _INTEGERS.start
         if self._type_of(value) != "table":
             return None
 
@@ -258,8 +268,13 @@ def _digits(number: Any) -> bytes:
 def _sha1hex(*texts: Any) -> bytes:
     if len(texts) != 1:
         raise ValueError("wrong number of arguments")
-    text = b"%.14g" % texts[0] if type(texts[0]) in (int, float) else texts[0]
-    return sha1(text if type(text) is bytes else b"", usedforsecurity=False).hexdigest().encode()
+    (value,) = texts
+    text = b""  # for a value that is neither a string nor a number
+    if type(value) is bytes:
+        text = value
+    elif type(value) in (int, float):
+        text = b"%.14g" % value  # as Lua converts it
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
 def _deny(*_: object) -> None:
@@ -273,7 +288,8 @@ def _guarded(function: Callable[..., Any]) -> Callable[..., tuple[Any, ...]]:
         try:
             result = function(*arguments)
         except BaseException as error:
-            return ((str(error) or type(error).__name__).encode(errors="replace"),)
+            message = str(error) or type(error).__name__
+            return (message.encode(errors="replace"),)
         return (None, *result) if type(result) is tuple else (None, result)
 
     return call
@@ -290,7 +306,8 @@ def main(memory_bytes: str, cpu_s: str, *import_path: str) -> None:
     for name in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE):
         resource.setrlimit(name, (0, 0))
     if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_AS, (_ADDRESS_SPACE_PER_LUA_BYTE * int(memory_bytes),) * 2)
+        address_space_bytes = _ADDRESS_SPACE_PER_LUA_BYTE * int(memory_bytes)
+        resource.setrlimit(resource.RLIMIT_AS, (address_space_bytes, address_space_bytes))
     sandbox.send(RETURN, None)  # tells the node that this process is ready
     sandbox.serve(float(cpu_s))
 

@@ -4,7 +4,7 @@ import asyncio
 import signal
 import sys
 from asyncio.subprocess import Process
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import cache, partial
 from hashlib import sha1
@@ -34,8 +34,8 @@ from kvstore.redis.wire.replies import (
 )
 from kvstore.util import slices
 
-_Call = tuple[int, list[bytes]]
-_Message = tuple[int, list[_Call], Any]
+_Call = tuple[int, list[bytes]]  # (the script's line or its protocol, the words of a command); see `child`
+_Message = tuple[int, list[_Call], Any]  # (kind, the commands that need no reply, body)
 _decode: Final[Callable[[bytes], _Message]] = msgspec.msgpack.Decoder(_Message).decode
 # The process has ended, has used up its time, or has sent nonsense.
 _BROKEN: Final = (EOFError, OSError, ValueError, TypeError, RecursionError, msgspec.MsgspecError)
@@ -86,7 +86,7 @@ class Interpreter:
         try:
             reply = await self._exchange([script, keys, arguments], run.serve, deadline)
         except ScriptAborted:
-            if run.exception is None:
+            if run.exception is None:  # otherwise that exception came first, and is raised below
                 raise
         if run.exception is not None:
             raise run.exception
@@ -99,7 +99,7 @@ class Interpreter:
             _, _, body = await _receive(process)
             return _from_lua(body)
 
-        return await self._exchange([script, None, ()], result, deadline)
+        return await self._exchange([script, None, ()], result, deadline)  # without keys, it is only compiled
 
     @asynccontextmanager
     async def _turn(self, script: bytes, deadline: Deadline) -> AsyncIterator[None]:
@@ -107,7 +107,8 @@ class Interpreter:
         async with AsyncExitStack() as held:
             try:
                 async with asyncio.timeout_at(deadline.at):
-                    await held.enter_async_context(self._script_locks.setdefault(script, asyncio.Lock()))
+                    script_lock = self._script_locks.setdefault(script, asyncio.Lock())
+                    await held.enter_async_context(script_lock)
                     await held.enter_async_context(self._lock)
             except TimeoutError:
                 raise QueueTimeout from None
@@ -128,9 +129,9 @@ class Interpreter:
                     _send(process, request)
                     return await serve(process)
             except BaseException as failure:
-                await self._end()  # it is in the middle of a script
+                await self._end()  # the process may be in the middle of a script, so it cannot be reused
                 if started and isinstance(failure, _BROKEN):
-                    # After other failures, the kill is that of `_end`.
+                    # `_end` kills the process too. Only a closed pipe shows that something else was first.
                     killed = isinstance(failure, EOFError) and process.returncode == -signal.SIGKILL
                     raise ScriptAborted(killed=killed) from failure
                 raise
@@ -155,10 +156,13 @@ class Interpreter:
             await process.communicate()
 
     async def _started(self) -> Process:
+        """The process, which is started first unless it is running."""
         if self._process is None or self._process.returncode is not None:
             bounds = (str(limits.LUA_MEMORY_BYTES_MAX), str(limits.LUA_CPU_S_MAX))
+            import_path = [folder for folder in sys.path if folder]
+            command = [sys.executable, "-I", "-S", child.__file__, *bounds, *import_path]  # isolated, without `site`
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-I", "-S", child.__file__, *bounds, *filter(None, sys.path)),
+                *command,
                 stdin=PIPE,
                 stdout=PIPE,
                 stderr=DEVNULL,
@@ -218,10 +222,13 @@ class _Run:
         reply = await self._execute(words)
         if reply is NO_REPLY:
             return None
-        lookup = self._commands.lookup(words) if protocol == RESP2 and type(reply) is not Error else None
+        lookup = None
+        if protocol == RESP2 and type(reply) is not Error:
+            lookup = self._commands.lookup(words)
         if protocol == RESP2 and isinstance(reply, dict | Pairs):
-            reply = _flat(reply)
-        return await _convert(partial(_to_lua, protocol=protocol), reply), lookup
+            reply = _flat(reply)  # `_to_lua` would do that too, but only a list is converted in slices
+        lua_reply = await _convert(partial(_to_lua, protocol=protocol), reply)
+        return lua_reply, lookup
 
 
 def _send(process: Process, message: Any) -> None:
@@ -245,13 +252,16 @@ async def _convert(function: Callable[[Any], Any], value: Any) -> Any:
     if type(value) is not list:
         return function(value)
     if len(value) <= limits.SLICE_SMALL_ITEMS_MAX:
-        return [await _convert(function, element) if type(element) is list else function(element) for element in value]
+        return await _convert_elements(function, value)
     converted = []
     async for part in slices.split(value):
-        converted += [
-            await _convert(function, element) if type(element) is list else function(element) for element in part
-        ]
+        converted += await _convert_elements(function, part)
     return converted
+
+
+async def _convert_elements(function: Callable[[Any], Any], elements: Iterable[Any]) -> list[Any]:
+    # Only a nested list needs a coroutine.
+    return [await _convert(function, element) if type(element) is list else function(element) for element in elements]
 
 
 def _flat(pairs: dict[Reply, Reply] | Pairs) -> list[Reply]:
@@ -264,16 +274,23 @@ def _to_lua(reply: Reply, protocol: int) -> Any:
         return reply
     if isinstance(reply, Simple | Error):
         return {"ok" if isinstance(reply, Simple) else "err": bytes(reply)}
-    if protocol != RESP2 and isinstance(reply, dict | Members | float):
-        if isinstance(reply, dict):
-            return {"map": _to_lua(list(reply.items()), protocol)}
-        return {"double": reply} if isinstance(reply, float) else {"set": list(reply)}
-    if protocol == RESP2 and isinstance(reply, dict | Pairs):
-        reply = _flat(reply)
+
+    if protocol == RESP2:
+        if isinstance(reply, dict | Pairs):
+            reply = _flat(reply)
+    elif isinstance(reply, dict):
+        return {"map": _to_lua(list(reply.items()), protocol)}
+    elif isinstance(reply, Members):
+        return {"set": list(reply)}
+    elif isinstance(reply, float):
+        return {"double": reply}
+
     if isinstance(reply, list | tuple):
         return [element if type(element) is bytes else _to_lua(element, protocol) for element in reply]
-    if isinstance(reply, str | float):
-        return reply.encode() if isinstance(reply, str) else double(reply)
+    if isinstance(reply, str):
+        return reply.encode()
+    if isinstance(reply, float):
+        return double(reply)
     return None if reply is NIL_ARRAY else reply
 
 
@@ -282,7 +299,7 @@ def _from_lua(value: Any) -> Reply:
         case None | bytes():
             return value
         case int():
-            return int(value)
+            return int(value)  # a bool matches too
         case list():
             return [*map(_from_lua, value)]
         case {"ok": bytes(text)}:

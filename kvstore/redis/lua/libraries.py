@@ -37,10 +37,11 @@ class Serializers:
         """cjson.encode"""
         if len(values) != 1:
             raise ValueError("bad argument #1 to 'encode' (expected 1 argument)")
-        return self._json(values[0], 0)
+        return self._json(values[0], depth=0)
 
     def _json(self, value: Any, depth: int) -> bytes:
         if type(value) is bytes:
+            # Latin-1 lets every byte pass unchanged. Unlike Python, lua-cjson also escapes the slash and DEL.
             text = json.dumps(value.decode("latin-1"), ensure_ascii=False)
             return text.replace("/", "\\/").replace("\x7f", "\\u007f").encode("latin-1")
         if type(value) in (int, float):
@@ -51,27 +52,32 @@ class Serializers:
             return b"true" if value else b"false"
 
         kind = self._type_of(value)
-        if value is None or kind == "userdata":
+        if value is None or kind == "userdata":  # cjson.null is userdata
             return b"null"
         if kind != "table":
             raise ValueError(f"Cannot serialise {kind}: type not supported")
         if depth >= _JSON_DEPTH_MAX:
             raise ValueError(f"Cannot serialise, excessive nesting ({depth + 1})")
+        return self._json_table(dict(value.items()), depth)
 
-        items = dict(value.items())
-        if items and all(type(key) is int and key > 0 for key in items):
+    def _json_table(self, items: dict[Any, Any], depth: int) -> bytes:
+        is_array = items and all(type(key) is int and key > 0 for key in items)
+        if is_array:
             length = max(items)
             if length > max(_SPARSE_SAFE, 2 * len(items)):
                 raise ValueError("Cannot serialise table: excessively sparse array")
-            return b"[%b]" % b",".join([self._json(items.get(index + 1), depth + 1) for index in range(length)])
-        return b"{%b}" % b",".join([self._name(key) + self._json(element, depth + 1) for key, element in items.items()])
+            elements = [self._json(items.get(index), depth + 1) for index in range(1, length + 1)]
+            return b"[%b]" % b",".join(elements)
 
-    def _name(self, key: Any) -> bytes:
+        members = [self._json_key(key) + b":" + self._json(element, depth + 1) for key, element in items.items()]
+        return b"{%b}" % b",".join(members)
+
+    def _json_key(self, key: Any) -> bytes:
         if type(key) not in (bytes, int, float):
             raise ValueError(
                 f"Cannot serialise {self._type_of(key) or 'boolean'}: table key must be a number or string"
             )
-        return self._json(_text(key), 0) + b":"
+        return self._json(_text(key), depth=0)
 
     def json_decode(self, text: Any) -> Any:
         """cjson.decode"""
@@ -85,16 +91,23 @@ class Serializers:
             return self._table_from(
                 {self._from_data(key, null): self._from_data(element, null) for key, element in items}
             )
-        if value is None or type(value) in (bool, bytes):
-            return null if value is None else value
-        return value.encode(errors="surrogateescape") if type(value) is str else float(value)
+        if value is None:
+            return null
+        if type(value) in (bool, bytes):
+            return value
+        if type(value) is str:
+            return value.encode(errors="surrogateescape")
+        return float(value)
 
     def _to_data(self, value: Any, depth: int) -> Any:
         """What MessagePack encodes for a Lua value. As in Redis, what is nested too deeply becomes nil."""
         if type(value) in (int, float):
-            return int(value) if math.isfinite(value) and value == int(value) and int(value) in INTEGERS else value
+            is_integer = math.isfinite(value) and value == int(value) and int(value) in INTEGERS
+            return int(value) if is_integer else value
+        if type(value) in (bool, bytes):
+            return value
         if self._type_of(value) != "table" or depth >= _PACKED_DEPTH_MAX:
-            return value if type(value) in (bool, bytes) else None
+            return None
 
         items = {self._to_data(key, depth + 1): self._to_data(element, depth + 1) for key, element in value.items()}
         is_array = items.keys() == set(range(1, len(items) + 1))
@@ -102,7 +115,7 @@ class Serializers:
 
     def msgpack_pack(self, *values: Any) -> bytes:
         """cmsgpack.pack"""
-        return b"".join(msgpack.packb(self._to_data(value, 0), use_bin_type=False) for value in values)
+        return b"".join(msgpack.packb(self._to_data(value, depth=0), use_bin_type=False) for value in values)
 
     def msgpack_unpack(self, packed: bytes) -> tuple[Any, ...]:
         """cmsgpack.unpack"""
@@ -110,7 +123,7 @@ class Serializers:
         unpacker.feed(packed)
         values: list[Any] = []
         while unpacker.tell() < len(packed):
-            values.append(self._from_data(unpacker.unpack(), None))
+            values.append(self._from_data(unpacker.unpack(), null=None))
         return tuple(values)
 
 
@@ -123,10 +136,12 @@ def _text(value: Any) -> bytes:
 def _number(value: Any) -> float:
     if type(value) not in (bytes, int, float):
         raise ValueError("bad argument (number expected)")
-    return int(value, 16) if type(value) is bytes and value[:2].lower() == b"0x" else float(value)
+    is_hexadecimal = type(value) is bytes and value[:2].lower() == b"0x"
+    return int(value, 16) if is_hexadecimal else float(value)
 
 
 # Lua BitOp (https://bitop.luajit.org/api.html): arguments are reduced to 32 bits, results are signed.
+# As in Lua, a missing argument is nil, hence the defaults of None.
 
 
 def _unsigned(value: Any) -> int:
@@ -135,6 +150,7 @@ def _unsigned(value: Any) -> int:
 
 
 def _signed(word: int) -> int:
+    """The low 32 bits of `word`, read in two's complement."""
     return ((word & _WORD) ^ 0x80000000) - 0x80000000
 
 
@@ -162,14 +178,16 @@ BIT: Final[dict[str, Callable[..., Any]]] = {
     "lshift": _shifting(operator.lshift),
     "rshift": _shifting(operator.rshift),
     "arshift": _shifting(lambda word, count: _signed(word) >> count),
-    "rol": _shifting(lambda word, count: word << count | word >> 32 - count),
-    "ror": _shifting(lambda word, count: word >> count | word << 32 - count),
+    "rol": _shifting(lambda word, count: (word << count) | (word >> (32 - count))),
+    "ror": _shifting(lambda word, count: (word >> count) | (word << (32 - count))),
     "bswap": lambda value=None, *_: int.from_bytes(_unsigned(value).to_bytes(4, "big"), "little", signed=True),
     "tohex": _to_hex,
 }
 
 
 # struct (https://www.inf.puc-rio.br/~roberto/struct/), for a little-endian machine with 64 bits.
+# The options: b, h, l, i and T are integers, unsigned in upper case; f and d are floats; x is a byte of padding; s is a
+# string that ends with a zero byte; cN is a string of N bytes. < and > set the byte order, and !N the alignment.
 
 
 def _fields(layout: Any) -> Iterator[tuple[str, int, Any, int]]:
@@ -188,7 +206,8 @@ def _fields(layout: Any) -> Iterator[tuple[str, int, Any, int]]:
             size = int(digits) if digits else _STRUCT_SIZES[option.lower()]
             if option in "iI" and size > 32:
                 raise ValueError(f"integral size {size} is larger than limit of 32")
-            yield option, size, order, 1 if option == "c" else max(min(size, alignment), 1)
+            field_alignment = 1 if option == "c" else max(min(size, alignment), 1)
+            yield option, size, order, field_alignment
         elif option != " ":
             raise ValueError(f"invalid format option '{option}'")
 
@@ -212,18 +231,21 @@ def _pack(layout: Any, *values: Any) -> bytes:
             text = _text(value)
             if len(text) < size:
                 raise ValueError("string too short")
-            packed += text[: size or None] + b"\0" * (option == "s")
+            packed += text[:size] if size else text  # s and c0 take the whole string
+            if option == "s":
+                packed += b"\0"
         elif option in "fd":
             packed += struct.pack(_float_format(option, order), _number(value))
         else:
             whole = 0 if option == "x" else int(_number(value))
-            packed += (whole % (1 << 8 * min(size, 8))).to_bytes(size, order)
+            value_bits = 8 * min(size, 8)  # a wider field is filled up with zeros
+            packed += (whole % (1 << value_bits)).to_bytes(size, order)
     return bytes(packed)
 
 
 def _unpack(layout: Any, data: Any, start: Any = 1) -> tuple[Any, ...]:
     packed = _text(data)
-    position = int(_number(start)) - 1
+    position = int(_number(start)) - 1  # Lua counts from 1
     if position < 0:
         raise ValueError("offset must be 1 or greater")
 
@@ -243,7 +265,9 @@ def _unpack(layout: Any, data: Any, start: Any = 1) -> tuple[Any, ...]:
             raise ValueError("data string too short")
 
         part = packed[position : position + size]
-        position += size + (option == "s")  # a zero byte ends such a string
+        position += size
+        if option == "s":
+            position += 1  # skip its zero byte
         if option in "cs":
             values.append(part)
         elif option in "fd":

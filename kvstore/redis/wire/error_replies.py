@@ -58,7 +58,7 @@ LOADING: Final = "LOADING"
 TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
 """Client libraries compare the whole text."""
 
-# These pass without an operator. TooManyTries is left out, because retries would prolong the lockout.
+# These errors go away without an operator. TooManyTries is left out, because retries would prolong the lockout.
 _TRANSIENT: Final = frozenset(
     (Unavailable, NoQuorum, NoLeader, NodeOutdated, Discarded, AuthChanged, DeadlineExceeded, Overloaded)
 )
@@ -207,7 +207,7 @@ class TooMuchWork(CommandError):
 def code_of(reply: Error) -> str:
     """The first word of an error, for metrics and the audit log. ERR for one that a script has made up."""
     if reply.cause is NodeOutdated:
-        return LOADING  # unlike NOLEADER, it counts as a refusal
+        return LOADING  # its prefix is NOLEADER, but `is_refusal` must recognize it
     word = reply.split(b" ", 1)[0].decode("ascii", "replace")
     return word if word in MEANINGS else "ERR"
 
@@ -253,9 +253,10 @@ LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed mes
 
 def error_reply(failure: KvError, *, read: bool = False) -> Error:
     """The reply for `failure`. `read`: it is known that nothing was to be changed."""
-    failure.__traceback__ = None  # its frames may reference the error, and the values of the write
+    failure.__traceback__ = None  # frees its frames, which may hold the error itself and the values of the write
     had_no_effect = read or failure.outcome in (None, "not_applied")
-    return error(prefix_of(failure, read=read), _text(failure), type(failure) if had_no_effect else None)
+    cause = type(failure) if had_no_effect else None  # without a cause, `is_transient` is false
+    return error(prefix_of(failure, read=read), _text(failure), cause)
 
 
 def prefix_of(failure: KvError, *, read: bool = False) -> str:
@@ -270,17 +271,14 @@ def prefix_of(failure: KvError, *, read: bool = False) -> str:
 
 
 def _text(failure: KvError) -> str:
-    details = [
-        f"{name} {value}"
-        for name, value in (
-            ("level", failure.level),
-            ("leader", failure.leader),
-            ("required", failure.required),
-            ("acked", failure.acked),
-            ("missing", ",".join(failure.missing) or None),
-        )
-        if value is not None
-    ]
+    fields = {
+        "level": failure.level,
+        "leader": failure.leader,
+        "required": failure.required,
+        "acked": failure.acked,
+        "missing": ",".join(failure.missing) or None,
+    }
+    details = [f"{name} {value}" for name, value in fields.items() if value is not None]
     return f"{failure.detail} ({', '.join(details)})" if details else failure.detail
 
 
@@ -290,7 +288,7 @@ def status_of(prefix: str) -> int:
 
 
 def parse_error(text: str, *, read: bool = False) -> KvError:
-    """The exception for an error reply. `read`: of a command that changes nothing, so has no outcome.
+    """The exception for an error reply. With `read`, the command changes nothing, and so has no outcome.
 
     A prefix that is not known says nothing about what became of a write: its outcome is unknown.
     """
@@ -298,7 +296,8 @@ def parse_error(text: str, *, read: bool = False) -> KvError:
         return Overloaded(text, read=read)
 
     prefix, _, rest = text.partition(" ")
-    if prefix == LOADING and (second_word := rest.partition(" ")[0]) in _CLASS_BY_PREFIX:
+    second_word, _, _ = rest.partition(" ")
+    if prefix == LOADING and second_word in _CLASS_BY_PREFIX:  # as in "LOADING NOQUORUM ..."
         prefix = second_word
     kind = _CLASS_BY_PREFIX.get(prefix)
     if kind is None:
