@@ -50,7 +50,8 @@ _READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"
 _FIRST_NODE: Final = "n1"
 _SECOND_NODE: Final = "n2"
-_MAJORITY: Final = 3  # of five nodes
+_NODE_COUNT: Final = 5
+_MAJORITY: Final = 3
 
 
 @dataclass
@@ -142,7 +143,7 @@ class _Round:
             await in_thread(self._cluster.pause, _SECOND_NODE)
             await in_thread(self._cluster.kill, _FIRST_NODE)
             with suppress(KvError, LocalError):
-                await writing
+                await writing  # this must fail
                 self._outcome.findings.append("a write was acknowledged that only two of five nodes had")
         self._progress(f"(a) {_FIRST_NODE} is dead, {_SECOND_NODE} holds entry {index} alone")
 
@@ -151,7 +152,8 @@ class _Round:
         deadline = time.monotonic() + _STEP_S_MAX
         while time.monotonic() < deadline:
             for name in self._others:
-                own = probe.own_member_entry(await in_thread(probe.cluster_view, self._cluster.topology.node(name)))
+                view = await in_thread(probe.cluster_view, self._cluster.topology.node(name))
+                own = probe.own_member_entry(view)
                 if own is not None and own["role"] == "leader":
                     await in_thread(self._cluster.kill, name)
                     self._progress(f"(b) {name} was elected, notified no peer, and is dead")
@@ -211,20 +213,27 @@ class _Round:
         while True:
             try:
                 await in_thread(self._cluster.wait_ready, names, _READY_POLL_S)
+                return True
             except NodeExited:
-                raise
+                raise  # it is a kind of NotReady, but waiting does not help
             except NotReady:
-                for name in names:
-                    view = await in_thread(probe.cluster_view, self._cluster.topology.node(name)) or {"alarms": []}
-                    if divergences := [alarm["detail"] for alarm in view["alarms"] if alarm["code"] == "divergence"]:
-                        self._outcome.findings += divergences
-                        return False
+                if divergences := await self._divergence_alarms(names):
+                    self._outcome.findings += divergences
+                    return False
                 if time.monotonic() >= deadline:
                     raise
-            else:
-                return True
+
+    async def _divergence_alarms(self, names: Sequence[str]) -> list[str]:
+        """The details of the divergence alarms on the first of these nodes that reports any."""
+        for name in names:
+            view = await in_thread(probe.cluster_view, self._cluster.topology.node(name))
+            alarms = view["alarms"] if view else []
+            if details := [alarm["detail"] for alarm in alarms if alarm["code"] == "divergence"]:
+                return details
+        return []
 
     async def _restrict_replication(self, name: str, to: Sequence[str], upto: int | None) -> None:
+        """Let node `name`, when it leads, send entries only `to` these peers, and none after the index `upto`."""
         await in_thread(fault_agent.send_command, self._cluster, name, entries=[list(to), upto])
 
     def _url(self, name: str) -> str:
@@ -257,7 +266,7 @@ def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress
     outcome = Figure8Result(problem="the nodes did not start")
     try:
         with setting_up("the cluster"):
-            cluster = lifecycle.bring_up(directory, 5, progress=progress, env=env, program=program)
+            cluster = lifecycle.bring_up(directory, _NODE_COUNT, progress=progress, env=env, program=program)
         outcome = asyncio.run(figure8(cluster, times=times, progress=progress))
         return outcome
     finally:

@@ -71,6 +71,7 @@ class ReleasePreparer:
         self._releases_on_disk: set[str] = set()  # those that the last `remove_unused` has kept
         self._settings: dict[str, dict[str, str]] = {}  # the decrypted settings of each release
 
+        # The dictionaries are by release key.
         self._tasks = Tasks("preparation of releases", essential=True)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._retry_at: dict[str, float] = {}
@@ -80,7 +81,7 @@ class ReleasePreparer:
         """Mark the assigned releases that are already complete on disk as prepared. Does not need the store."""
         for key in self._file.state.assigned_releases:
             try:
-                if self._is_complete_on_disk(key):
+                if self._load_from_disk(key):
                     self.results[key] = ""
             except (KvError, LocalError) as error:  # `update` tries again, and reports it
                 log.warning("cannot prepare", release=key, problem=str(error))
@@ -163,12 +164,16 @@ class ReleasePreparer:
     async def remove_unused(self) -> None:
         """Remove the files of the releases that are no longer in the host's state."""
         releases = {*self._file.state.releases}
-        if releases != self._releases_on_disk and not self._release_dirs.lock.locked():
-            for key in self._releases_on_disk - releases:
-                await self.remove_settings_files(_job_settings_dir_name(key))
-            async with self._release_dirs.lock:
-                await asyncio.to_thread(self._release_dirs.remove_unused, self._paths_in_use(self._release_dir))
-            self._releases_on_disk = releases
+        if releases == self._releases_on_disk:
+            return
+        if self._release_dirs.lock.locked():
+            return  # a release is being installed; a later call cleans up
+
+        for key in self._releases_on_disk - releases:
+            await self.remove_settings_files(_job_settings_dir_name(key))
+        async with self._release_dirs.lock:
+            await asyncio.to_thread(self._release_dirs.remove_unused, self._paths_in_use(self._release_dir))
+        self._releases_on_disk = releases
 
     def redact(self, key: str, line: str) -> str:
         """Mask the release's secrets in a line of its output, and truncate the line so that it can be stored in the
@@ -197,9 +202,10 @@ class ReleasePreparer:
             await self._install_release(key)
         except (KvError, LocalError, OSError) as error:
             lines = (str(error) or type(error).__name__).splitlines()
-            problem = "\n".join(
-                self.redact(key, line) if key in self._settings else truncate_line(line) for line in lines
-            )
+            if key in self._settings:
+                problem = "\n".join(self.redact(key, line) for line in lines)
+            else:  # no secret has been decrypted, so the error cannot contain one
+                problem = "\n".join(truncate_line(line) for line in lines)
             if self._logged_problems.get(key) != problem:
                 log.warning("cannot prepare", release=key, problem=problem.partition("\n")[0])
         except Exception as error:
@@ -216,7 +222,7 @@ class ReleasePreparer:
     async def _install_release(self, key: str) -> None:
         release = self._validate_release(key)
         if release.bundle is None:
-            # Only as a check: it raises if this host cannot run the program.
+            # The task is built only as a check: that raises if this host cannot run the program.
             build_task(_release_program(release), {}, user=self._user)
         if release.config:
             await self._fetch_settings(key, release)
@@ -224,23 +230,26 @@ class ReleasePreparer:
             await self._file.save()
 
         if release.bundle is None or (release_dir := self._release_dir(key)) is None:
-            await self._make_environment(key, None)
+            await self._make_environment(key, wheels=None)
             return
-
         async with self._release_dirs.lock:
-            complete = markers.is_complete(release_dir)
-            if not complete:
-                archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
-                await asyncio.to_thread(
-                    self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
-                )
-            await self._make_environment(key, release_dir / bundles.WHEELS_DIR)
-            # Without a build command, this only checks that the host can run the release's own command.
-            task = self.command_task(key, release.spec.build or release.spec.command)
-            if release.spec.build and not complete:
+            await self._install_bundle(key, release, release.bundle, release_dir)
+
+    async def _install_bundle(self, key: str, release: Release, bundle: bundles.Bundle, release_dir: Path) -> None:
+        """Unpack and build a release's files, unless that has been done before, and make its environment."""
+        was_complete = markers.is_complete(release_dir)
+        if not was_complete:
+            archive = await bundles.download(self._client, self._file.state.owner(key), bundle)
+            user = resolve_user(release.spec, self._user)
+            await asyncio.to_thread(self._release_dirs.unpack, release_dir, archive, user)
+        await self._make_environment(key, release_dir / bundles.WHEELS_DIR)
+
+        # Without a build command, this only checks that the host can run the release's own command.
+        task = self.command_task(key, release.spec.build or release.spec.command)
+        if not was_complete:
+            if release.spec.build:
                 await _run_build_command(task)
-            if not complete:
-                await markers.mark_complete(release_dir)
+            await markers.mark_complete(release_dir)
 
     async def _make_environment(self, key: str, wheels: Path | None) -> None:
         if (environment := self._environment(key)) is not None:
@@ -257,13 +266,14 @@ class ReleasePreparer:
 
     def _release_dir(self, key: str) -> Path | None:
         state = self._file.state
-        if (release := state.releases[key]).bundle is None:
+        release = state.releases[key]
+        if release.bundle is None:
             return None
         return self._release_dirs.path(state.owner(key), release, resolve_user(release.spec, self._user))
 
     def _validate_release(self, key: str) -> Release:
         """Validate and return a release. Raises BadRequest if this host may not run it."""
-        name = key.rpartition("/")[0]
+        name, _, _ = key.rpartition("/")
         release = self._file.state.releases[key]
         if refusal := self._refusal_reason(name, release):
             raise BadRequest(f"this host {refusal}")
@@ -279,6 +289,7 @@ class ReleasePreparer:
         if entry is None:
             raise NotFound(f"there is no version {release.config} of the settings of {name}")
 
+        # A host that is new to the service must wait until another host has shared the key with it.
         deadline = asyncio.get_running_loop().time() + _SERVICE_KEY_TIMEOUT_S
         while has_secrets(entry.row) and not await self._keys.fetch_service_key(name):
             if asyncio.get_running_loop().time() >= deadline:
@@ -290,9 +301,11 @@ class ReleasePreparer:
         self._settings[key] = self._keys.decrypt(name, entry.row)
         self._file.state.configurations[config_key] = entry.row
 
-    def _is_complete_on_disk(self, key: str) -> bool:
-        """Whether everything that a release needs is on disk. Also validates the release again (raising BadRequest),
-        because it may have been refused before, and the agent's configuration file may have changed since.
+    def _load_from_disk(self, key: str) -> bool:
+        """Decrypt the saved settings of a release, and return whether everything that it needs is on disk.
+
+        The release is validated again (raising BadRequest), because it may have been refused before, and the agent's
+        configuration file may have changed since.
         """
         release = self._validate_release(key)
         state = self._file.state
@@ -304,7 +317,9 @@ class ReleasePreparer:
         environment = self._environment(key)
         release_dir = self._release_dir(key)
         unpacked = release_dir is None or markers.is_complete(release_dir)
-        return unpacked and (environment is None or self._environments.is_complete(environment))
+        if not unpacked:
+            return False
+        return environment is None or self._environments.is_complete(environment)
 
     def _paths_in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
         """Call `path_of` with the key of each release in the host's state, and return the resulting paths."""
@@ -317,7 +332,8 @@ class ReleasePreparer:
 
 async def _run_build_command(task: Task) -> None:
     """Run a release's build command. Raises CannotInstall."""
-    command = ["/bin/sh", "-c", 'cd "$0" && exec "$@"', task.directory, *task.command]  # as its user, not as root
+    # A shell changes the directory, so that this happens as the task's user and not as root.
+    command = ["/bin/sh", "-c", 'cd "$0" && exec "$@"', task.directory, *task.command]
     try:
         await installers.run(command, "/", user=task.user, env=task.env, inherit=False)
     except CannotInstall as error:
@@ -332,6 +348,7 @@ def _job_settings_dir_name(key: str) -> str:
 
 
 def _release_program(release: Release) -> Program:
+    """The part of a release's spec that its base class `Program` defines."""
     return Program(**{name: getattr(release.spec, name) for name in Program.__struct_fields__})
 
 

@@ -126,7 +126,7 @@ def unmapped_fields(spec: ServiceSpec) -> list[str]:
         "scaling": _active_scaling_policy(spec) is not None,
     }
 
-    set_fields = msgspec.to_builtins(spec)
+    set_fields = msgspec.to_builtins(spec)  # this omits the fields that have their default
     fields = [field for field in set_fields if field not in _SUPPORTED_FIELDS and not is_mapped.get(field)]
     fields += [
         f"strategy.{field}" for field in set_fields.get("strategy", ()) if field not in _SUPPORTED_STRATEGY_FIELDS
@@ -142,7 +142,7 @@ def unmapped_fields(spec: ServiceSpec) -> list[str]:
 
 def _validate_workload(name: str, workload: Workload) -> None:
     spec = workload.spec
-    # An image has a command of its own.
+    # A spec with an image needs no command. `validate_spec` demands one, so the image's name stands in.
     validate_spec(name, msgspec.structs.replace(spec, command=spec.command or spec.image))
     if spec.wanted_check is not None and not name[0].isalpha():
         raise BadRequest(f"{name!r} cannot be the name of a Service in Kubernetes: it must begin with a letter")
@@ -172,8 +172,10 @@ def _render_deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
     strategy = spec.strategy
     rolling = {"maxSurge": strategy.max_surge, "maxUnavailable": strategy.max_unavailable}
     min_ready_s = math.ceil(strategy.min_ready_s)
-    deployment = {
-        **({"replicas": spec.replicas} if _active_scaling_policy(spec) is None else {}),
+    deployment: Object = {}
+    if _active_scaling_policy(spec) is None:  # otherwise the autoscaler sets the number
+        deployment["replicas"] = spec.replicas
+    deployment |= {
         "selector": {"matchLabels": service_labels(name)},
         "strategy": {"type": "Recreate"} if spec.one_at_a_time else {"type": "RollingUpdate", "rollingUpdate": rolling},
         "minReadySeconds": min_ready_s,
@@ -190,13 +192,13 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
     sources = [{"configMapRef": {"name": settings["metadata"]["name"]}}] if settings else []
     if workload.secret:
         sources.append({"secretRef": {"name": workload.secret}})
-    common: Object = {
+    common: Object = {  # what the service's container and the installer's share
         "image": spec.image or f"python:{workload.python}-slim",
         "securityContext": _CONTAINER_SECURITY_CONTEXT,
     }
     if sources:
         common["envFrom"] = sources  # for the installer too, which finds its index there
-    container = common | _render_container(name, spec, installed=requirements is not None)
+    container = common | _render_container(name, spec, has_venv=requirements is not None)
 
     pod: Object = {
         "containers": [container],
@@ -231,7 +233,7 @@ def _render_pod_spec(name: str, workload: Workload, settings: Object | None, req
     return pod
 
 
-def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
+def _render_container(name: str, spec: ServiceSpec, *, has_venv: bool) -> Object:
     port = spec.port or _DEFAULT_PORT
     variables = {"PORT": str(port), "SERVICE_NAME": name, "PYTHONUNBUFFERED": "1"}
     container: Object = {"name": "service"}
@@ -240,7 +242,7 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
         container["workingDir"] = "/tmp"
     elif spec.directory:
         container["workingDir"] = spec.directory
-    if installed:
+    if has_venv:
         variables |= {"PATH": f"{_VENV}/bin:/usr/local/bin:/usr/bin:/bin", "VIRTUAL_ENV": _VENV}
     container["env"] = [
         *({"name": key, "value": value} for key, value in variables.items() if key not in spec.env),
@@ -249,7 +251,7 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
 
     if spec.command:
         words = ("/bin/sh", "-c", _INIT_SCRIPT, "init", spec.command) if isinstance(spec.command, str) else spec.command
-        # Kubernetes expands $(NAME) in commands, and turns $$ into $.
+        # Kubernetes expands $(NAME) in commands, and turns $$ into $. Doubling such a $ prevents both.
         container["command"] = [re.sub(r"\$(?=[$(])", "$$", word) for word in words]
 
     memory = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
@@ -270,11 +272,17 @@ def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Objec
 
 def _render_readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
     # A made-up instance gives the same path, headers and timeout as an agent would use.
-    probe = probe_for(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
+    example = ServiceInstance(
+        id=name, service_name=name, host="", port=0, created_at_ms=0, metadata={"route": spec.route}, check=check
+    )
+    probe = probe_for(example)
+
     action: Object = {"tcpSocket": {"port": "http"}}
     if probe.path:
-        headers = [{"name": header, "value": value} for header, value in probe.headers.items()]
-        action = {"httpGet": {"path": probe.path, "port": "http", **({"httpHeaders": headers} if headers else {})}}
+        request: Object = {"path": probe.path, "port": "http"}
+        if probe.headers:
+            request["httpHeaders"] = [{"name": header, "value": value} for header, value in probe.headers.items()]
+        action = {"httpGet": request}
     return action | {
         "periodSeconds": math.ceil(check.interval_s),
         "timeoutSeconds": math.ceil(probe.timeout_s),
@@ -288,7 +296,9 @@ def _render_ingress(name: str, routes: str) -> Object:
     rules = []
     for host, path in parse_routes(routes):
         rule: Object = {"http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": backend}]}}
-        rules.append(rule if host in ("", "*") else rule | {"host": host})
+        if host not in ("", "*"):
+            rule["host"] = host
+        rules.append(rule)
     return _render_object("networking.k8s.io/v1", "Ingress", name, {"rules": rules})
 
 
@@ -309,10 +319,10 @@ def _render_autoscaler(name: str, spec: ServiceSpec, policy: ScalingPolicy) -> O
         return {"type": "Resource", "resource": {"name": resource, "target": target}}
 
     def step(share: float) -> Object:
-        bounds = (("Percent", _to_percent(share)), ("Pods", 1))  # the larger one applies
-        return {
-            "policies": [{"type": kind, "value": value, "periodSeconds": _SCALING_PERIOD_S} for kind, value in bounds]
-        }
+        """The largest change in one period: this share of the pods, or one pod if that is more."""
+        by_share = {"type": "Percent", "value": _to_percent(share), "periodSeconds": _SCALING_PERIOD_S}
+        one_pod = {"type": "Pods", "value": 1, "periodSeconds": _SCALING_PERIOD_S}
+        return {"policies": [by_share, one_pod]}
 
     memory = [metric("memory", policy.memory_threshold)] if spec.memory_mib else []
     autoscaler = {

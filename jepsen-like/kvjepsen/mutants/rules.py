@@ -57,8 +57,9 @@ def truncate_without_conflict() -> Iterator[None]:
         result = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(result, rules.RejectedAppend) or prev < log[0].index:
             return result
-        new = [LogEntry(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
-        return rules.AcceptedAppend(prev, prev_term, new, result.matched, result.commit)
+        # All entries count as new, even those that the log has already, so they replace everything after `prev`.
+        all_entries = [LogEntry(command, index, term) for index, (term, command) in enumerate(entries, prev + 1)]
+        return rules.AcceptedAppend(prev, prev_term, all_entries, result.matched, result.commit)
 
     def handle_reply(self: Leadership, peer: str, message: AppendReply) -> None:
         on_append_reply(self, peer, message)
@@ -80,7 +81,8 @@ def commit_beyond_match() -> Patch:
         result = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(result, rules.RejectedAppend):
             return result
-        return msgspec.structs.replace(result, commit=min(leader_commit, max(log[-1].index, result.matched)))
+        last_index = max(log[-1].index, result.matched)
+        return msgspec.structs.replace(result, commit=min(leader_commit, last_index))
 
     return mock.patch.object(rules, "normalise_append", normalise_append)
 
@@ -91,6 +93,7 @@ def termless_replies() -> Patch:
 
     def handle_message(self: Dispatcher, peer: str, message: Any, lead: Leadership | None) -> None:
         if lead is not None and isinstance(message, AppendReply) and message.term < lead.term:
+            # Make the reply look as if it answered the leader's latest message.
             fields = [getattr(message, name) for name in message.__struct_fields__[2:]]  # all after term and seq
             message = AppendReply(lead.term, lead._seq, *fields)
         receive(self, peer, message, lead)
@@ -165,7 +168,7 @@ def duplicate_votes_counted() -> Iterator[None]:
     original = Elections.on_vote_reply
 
     def on_vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
-        self._votes.discard(peer)
+        self._votes.discard(peer)  # so that a repeated vote looks new
         original(self, peer, message)
 
     with mock.patch.object(Elections, "on_vote_reply", on_vote_reply), repeated_votes(), _without_assertions():
@@ -200,10 +203,12 @@ def repeated_snapshots() -> Patch:
         data = sending.file.pread(info.size, 0)
         original(self, peer, message)
 
+        # Replicate first, so that the follower may have moved on when the snapshot arrives again, in one chunk.
         self.is_heartbeat_due = True
         self.replicate()
         self._seq += 1
-        self._context.send(peer, SnapshotChunk(self.term, self._seq, info.index, info.term, 0, info.size, data))
+        chunk = SnapshotChunk(self.term, self._seq, info.index, info.term, offset=0, size=info.size, data=data)
+        self._context.send(peer, chunk)
 
     return mock.patch.object(Leadership, "on_snapshot_reply", handle_reply)
 
@@ -217,6 +222,7 @@ def late_snapshot() -> Iterator[None]:
         core = self._context.core
         log = self._context.journal
         if message.term >= core.term and message.index <= core.commit_index:
+            # Move the commit index back, so that the snapshot looks new.
             core.commit_index = message.index - 1
             log._commit_index = message.index - 1
         receive(self, peer, message)

@@ -44,6 +44,7 @@ class DiskFull(Fault):
         try:
             await context.send_command(targets, full=True)
             yield injection
+
             values = (context.rng.randbytes(limits.VALUE_BYTES_MAX) for _ in range(_WRITES_MAX))
             async with context.client(timeout_s=1.0) as client:
                 if await write_until_full(client, FILLER_KEY, values):
@@ -60,7 +61,7 @@ async def write_until_full(client: AsyncClient, key: bytes, values: Iterable[byt
         except StorageFull:
             return True
         except (KvError, LocalError):
-            continue
+            continue  # no other error shows that a disk is full
     return False
 
 
@@ -159,7 +160,7 @@ def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> t
     snapshots = sorted((data / "snapshots").glob("*.snap"))
     if snapshots and rng.random() < _SNAPSHOT_PROBABILITY:
         path = snapshots[-1]
-        size = snapshots[-1].stat().st_size
+        size = path.stat().st_size
     else:
         segment = newest_segment(data / "journal", vault)
         path = segment.path
@@ -198,17 +199,21 @@ class SlowSync(Fault):
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         targets = await self.choose_targets(context)
         injection = Injection(targets)
-        before = [await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]
+        seconds_before = await _total_sync_seconds(context, targets)
         try:
             await context.send_command(targets, slow_sync_ms=list(self.slow_ms))
             yield injection
         finally:
             await context.send_command(targets, slow_sync_ms=[0, 0])
 
-        spent = sum([await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]) - sum(before)
+        spent = await _total_sync_seconds(context, targets) - seconds_before
         shortest_delay_s = self.slow_ms[0] / 1_000
         if spent > shortest_delay_s:
             injection.effects.append(f"{spent:.2f} s spent in fsync")
+
+
+async def _total_sync_seconds(context: FaultContext, names: list[str]) -> float:
+    return sum([await context.metric(name, _SYNC_SECONDS_METRIC) for name in names])
 
 
 class SlowStorage(SlowSync):
@@ -231,6 +236,7 @@ class SlowStorage(SlowSync):
 
 _SECTOR_BYTES: Final = 512
 _COMMAND_BYTES: Final = 3 * _SECTOR_BYTES
+_TEAR_ALL_PROBABILITY: Final = 0.3
 
 
 class _TornWrite(NamedTuple):
@@ -258,7 +264,7 @@ class TornTail(Fault):
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        targets = context.names if context.rng.random() < 0.3 else context.random_minority()
+        targets = context.names if context.rng.random() < _TEAR_ALL_PROBABILITY else context.random_minority()
         torn: dict[str, _TornWrite] = {}
         injection = Injection(targets)
         try:
@@ -279,7 +285,8 @@ class TornTail(Fault):
 
 def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
     segment = newest_segment(context.cluster.topology.data_dir(target) / "journal", context.vault)
-    data = torn_group(segment, context.rng)[: segment.size - segment.end]
+    room = segment.size - segment.end
+    data = torn_group(segment, context.rng)[:room]
     with segment.path.open("r+b") as file:
         file.seek(segment.end)
         file.write(data)
@@ -289,7 +296,7 @@ def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
 def torn_group(segment: Segment, rng: random.Random) -> bytes:
     """Return a torn write: the bytes that might remain if power is lost while one entry is appended to `segment`."""
     command = rng.randbytes(_COMMAND_BYTES)
-    group = form.group_record(segment.salt, segment.end, segment.end)
+    group = form.group_record(segment.salt, offset=segment.end, mark=segment.end)
     records = form.entry_record_prefix(command, segment.last_index + 1, segment.last_term) + command
     if segment.cipher is None:
         whole = group + records
@@ -299,5 +306,5 @@ def torn_group(segment: Segment, rng: random.Random) -> bytes:
     # Either the write ends after the group's header and before its last byte, or one of its sectors is missing.
     if rng.random() < 0.5:
         return whole[: rng.randint(form.GROUP_RECORD_BYTES + 4, len(whole) - 1)]
-    lost_sector = rng.randrange(len(whole) // _SECTOR_BYTES)
-    return whole[: lost_sector * _SECTOR_BYTES] + bytes(_SECTOR_BYTES) + whole[(lost_sector + 1) * _SECTOR_BYTES :]
+    gap_start = rng.randrange(len(whole) // _SECTOR_BYTES) * _SECTOR_BYTES
+    return whole[:gap_start] + bytes(_SECTOR_BYTES) + whole[gap_start + _SECTOR_BYTES :]

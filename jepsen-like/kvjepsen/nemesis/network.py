@@ -51,7 +51,7 @@ class Delay(_LinkFault):
     async def start(self, context: FaultContext, injection: Injection) -> None:
         milliseconds = context.rng.randint(*_DELAY_RANGE_MS)
         injection.detail = f"{milliseconds} ms"
-        pairs = [pair for pair in context.links if {*pair} & {*injection.nodes}]
+        pairs = [pair for pair in context.links if any(end in injection.nodes for end in pair)]
         await in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)
 
 
@@ -100,7 +100,7 @@ async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
 # Connections between the nodes are reset repeatedly, and can reconnect at once.
 
 _RESET_COUNT: Final = (3, 12)
-_PAUSE_S: Final = 0.08
+_MEAN_PAUSE_S: Final = 0.08
 
 
 class Reset(Fault):
@@ -118,10 +118,12 @@ class Reset(Fault):
         times = rng.randint(*_RESET_COUNT)
         yield Injection(context.names, f"{times} times", duration_s=0.0)
 
+        # The resets are the fault's whole duration, so they follow the `yield`, which takes no time.
         for _ in range(times):
-            await in_thread(faults.reset, topology, rng.sample(context.links, rng.randint(1, len(context.links))))
+            link_count = rng.randint(1, len(context.links))
+            await in_thread(faults.reset, topology, rng.sample(context.links, link_count))
             await in_thread(faults.heal, topology)
-            await asyncio.sleep(rng.uniform(0, 2 * _PAUSE_S))
+            await asyncio.sleep(rng.uniform(0, 2 * _MEAN_PAUSE_S))
 
 
 # Stall and late release: links stop forwarding without breaking connections, then deliver all buffered data.
@@ -166,7 +168,7 @@ class CutClients(ToggleFault):
         self._links = []
         async with AsyncExitStack() as stack:
             for node in context.cluster.topology.nodes:
-                link = Link((HOST, 0), (HOST, node.http_port))
+                link = Link((HOST, 0), (HOST, node.http_port))  # from any free port to the node
                 await link.start()
                 stack.push_async_callback(link.close)
                 self._links.append(link)
@@ -223,8 +225,10 @@ class _Partition(_LinkFault):
         if method == "drop":
             ports = [link.port for link in topology.links if (link.source, link.target) in pairs]
             await _start_dropping(context, ports, percent=100)
+        elif method == "stall":
+            await in_thread(faults.stall, topology, pairs)
         else:
-            await in_thread(faults.stall if method == "stall" else faults.reset, topology, pairs)
+            await in_thread(faults.reset, topology, pairs)
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         await _stop_dropping(context, injection)
@@ -238,7 +242,8 @@ class Halves(_Partition):
     title = "the cluster is split into a majority and a minority"
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
-        return sorted(context.rng.sample(context.names, max(1, (len(context.names) - 1) // 2)))
+        largest_minority = (len(context.names) - 1) // 2
+        return sorted(context.rng.sample(context.names, max(1, largest_minority)))
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         groups = [list(nodes), [name for name in context.names if name not in nodes]]
@@ -279,10 +284,10 @@ class Bridge(_Partition):
         return [context.rng.choice(context.names)]
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        others = context.rng.sample(
-            [name for name in context.names if name not in nodes], len(context.names) - len(nodes)
-        )
-        groups = [others[: len(others) // 2], others[len(others) // 2 :]]
+        others = [name for name in context.names if name not in nodes]
+        shuffled = context.rng.sample(others, len(context.names) - len(nodes))
+        middle = len(shuffled) // 2
+        groups = [shuffled[:middle], shuffled[middle:]]  # the bridge is in neither, so it keeps its links
         return cut_pairs(groups), _describe_groups(groups)
 
 
@@ -294,18 +299,20 @@ class Ring(_Partition):
     nodes_min = 4
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
-        return context.rng.sample(context.names, len(context.names))
+        return context.rng.sample(context.names, len(context.names))  # all nodes, in their order around the ring
 
     def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         # A node keeps `reach` neighbours on each side of the ring: with 5 nodes one, with 7 nodes two.
         count = len(nodes)
-        reach = (len(nodes) // 2 + 1) // 2
-        pairs = [
-            (nodes[i], nodes[j])
-            for i in range(count)
-            for j in range(count)
-            if i != j and min((i - j) % count, (j - i) % count) > reach
-        ]
+        majority = count // 2 + 1
+        reach = majority // 2
+
+        pairs = []
+        for i, source in enumerate(nodes):
+            for j, target in enumerate(nodes):
+                distance_on_ring = min((i - j) % count, (j - i) % count)
+                if distance_on_ring > reach:
+                    pairs.append((source, target))
         return pairs, "-".join(nodes)
 
 

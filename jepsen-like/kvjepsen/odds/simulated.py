@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import islice
 from typing import Final, TypeVar
 
 from kvjepsen.mutants import Patch
@@ -37,7 +36,8 @@ BATCH_TRIALS: Final = 20
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
-# In longest election timeouts: one to notice the failure, and half of one to vote. A split vote can take longer.
+# An election usually takes one longest election timeout to notice the failure, and half of one to vote. A split vote
+# can take longer.
 _USUAL_ELECTION_TIMEOUTS: Final = 1.5
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
@@ -61,15 +61,16 @@ async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
             op = commands.put(key, value, ttl_ms=TTL_S * 1_000)
         case "lease":
             granted = await node.write(commands.grant(TTL_S * 1_000), timeout_s=request.left_s)
-            op = commands.put(key, value, lease=granted.result.revision)
+            op = commands.put(key, value, lease=granted.result.revision)  # a lease's id is the revision of its grant
         case "transaction":
             absent = txn_steps.Comparison(transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
             op = transactions.transaction([absent], [txn_steps.Put(key, value, NO_LEASE)], [])
         case "event":
-            op = commands.stream(key, stream_actions.Add(b"", pack_fields([b"value", value]), None, 0))
+            add = stream_actions.Add(id=b"", event=pack_fields([b"value", value]), trim=None, must_exist=0)
+            op = commands.stream(key, add)
         case "collection":
-            op = commands.atomic_batch((), [steps.HashSet((key,), (b"value", value), 0)])
-        case _:
+            op = commands.atomic_batch((), [steps.HashSet((key,), (b"value", value), only_new=0)])
+        case _:  # "setting"
             op = commands.set_setting(SETTING_NAME, setting_value(request.key))
     await node.write(op, timeout_s=request.left_s)
     return None
@@ -96,17 +97,17 @@ class SimulatedCluster:
         if len(nodes) < len(self.names) or not self._cluster.linked():
             return Health(None, "not all nodes are connected")
 
-        leaders = {(status.leader, status.term) for status in (node.engine.status() for node in nodes)}
-        (leader, _), *others = leaders
-        if others or leader is None:
+        statuses = [node.engine.status() for node in nodes]
+        leaders = {(status.leader, status.term) for status in statuses}
+        leader = statuses[0].leader
+        if len(leaders) > 1 or leader is None:
             return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
 
         try:
-            return assess_health(
-                [await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_TIMEOUT_S)]
-            )
+            view = await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_TIMEOUT_S)
         except _NO_RESPONSE_ERRORS:
-            return assess_health([None])
+            return assess_health([None])  # None stands for a node that does not respond
+        return assess_health([view])
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
@@ -141,10 +142,10 @@ class SimulatedCluster:
         self._cluster.start(name)
 
     async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
-        return await self._put(name, key, value, level, left_s, key.encode())
+        return await self._put(name, key, value, level, left_s, idempotency_token=key.encode())
 
     async def put_once(self, name: str, key: str, left_s: float) -> Attempt:
-        return await self._put(name, key, b"written", "quorum", left_s, None)
+        return await self._put(name, key, b"written", "quorum", left_s, idempotency_token=None)
 
     async def _put(
         self, name: str, key: str, value: bytes, level: str, left_s: float, idempotency_token: IdempotencyToken | None
@@ -253,7 +254,7 @@ def simulate(trial: Trial, fault: NodeFailure, seed: int) -> Observation | str:
         _start(cluster)
         return cluster.run(_run_timed_trial(cluster, trial, fault), timeout_s=_TRIAL_S_MAX)
     except SetupFailed:
-        raise
+        raise  # not a violation, so it must not be caught below
     except (*SIMULATION_ERRORS, LocalError) as error:
         return f"{trial.id}: {type(error).__name__}: {error}"
     finally:
@@ -275,7 +276,7 @@ def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIM
             timeout_s=2 * failure_model.seconds + _TRIAL_S_MAX,
         )
     except SetupFailed:
-        raise
+        raise  # not a violation, so it must not be caught below
     except (*SIMULATION_ERRORS, LocalError) as error:
         return f"over time, n{failure_model.n}: {type(error).__name__}: {error}"
     finally:
@@ -316,8 +317,7 @@ def map_simulations(
     run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int, batch_size: int, mutant: str | None = None
 ) -> Iterator[_R]:
     """Yield `run(trial)` for each trial, from `jobs` processes that take `batch_size` trials at a time."""
-    rest = iter(trials)
-    batches = iter(lambda: list(islice(rest, batch_size)), [])  # ends at the first empty batch
+    batches = (list(trials[first : first + batch_size]) for first in range(0, len(trials), batch_size))
     run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run, mutant)
     for results in map_in_processes(run_batch, batches, jobs):
         yield from results

@@ -67,7 +67,8 @@ def check(history: Sequence[Exchange]) -> Result:
     The verdict is UNKNOWN, with a finding that says why, if the search gives up.
     """
     calls = _Calls(history).calls
-    # The strict search comes first, so that the excuse counts only where it is needed.
+    # The strict search comes first. The lenient one lets a write that changed nothing abort an EXEC, and that excuse
+    # should count only where it is needed.
     outcome = linearize(_Space(calls, strict=True), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
     if outcome.verdict is not Verdict.VALID:
         outcome = linearize(_Space(calls, strict=False), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
@@ -146,11 +147,16 @@ def _step(state: _State, call: _Call, *, strict: bool) -> State:
             return ILLEGAL
     if not db.written:
         return _State(state.entries, watches)
+    return _state_after_write(state, call, db, watches)
 
+
+def _state_after_write(before: _State, call: _Call, db: Database, watches: frozenset[_Watch]) -> _State:
+    """The state that `call` has left in `db`, with `watches` marked where it has written or changed their keys."""
     entries = frozenset(db.entries.items())
-    changed = {key for key, _ in entries ^ state.entries}
-    # A plain SET counts as a change even if it writes the same value again.
+    changed = {key for key, _ in entries ^ before.entries}
+    # `SET key value`, without options, counts as a change even if it writes the same value again.
     changed |= {command[1] for command in call.commands if command[0] == "SET" and len(command) == 3}
+
     touched = {watched for watched in watches if watched.key in db.written}
     marked = {watched._replace(written=True, changed=watched.changed or watched.key in changed) for watched in touched}
     return _State(entries, (watches - touched) | marked)
@@ -173,29 +179,30 @@ class _Space(SearchSpace[_Call]):
         optional: list[_Call] = []
         before: list[int] = []  # for each required call, a bitmask of the required calls that it must follow
         self._before_optional: list[int] = []  # the same for each optional call
-        earlier: dict[int, int] = {}  # for each connection, a bitmask of its required calls so far
-        listing = 0  # the bits of the current exchange's EXISTS calls, which have no order among themselves
+        calls_by_connection: dict[int, int] = {}  # for each connection, a bitmask of its required calls so far
+        listing_calls = 0  # the bits of the current exchange's EXISTS calls, which have no order among themselves
 
         for call in sorted(calls, key=lambda call: call.invoked):
-            mask = earlier.get(call.source.connection, 0)
+            earlier_calls = calls_by_connection.get(call.source.connection, 0)
             if call.ended == NEVER:
                 optional.append(call)
-                self._before_optional.append(mask)
+                self._before_optional.append(earlier_calls)
                 continue
 
             continues_listing = required and required[-1].source is call.source and call.is_read_only
             if not continues_listing:
-                listing = 0
-            before.append(mask & ~listing)
+                listing_calls = 0
+            before.append(earlier_calls & ~listing_calls)
             bit = 1 << len(required)
-            listing |= bit
-            earlier[call.source.connection] = mask | bit
+            listing_calls |= bit
+            calls_by_connection[call.source.connection] = earlier_calls | bit
             required.append(call)
 
         super().__init__(required, optional, partial(_step, strict=strict), before)
 
     def may_take(self, k: int, done: int, used: int) -> bool:
-        return not self._before_optional[k] & ~done
+        missing_predecessors = self._before_optional[k] & ~done
+        return not missing_predecessors
 
 
 @dataclass(slots=True)
@@ -203,7 +210,7 @@ class _Connection:
     """What a connection has begun: a WATCH, a transaction, and the pages of a SCAN."""
 
     watch: Exchange | None = None
-    queued: list[Command] | None = None
+    queued: list[Command] | None = None  # None outside a transaction
     pages: list[Exchange] = field(default_factory=list)
 
 
@@ -241,19 +248,20 @@ class _Calls:
     def _add_atomic(
         self, exchange: Exchange, commands: Sequence[Command], replies: Reply, watch: Exchange | None = None
     ) -> None:
-        """Add a single command or a transaction."""
+        """Add a single command or a transaction. `replies` has one for each command, or is None if EXEC was aborted."""
         if exchange.reply in _REFUSALS:
             return
         if exchange.reply in (UNKNOWN_OUTCOME, _LEVEL_NOT_MET):
             if all(command[0] in READ_ONLY for command in commands):
-                return
+                return  # a read without a reply shows nothing
             replies = [_ANY] * len(commands)
         elif isinstance(replies, list) and len(replies) == len(commands):
             replies = [
                 self._comparable(exchange, commands[: position + 1], reply) for position, reply in enumerate(replies)
             ]
         elif replies is not None:
-            replies = [_ANY] * (len(commands) + 1)  # a malformed reply of EXEC, which no state explains
+            # The reply of EXEC is malformed. With one reply too many, `_step` refuses the call in every state.
+            replies = [_ANY] * (len(commands) + 1)
 
         watch_id = None
         if watch is not None:
@@ -271,7 +279,9 @@ class _Calls:
         return _ANY
 
     def _add_listing(self, exchange: Exchange, pattern: str, listed: list[str], exempt: Iterable[str] = ()) -> None:
-        """Add an EXISTS for each name that could be listed. `exempt`: its transaction may have written these."""
+        """Add an EXISTS for each name that could be listed, except for the names in `exempt`, which earlier commands
+        of the same transaction may have written.
+        """
         matching = {word for word in self._words if fnmatchcase(word, pattern)}
         for name in sorted(matching.union(listed).difference(exempt)):
             # EXISTS never replies 2 or -1, so a name that is listed twice, or does not match, is a violation.
@@ -284,9 +294,10 @@ class _Calls:
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, unlisted, [_NO_STRING] * len(unlisted)))
 
     def _add_page(self, pages: list[Exchange], exchange: Exchange) -> None:
-        """`SCAN cursor MATCH pattern ...`, which may list a name twice. A failed page can be requested again.
+        """Add a page of `SCAN cursor MATCH pattern ...`. The last page turns the iteration into a listing.
 
-        The connection must send nothing else between the pages.
+        A name may appear on two pages, and a failed page can be requested again. The connection must send nothing else
+        between the pages.
         """
         if exchange.reply in (*_REFUSALS, UNKNOWN_OUTCOME):
             return
@@ -296,23 +307,29 @@ class _Calls:
             return
 
         # An iteration begins and ends with the cursor 0. Each reply is [next cursor, names].
-        if exchange.command[1] == "0":
+        cursor = exchange.command[1]
+        next_cursor = exchange.reply[0]
+        if cursor == "0":
             pages.clear()
         pages.append(exchange)
-        if exchange.reply[0] == "0":
+        if next_cursor == "0":
             names = sorted({name for page in pages for name in page.reply[1]})
             pattern = exchange.command[3]
-            self._add_listing(exchange._replace(sent=pages[0].sent, reply=names), pattern, names)
+            whole_iteration = exchange._replace(sent=pages[0].sent, reply=names)
+            self._add_listing(whole_iteration, pattern, names)
 
     def _add_invalidation(self, exchange: Exchange) -> None:
-        """A listing, and then one DEL of what it has listed. Without the reply, it may have deleted any match."""
-        pattern = exchange.command[3]
+        """Add a script that lists keys by a pattern, and deletes them with one DEL.
+
+        If its reply is unknown, it may have deleted any key that matches.
+        """
+        pattern = exchange.command[3]  # after EVAL, the script and the number of keys
         if isinstance(exchange.reply, list):
             self._add_listing(exchange, pattern, exchange.reply)
             self._add_atomic(exchange, [("DEL", *exchange.reply)], [_ANY])
         elif exchange.reply in (UNKNOWN_OUTCOME, _LEVEL_NOT_MET):
             for name in self._words:
                 if fnmatchcase(name, pattern):
-                    self._add_atomic(exchange._replace(reply=UNKNOWN_OUTCOME), [("DEL", name)], None)
+                    self._add_atomic(exchange._replace(reply=UNKNOWN_OUTCOME), [("DEL", name)], replies=None)
         else:
             self._add_atomic(exchange, [exchange.command], [exchange.reply])
