@@ -53,6 +53,10 @@ NOT_EQUAL: Final = 1
 LESS: Final = 2
 GREATER: Final = 3
 
+_FIRST_FEATURE_LEVEL: Final = 1
+_INT64_MAX: Final = (1 << 63) - 1
+_INT32_MAX: Final = (1 << 31) - 1
+
 Transaction = Txn | LargeTxn | Nested
 
 
@@ -82,18 +86,19 @@ class _WrittenSpans:
         spans = self._spans
         position = bisect_left(spans, span.start, key=_span_start)
         if position and spans[position - 1].reaches(span):
-            return
+            return  # it lies inside the span before it
 
         while position < len(spans) and span.reaches(spans[position]):
-            del spans[position]
+            del spans[position]  # it lies inside the new span
         spans.insert(position, span)
 
     def check(self, span: _Span) -> None:
         """Raise BadTransaction if `span` overlaps a written span."""
+        # Of the spans that start before `span` ends, the last one reaches furthest.
         count = len(self._spans) if span.end is None else bisect_left(self._spans, span.end, key=_span_start)
         if not count:
             return
-        other = self._spans[count - 1]  # of those that start before `span` ends, it reaches furthest
+        other = self._spans[count - 1]
         if other.end is None or span.start < other.end:
             raise BadTransaction(
                 f"two operations of one branch conflict at the key {max(span.start, other.start)!r}: "
@@ -139,18 +144,23 @@ def innermost_steps(transaction: Transaction) -> Iterator[Put | Delete | DeleteR
 
 def permission(transaction: Transaction) -> Need:
     """The permission for everything that a transaction compares, reads and changes, in both branches."""
-    compared = (on_key(READ, comparison.key) for comparison in transaction.comparisons)
-    return all_of(*compared, *map(_step_permission, (*transaction.then, *transaction.otherwise)))
+    comparison_needs = [on_key(READ, comparison.key) for comparison in transaction.comparisons]
+    step_needs = map(_step_permission, (*transaction.then, *transaction.otherwise))
+    return all_of(*comparison_needs, *step_needs)
 
 
 def _step_permission(step: Step) -> Need:
     match step:
         case Put():
             return permissions.put(step.key, step.lease)
-        case Delete() | Get():
-            return on_key(READ if isinstance(step, Get) else DELETE, step.key)
-        case DeleteRange() | Range():
-            return on_range(READ if isinstance(step, Range) else DELETE, step.start, step.end)
+        case Delete():
+            return on_key(DELETE, step.key)
+        case Get():
+            return on_key(READ, step.key)
+        case DeleteRange():
+            return on_range(DELETE, step.start, step.end)
+        case Range():
+            return on_range(READ, step.start, step.end)
         case ChangeStream():
             return stream_actions.permission(step.stream, step.action)
         case Nested():
@@ -161,14 +171,15 @@ def _step_permission(step: Step) -> Need:
 def feature_level(transaction: Transaction) -> int:
     """The feature level that the comparisons and steps of a transaction need."""
     compares_change = any(comparison.target == TARGET_CHANGE for comparison in transaction.comparisons)
-    comparisons_level = features.KEY_TTL if compares_change else 1
-    return max([comparisons_level, *map(_step_level, (*transaction.then, *transaction.otherwise))])
+    comparisons_level = features.KEY_TTL if compares_change else _FIRST_FEATURE_LEVEL
+    step_levels = map(_step_level, (*transaction.then, *transaction.otherwise))
+    return max([comparisons_level, *step_levels])
 
 
 def _step_level(step: Step) -> int:
     match step:
         case Put() | Delete() | DeleteRange() | Get() | Range():
-            return 1
+            return _FIRST_FEATURE_LEVEL
         case ChangeStream():
             return stream_actions.feature_level(step.action)
         case Nested():
@@ -217,7 +228,8 @@ def check(
         raise BadTransaction(f"{count} operations and comparisons; a transaction takes at most {ops_max}")
 
     for branch in (then, otherwise):
-        if len(branch) > 1 or (branch and isinstance(branch[0], Nested)):  # a single step overlaps nothing
+        is_single_step = len(branch) == 1 and not isinstance(branch[0], Nested)
+        if branch and not is_single_step:  # a single step overlaps nothing
             _spans(branch)  # raises for a conflict
 
 
@@ -253,22 +265,24 @@ def _check_comparison(comparison: Comparison, value_bytes_max: int) -> None:
         fits = operand in (0, 1) and relation in (EQUAL, NOT_EQUAL)
     else:
         is_numeric_target = TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE
-        fits = is_numeric_target and 0 <= operand < 1 << 63
+        fits = is_numeric_target and 0 <= operand <= _INT64_MAX
 
-    if not (fits and 0 < len(comparison.key) <= KEY_BYTES_MAX and EQUAL <= relation <= GREATER):
+    is_known_relation = EQUAL <= relation <= GREATER
+    if not (fits and 0 < len(comparison.key) <= KEY_BYTES_MAX and is_known_relation):
         raise BadTransaction("a comparison is malformed")
 
 
 def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, value_bytes_max: int) -> None:
     match step:
         case Put():
-            fits = len(step.value) <= value_bytes_max and KEEP_LEASE <= step.lease < 1 << 63
+            fits = len(step.value) <= value_bytes_max and KEEP_LEASE <= step.lease <= _INT64_MAX
             keys: tuple[bytes, ...] = (step.key,)
         case Delete() | Get():
             fits = True
             keys = (step.key,)
         case DeleteRange() | Range():
-            fits = len(step.start) <= KEY_BYTES_MAX and (isinstance(step, DeleteRange) or 0 <= step.limit < 1 << 31)
+            limit_fits = isinstance(step, DeleteRange) or 0 <= step.limit <= _INT32_MAX
+            fits = limit_fits and len(step.start) <= KEY_BYTES_MAX  # unlike a key, the start may be empty
             keys = () if step.end is None else (step.end,)
         case ChangeStream():
             is_allowed = stream_actions.is_allowed_in_transaction(step.action)  # then it is also well formed

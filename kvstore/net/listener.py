@@ -68,7 +68,10 @@ class Listener:
         """Connections that workers serve."""
         self._adopting = Tasks("listener")
         self._adopted: dict[object, tuple[asyncio.BaseTransport, Callable[[], None]]] = {}
-        """The socket's transport and `on_closed`, by the transport that `admit` gets."""
+        """For each adopted connection that has an `on_closed`: its socket's transport, and that callback.
+
+        The key is the transport that `admit` gets, which is another one with TLS.
+        """
         self._sweep_timer: asyncio.TimerHandle | None = None
 
         self._open: dict[asyncio.Transport, str] = {}  # the admitted connections, with their clients' addresses
@@ -107,8 +110,8 @@ class Listener:
             self._handshakes = TlsListener(
                 self._protocol, context, accept, tls.counts, self._refusals.not_tls, descriptors.may_hold
             )
-            accept = self._handshakes
-        if self._address is None:
+            accept = self._handshakes  # it calls the original `accept` for the connections inside TLS
+        if self._address is None:  # otherwise another process listens
             await self._open_socket(listening)
         self._accept = accept
 
@@ -118,7 +121,7 @@ class Listener:
             sockets = await listen_at(*self._listen, backlog)
         else:
             sockets = [listening]
-        self._address = sockets[0].getsockname()[:2]
+        self._address = sockets[0].getsockname()[:2]  # the host and the port; IPv6 has more fields
         self._acceptors = [Acceptor(sock, self._on_accepted) for sock in sockets]
 
     def _on_accepted(self, client: socket.socket, address: str) -> None:
@@ -156,7 +159,7 @@ class Listener:
             on_closed()
             return
 
-        # With TLS, the protocol of the socket is the transport that `admit` gets.
+        # With TLS, the socket's protocol is the TLS layer, which in turn is the transport of the server's protocol.
         admitted_as = transport if self._tls is None else protocol
         self._adopted[admitted_as] = transport, on_closed
         if self._sweep_timer is None:
@@ -168,7 +171,10 @@ class Listener:
         for key in ended:
             _, on_closed = self._adopted.pop(key)
             on_closed()
-        self._sweep_timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep) if self._adopted else None
+
+        self._sweep_timer = None
+        if self._adopted:
+            self._sweep_timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
 
     def _limit(self) -> int:
         return limits.REDIS_CONNECTIONS_MAX if self._protocol == "redis" else limits.HTTP_CONNECTIONS_MAX
@@ -200,7 +206,7 @@ class Listener:
             detail = self._report_open_files()
         else:
             self._open[transport] = address
-            self._count(address, 1)
+            self._count(address, change=1)
             return True
 
         rejected = _Rejected(self._refusals.too_many_connections(detail), self._rejected)
@@ -221,7 +227,8 @@ class Listener:
 
     def release(self, transport: asyncio.Transport) -> None:
         """An admitted connection has ended."""
-        self._count(self._open.pop(transport), -1)
+        address = self._open.pop(transport)
+        self._count(address, change=-1)
         if transport in self._adopted:
             _, on_closed = self._adopted.pop(transport)
             on_closed()
@@ -232,7 +239,7 @@ class Listener:
         """Closes the socket, and the connections that are still in their TLS handshake."""
         while self._acceptors:
             self._acceptors.pop().close()
-        # Not cancelled: uvloop might then call `connection_made`, but never `connection_lost`.
+        # These tasks are awaited. If one were cancelled, uvloop might call `connection_made` but not `connection_lost`.
         await self._adopting.wait()
         if self._handshakes is not None:
             await self._handshakes.close()

@@ -67,16 +67,18 @@ class Stream:
         self.timeout = timeout
         """The value of `grpc-timeout`."""
         self.ended = False
-        """The client sends no more."""
+        """The client has sent the whole request."""
         self.answering = False
         """The head of the answer is sent."""
         self.finished = False
         """Nothing more is sent to the client."""
         self.may_pause = False
-        """The client may stop reading for as long as its connection lives. For responses that hold little meanwhile."""
+        """Set for a response that buffers little: its client may then stop reading without a time limit."""
         self.on_cancel: Callable[[], object] | None = None
+
         self.receive_window = WINDOW_BYTES
         self.send_window = send_window
+
         self._connection = connection
         self._body = bytearray()
         self._held_bytes = 0  # charged to the connection's account
@@ -117,11 +119,12 @@ class Stream:
     async def read(self, size: int) -> bytes:
         """The next `size` bytes of the body, less only if it ends before. Raises StreamGone."""
         body = self._body
+        # After a stall, even a complete body waits until the client's cancellations have been read.
         while (len(body) < size and not self.ended) or self._connection.is_held(self):
             if self.finished:
                 raise StreamGone
             missing = size - len(body)
-            if self.receive_window < missing:  # what is waited for must be able to come
+            if self.receive_window < missing:  # the client could not send that much
                 self._grant(missing)
             self._read_waiter = self._connection.loop.create_future()
             await self._read_waiter
@@ -166,9 +169,13 @@ class Stream:
         self.answering = True
         ends_without_trailers = trailers == b""  # then END_STREAM goes on the last frame of the head or the data
 
-        output = header_frames(self.id, head, ends=ends_without_trailers and not size) if head else b""
-        if size > FRAME_BYTES or size > self.send_window or (size and not connection.can_send(size)):
-            # The data does not fit into one frame, or flow control does not let it through now.
+        output = b""
+        if head:
+            output = header_frames(self.id, head, ends=ends_without_trailers and not size)
+
+        fits_one_frame = size <= FRAME_BYTES and size <= self.send_window
+        connection_has_room = size == 0 or connection.can_send(size)
+        if not (fits_one_frame and connection_has_room):
             connection.write(output)
             await self._send_slowly(data)
             output = frame(DATA, END_STREAM, self.id) if ends_without_trailers else b""
@@ -206,18 +213,18 @@ class Stream:
         connection = self._connection
         size = len(data)
         if not self.finished:
-            if head and 0 < size <= FRAME_BYTES and size <= self.send_window and connection.can_send(size):
-                # The usual case: the data fits into one frame, and can be sent now.
-                connection.send_window -= size
-                connection.write(answer(self.id, head, data, trailers))
-                self._close()
-            else:
-                connection.tasks.start(connection.finish(self, data, head, trailers))
+            fits_one_frame = 0 < size <= FRAME_BYTES and size <= self.send_window
+            if not (head and fits_one_frame and connection.can_send(size)):
+                connection.tasks.start(connection.finish(self, data, head, trailers))  # it calls `answered`
                 return
+
+            connection.send_window -= size
+            connection.write(answer(self.id, head, data, trailers))
+            self._close()
         connection.answered(self)
 
     def answer_by_task(self) -> None:
-        """Serves a request that `Begin` had taken with a task, from the start."""
+        """Serve the request from the start in a task after all, although `Begin` had accepted it."""
         self._connection.answer_by_task(self)
 
     async def _send_slowly(self, data: bytes) -> None:
@@ -229,12 +236,14 @@ class Stream:
         try:
             while offset < size:
                 await self._wait_for_window()
-                end = min(size, offset + min(self.send_window, connection.send_window, _TURN_BYTES))
-                self.send_window -= end - offset
-                connection.send_window -= end - offset
+                turn_bytes = min(size - offset, self.send_window, connection.send_window, _TURN_BYTES)
+                self.send_window -= turn_bytes
+                connection.send_window -= turn_bytes
+
+                end = offset + turn_bytes
                 parts = [data[begin : min(begin + FRAME_BYTES, end)] for begin in range(offset, end, FRAME_BYTES)]
                 connection.write(b"".join([frame(DATA, 0, self.id, part) for part in parts]))
-                slices.spend(1, end - offset)
+                slices.spend(1, turn_bytes)
                 offset = end
 
                 connection.account.touch()
@@ -251,8 +260,9 @@ class Stream:
         long, so that it cannot fill the memory.
         """
         connection = self._connection
+        timeout_s = None if self.may_pause else limits.HTTP_WRITE_S_MAX
         try:
-            async with asyncio.timeout(None if self.may_pause else limits.HTTP_WRITE_S_MAX):
+            async with asyncio.timeout(timeout_s):
                 while not self.finished and (self.send_window <= 0 or not connection.can_send(1)):
                     if self.send_window <= 0:
                         connection.next_turn()  # only this stream is blocked, so another may use its turn
@@ -264,7 +274,7 @@ class Stream:
             if connection.writable:
                 self.reset(ENHANCE_YOUR_CALM)  # gRPC reports it as RESOURCE_EXHAUSTED
             else:
-                connection.abort()
+                connection.abort()  # the socket is full, so not even a reset would get through
             raise StreamGone from None
         if self.finished:
             raise StreamGone
@@ -290,7 +300,8 @@ class Stream:
             raise ConnectionFault(FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
 
         # The bytes are charged to the memory budget, unless they are a whole body that is about to be taken.
-        if data and (not ends or self._body or self._connection.held_since is not None):
+        is_taken_at_once = ends and not self._body and self._connection.held_since is None
+        if data and not is_taken_at_once:
             self._held_bytes += len(data)
             self._connection.account.add(len(data))
             self._connection.account.touch()

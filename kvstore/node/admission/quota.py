@@ -92,6 +92,7 @@ class _ReserveSpace:
         self._record_bytes_max = int(self._bytes_max * RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
 
     def admits(self, exemption: _Exemption, size: int) -> bool:
+        """Whether the reserve for `exemption` accepts another write, of `size` bytes."""
         if exemption is _Exemption.LOCK:
             # Growth that consumers may have caused does not count against locks.
             growth = self._growth - min(self._consumer_bytes, self._record_bytes_max)
@@ -100,7 +101,7 @@ class _ReserveSpace:
         used = min(self._consumer_bytes, self._growth + self._new_record_bytes)
         if exemption is _Exemption.DELIVERY:
             return used < self._bytes_max
-        return used + size <= self._record_bytes_max
+        return used + size <= self._record_bytes_max  # a job record
 
     def add(self, exemption: _Exemption, size: int) -> None:
         if exemption is _Exemption.LOCK:
@@ -125,8 +126,8 @@ class Quota:
         self._state = state
         self._alarms = alarms
         self._low_on_memory = low_on_memory
-        self._reserves: dict[int, _ReserveSpace] = {}  # of the bounds that are reached
-        self._protected: tuple[bytes, ...] = ()
+        self._reserves: dict[int, _ReserveSpace] = {}  # by scope, for the bounds that are reached
+        self._protected: tuple[bytes, ...] = ()  # the prefixes of protected keys, as of `is_any_limit_reached`
 
     def level_one_put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
         """The error for a put of `key` at level ONE if a storage limit is reached, otherwise None.
@@ -144,17 +145,23 @@ class Quota:
         machine = self._state.machine
         reached = machine.full_databases()  # scope -> (size, bound)
         if (size := machine.data_bytes) >= self.bytes_max or self._low_on_memory():
-            reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))
+            reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))  # low memory makes the size the bound (Q5)
 
         if reached or self._reserves:
-            self._reserves = {
-                scope: self._reserves.get(scope) or _ReserveSpace(*sizes) for scope, sizes in reached.items()
-            }
-            handouts = machine.collections.handout_bytes
-            for scope, reserve in self._reserves.items():
-                reserve.observe(reached[scope][0], sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
+            self._update_reserves(reached)
             self._protected = protected_prefixes(machine)
         return bool(reached)
+
+    def _update_reserves(self, reached: dict[int, tuple[int, int]]) -> None:
+        """Keep a reserve for each scope that has `reached` its bound, and drop the others."""
+        handouts = self._state.machine.collections.handout_bytes
+        reserves = {}
+        for scope, (size, bound) in reached.items():
+            reserve = self._reserves.get(scope) or _ReserveSpace(size, bound)
+            handout_bytes = sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope]
+            reserve.observe(size, handout_bytes)
+            reserves[scope] = reserve
+        self._reserves = reserves
 
     def refusal(self, op: Op) -> KvError | None:
         """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
@@ -168,12 +175,10 @@ class Quota:
         if not scopes or not additions:
             return None
 
-        # An exemption counts only if every addition has it. A protected key counts as a lock (Q2).
-        exemptions = ~_Exemption.NONE  # all of them
-        for name, own_exemptions, _ in additions:
-            exemptions &= (own_exemptions | _Exemption.LOCK) if name.startswith(self._protected) else own_exemptions
+        exemptions = self._common_exemptions(additions)
         size = op_bytes(op) + sum(addition.overhead_bytes for addition in additions)
 
+        # The write is charged to the first exemption whose reserve has room in every scope.
         full_scopes = scopes
         remark = ""
         for exemption in exemptions:
@@ -182,8 +187,19 @@ class Quota:
                 for scope in scopes:
                     self._reserves[scope].add(exemption, size)
                 return None
-            remark = f", and the reserve for {'locks' if exemption is _Exemption.LOCK else 'consumers'} is used up"
+            users = "locks" if exemption is _Exemption.LOCK else "consumers"
+            remark = f", and the reserve for {users} is used up"
         return self._limit_error(full_scopes[0], remark)
+
+    def _common_exemptions(self, additions: list[_Addition]) -> _Exemption:
+        """The exemptions that every addition has. A protected key counts as a lock (Q2)."""
+        common = ~_Exemption.NONE  # all of them
+        for addition in additions:
+            exemptions = addition.exemptions
+            if addition.name.startswith(self._protected):
+                exemptions |= _Exemption.LOCK
+            common &= exemptions
+        return common
 
     def _batch_additions(self, batch: AtomicBatch) -> Iterator[_Addition]:
         has_pop = any(_role(step) is QuotaRole.POP for step in batch.steps)
@@ -222,10 +238,11 @@ class Quota:
             elif isinstance(part, commands.Put | commands.PutTtl):
                 yield _Addition(part.key)
             elif isinstance(part, commands.Grant | commands.GrantTo):
-                yield _Addition(b"", _Exemption.LOCK, LEASE_BYTES)
+                yield _Addition(b"", _Exemption.LOCK, LEASE_BYTES)  # a lease has no name
             elif isinstance(part, commands.ChangeStream | commands.Consume | txn_steps.ChangeStream):
                 yield from self._stream_additions(part.stream, part.action)
             else:
+                # What remains adds nothing: the other steps of a transaction, and operations that free room.
                 assert part is not op or frees_room(op), f"the quota does not know what {type(op).__name__} adds"
 
     def _stream_additions(self, name: bytes, action: stream_actions.Action) -> Iterator[_Addition]:
@@ -272,14 +289,15 @@ class Quota:
         usage += self._history_advice()
 
         is_full = size >= self.bytes_max
-        for code, active, detail in (
-            (DATA_NEARLY_FULL, not is_full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
-            (DATA_FULL, is_full, f"{usage}; puts are refused"),
-        ):
-            if active:
-                self._alarms.set(Alarm(code, self._node, detail))
-            else:
-                self._alarms.clear(code, self._node)
+        is_nearly_full = not is_full and size >= limits.DATA_ALARM_SHARE * self.bytes_max
+        self._update_alarm(DATA_NEARLY_FULL, usage, is_active=is_nearly_full)
+        self._update_alarm(DATA_FULL, f"{usage}; puts are refused", is_active=is_full)
+
+    def _update_alarm(self, code: str, detail: str, *, is_active: bool) -> None:
+        if is_active:
+            self._alarms.set(Alarm(code, self._node, detail))
+        else:
+            self._alarms.clear(code, self._node)
 
 
 def _role(step: steps.Step) -> QuotaRole:
@@ -288,14 +306,17 @@ def _role(step: steps.Step) -> QuotaRole:
 
 def _target(step: steps.Step) -> bytes:
     """The name that `step` writes to: its last one."""
-    return [*step.names].pop()
+    names: list[bytes] = list(step.names)
+    return names[-1]
 
 
 def _new_pending_events_max(request: stream_actions.Request) -> int:
     """By how many events `request` can lengthen its group's pending list."""
     if isinstance(request, stream_actions.ReadNew):
         return 0 if request.no_ack else request.count
-    return len(request.ids) if isinstance(request, stream_actions.Claim) and request.options.force else 0
+    if isinstance(request, stream_actions.Claim) and request.options.force:
+        return len(request.ids)
+    return 0
 
 
 def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:

@@ -53,7 +53,7 @@ Response = TypeVar("Response", bound=Body)
 
 @dataclass(frozen=True)
 class Method(Generic[Request, Response]):
-    """A kind of call. With `read`, a malformed request is refused as a read is: with an error that has no outcome."""
+    """A kind of call. `read` marks one whose errors for malformed requests have no `outcome`, like those of reads."""
 
     name: str
     request: type[Request]
@@ -152,8 +152,8 @@ class Calls:
         """Call `method` on `peer` and return its response. Raises one of CALL_ERRORS.
 
         With `while_leading`, the call is meant for the leader, and raises LeaderChanged as soon as another node leads.
-        `context` identifies the client's request. A caller that passes the `future` for the response can end the call
-        early, by failing that.
+        `context` identifies the client's request. A caller may supply the `future` that gets the response, in order to
+        end the call early by setting an exception on it.
         """
         self._next_id += 1
         call_id = self._next_id
@@ -184,7 +184,7 @@ class Calls:
                 self._next_id += 1
                 call_id = self._next_id
                 future: asyncio.Future[list[Any]] = self._loop.create_future()
-                self._open[call_id] = (peer, future, False)
+                self._open[call_id] = (peer, future, False)  # a change of leader does not end it
                 call_ids.append(call_id)
                 if not self._send(peer, Call(call_id, method.name, request.to_wire())) and not future.done():
                     future.set_exception(NotSent(peer))
@@ -198,7 +198,7 @@ class Calls:
         finally:
             for call_id in call_ids:
                 _, future, _ = self._open.pop(call_id)
-                future.cancel()  # if this task is cancelled, asyncio would log the errors that were never awaited
+                future.cancel()  # otherwise asyncio would log the errors that a cancelled caller has never awaited
         return responses
 
     def on_message(self, peer: str, message: Call | Return) -> None:
@@ -216,6 +216,7 @@ class Calls:
                 self._tasks.start(self._serve_call(peer, message, route))
             return
 
+        # The message is a response.
         try:
             callee, future, _ = self._open[message.id]
         except KeyError:
@@ -232,13 +233,17 @@ class Calls:
         began = self._loop.time()
         context = context_from_peer(message.request_id, message.traceparent)
         await self._serve_call(peer, message, route, context)
-        if context is not None and (took_s := self._loop.time() - began) > self._slow.threshold_s:
+        if context is None:
+            return
+        took_s = self._loop.time() - began
+        if took_s > self._slow.threshold_s:
             self._slow.note("slow_call", took_s, method=message.method, of=peer, **context.log_fields())
 
     async def _serve_call(
         self, peer: str, message: Call, route: _Route | None, context: RequestContext | None = None
     ) -> None:
-        REQUEST.set(context and (context.request_id, context.traceparent))  # each call has its own task
+        # None without a context. The variable needs no reset, because each call has its own task.
+        REQUEST.set(context and (context.request_id, context.traceparent))
         try:
             if route is None:
                 raise InternalError(f"this node does not know the call {message.method!r}")
@@ -261,9 +266,10 @@ class Calls:
             await self._send_once_connected(peer, reply)
 
     async def _send_once_connected(self, peer: str, reply: Return) -> None:
-        """Each direction has its own connection, so after a reset a call can arrive before its response can leave.
+        """Send `reply` when the connection to `peer` is back, unless that takes too long.
 
-        The caller cannot notice that, and would wait for a dropped response until its deadline.
+        Each direction has its own connection, so after a reset a call can arrive before its response can leave. The
+        caller cannot notice that, and would wait for a dropped response until its deadline.
         """
         connected: asyncio.Future[None] = self._loop.create_future()
         self._awaiting_connection[connected] = peer

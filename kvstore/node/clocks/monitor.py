@@ -125,10 +125,10 @@ class ClockMonitor:
             self._task = self._tasks.start(self._compare_clocks())
 
     def _run_periodic_check(self) -> None:
-        self.start()
+        self.start()  # schedules the next check
         self._reset_hybrid_clock_if_ahead()
         if not self._context.engine.leads:
-            self._alarms.clear_except(CLOCK_DRIFT, ())  # the present leader raises its own
+            self._alarms.clear_except(CLOCK_DRIFT, ())  # clears them all: the present leader raises its own
         elif self._task is None:
             self._task = self._tasks.start(self._compare_clocks())
 
@@ -139,7 +139,8 @@ class ClockMonitor:
         the log when the error was noticed has been applied.
         """
         machine = self._state.machine
-        expected_ms, expected_counter = max(machine.last_stamp_time, (self._steady.wall_ms(), 0))
+        wall_time = (self._steady.wall_ms(), 0)  # as (milliseconds, counter)
+        expected_ms, expected_counter = max(machine.last_stamp_time, wall_time)
         is_ahead = self._hybrid.highest().ms > expected_ms + 2 * machine.clock_drift_ms_max
 
         if not is_ahead:
@@ -221,6 +222,7 @@ class ClockMonitor:
         if not engine.leads:
             return False
 
+        # With enough precise offsets, the median decides. Otherwise a majority must agree with this leader.
         if self._is_majority(self.offsets_ms):
             outliers = self._outliers()
             self._update_alarms(outliers)
@@ -241,7 +243,8 @@ class ClockMonitor:
 
     def _find_suspects(self) -> set[str]:
         """The voters whose clocks are too far from this leader's, unless the median of all clocks is known."""
-        if self.offsets_ms.keys() >= set(self._context.engine.configuration.voters):
+        are_all_measured = all(name in self.offsets_ms for name in self._context.engine.configuration.voters)
+        if are_all_measured:
             return set()
         drift_ms = self._state.machine.clock_drift_ms_max
         return {name for name, ms in self.offsets_ms.items() if abs(ms) > drift_ms}
@@ -295,10 +298,11 @@ class ClockMonitor:
             return
 
         # Stamps and estimates are lower bounds, so they hold however slow the response was.
-        self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, 0))
+        self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, sequence=0))
         for estimate in response.estimates:
             self._expiry_clock.on_answer(estimate.term, estimate.ms)
 
+        # The voter is assumed to have read its clock halfway through the round trip.
         round_trip_ms = (self._clock.monotonic() - began_s) * 1000
         uncertainty_ms = round_trip_ms / 2
         offset_ms = response.wall_ms - (began_wall_ms + uncertainty_ms)

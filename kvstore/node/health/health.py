@@ -93,11 +93,11 @@ class Health:
             return self._context.fence.reason
 
         if not self._serving and self._engine.leader is not None and self._is_fresh():
-            self._on_progress()
+            self._on_progress()  # becomes available without waiting for the next check
         if not self._serving:
             return self._diagnosis()
 
-        # Once it is registered, the node can serve level ONE after a restart even if it reaches no peer.
+        # A node is ready only once it is registered. Then it can serve level ONE after a restart without any peer.
         own = self._engine.configuration.member(self._engine.name)
         if own is not None and not own.identity:
             return "the leader has not registered this node's data directory yet"
@@ -153,12 +153,13 @@ class Health:
             await self._quorum_read(began_s + self._patience_s)
         except KvError:
             return
+        # A node that is unavailable needs a faster read, so that it does not flap.
         if self._serving or self._loop.time() - began_s <= self._patience_s / 2:
             self._on_progress()
 
     def _on_progress(self) -> None:
         if self._syncs.not_ready is not None:
-            return  # the state stays fresh without a disk
+            return  # a fresh state proves nothing here, because it stays fresh while the disk hangs
 
         if self._has_served and not self._serving:
             log.info("available")
@@ -194,7 +195,7 @@ class Health:
 
     def _why_no_leader(self) -> str:
         configuration = self._engine.configuration
-        if configuration.index == 0:
+        if configuration.index == 0:  # the node waits to join
             return join_instructions(self._engine)
         if waits_for := self._engine.waits_for:
             return f"the first election of a new cluster waits for {', '.join(waits_for)}"
@@ -237,7 +238,7 @@ class UnavailableListeners:
 
     def add(self, listener: Callable[[str], object]) -> ExitStack:
         """See `NodeStore.on_unavailable`."""
-        registration = ExitStack()
+        registration = ExitStack()  # both the listener's key, and the context manager that removes it
         self._listeners[registration] = listener
         registration.callback(self._listeners.pop, registration)
         return registration

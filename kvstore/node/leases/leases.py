@@ -83,19 +83,22 @@ class LeaseKeeper:
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         """A lease with its remaining time and its keys."""
         deadline = self._context.deadline_in(timeout_s)
-        ((ttl_ms, left_ms),) = await self._query([lease], deadline, renew=False)
+        times_ms = await self._query([lease], deadline, renew=False)
+        ttl_ms, left_ms = times_ms[0]
         if not ttl_ms:
             raise LeaseNotFound("there is no such lease", read=True)
-        await self._catch_up(deadline)
+        await self._catch_up(deadline)  # the keys come from this node's own state
         return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._state.machine.lease_keys(lease)))
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """The remaining time of each lease, 0 for one that does not exist."""
-        return [left_ms for _, left_ms in await self._query(leases, self._context.deadline_in(timeout_s), renew=False)]
+        times_ms = await self._query(leases, self._context.deadline_in(timeout_s), renew=False)
+        return [left_ms for _, left_ms in times_ms]
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
-        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.deadline_in(timeout_s), renew=True)]
+        times_ms = await self._query(leases, self._context.deadline_in(timeout_s), renew=True)
+        return [ttl_ms for ttl_ms, _ in times_ms]
 
     async def _query(self, leases: Sequence[int], deadline: float, *, renew: bool) -> list[tuple[int, int]]:
         """Get the (TTL, remaining time) of each lease in milliseconds from the leader, and with `renew` renew it.
@@ -167,13 +170,12 @@ class LeaseKeeper:
             await slices.take(_LEASE_COST_ITEMS * len(part))
             return await self._query_lease_batch(part, term, deadline, renew=renew)
 
-        parts = await asyncio.gather(*(query(leases[first : first + size]) for first in range(0, len(leases), size)))
-        return [times for part in parts for times in part]
+        parts = [leases[first : first + size] for first in range(0, len(leases), size)]
+        answers = await asyncio.gather(*(query(part) for part in parts))
+        return [times_ms for answer in answers for times_ms in answer]
 
-    async def _query_lease_batch(
-        self, leases: Sequence[int], term: int, deadline: float, *, renew: bool
-    ) -> list[tuple[int, int]]:
-        # A lease whose expiry is in the log must not be renewed, so wait for the outcome (LK3).
+    async def _wait_for_expiries(self, leases: Sequence[int], deadline: float, *, renew: bool) -> None:
+        """Wait for the outcome of each proposed expiry of `leases`, which must not be renewed until then (LK3)."""
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
             ended, _ = await asyncio.wait(expiring[:1], timeout=deadline - self._context.loop.time())
@@ -182,6 +184,11 @@ class LeaseKeeper:
                     "the request arrived while the lease was expiring; it may be gone", read=not renew
                 )
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
+
+    async def _query_lease_batch(
+        self, leases: Sequence[int], term: int, deadline: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
+        await self._wait_for_expiries(leases, deadline, renew=renew)
 
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
@@ -246,7 +253,9 @@ class LeaseKeeper:
     def overdue(self) -> bool:
         """Whether an expired lease still exists. For tests only: it scans every lease."""
         timers = self._timers
-        return timers is not None and not all(map(timers.remaining_s, self._state.machine.leases))
+        if timers is None:
+            return False
+        return any(timers.remaining_s(lease) == 0 for lease in self._state.machine.leases)
 
     def close(self) -> None:
         """Stop expiring leases."""
@@ -287,6 +296,7 @@ class LeaseKeeper:
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
             batch = waiting[-LEASES_CHECKPOINTED_AT_ONCE_MAX:]
             del waiting[-len(batch) :]
+            # Skip the leases that have ended or got a checkpoint meanwhile.
             remaining = [
                 (lease, int(timers.remaining_s(lease) * 1000) + 1)  # rounded up, so that no lease ends early
                 for lease in batch
@@ -295,7 +305,7 @@ class LeaseKeeper:
             try:
                 await self._proposals.add(commands.checkpoint(term, remaining, convert=True))
             except KvError:
-                waiting += batch
+                waiting += batch  # puts them back into the timers' list, for the next attempt
                 raise
 
     def _expire(self, leases: list[int]) -> None:

@@ -90,7 +90,7 @@ class Connections:
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
-        self._reported_leader: dict[str, Address] = {}  # until the configuration changes
+        self._reported_leader: dict[str, Address] = {}  # at most one, from `dial_leader`; a new configuration clears it
         self._tasks = Tasks("peer port", loop, essential=True)
         self._opening: asyncio.Task[None] | None = None
         self._started = False
@@ -105,7 +105,7 @@ class Connections:
             await transport.listen(*self._listen)
         await transport.start()
         self._started = True
-        self.follow(self._configuration())
+        self.follow(self._configuration())  # again: a member that was added meanwhile may need the peer port
 
     def close(self) -> None:
         """Stop trying to open the peer port."""
@@ -119,7 +119,8 @@ class Connections:
 
         self._reported_leader = {}
         may_reuse_name = any(member.is_unregistered_learner for member in configuration.members)
-        if may_reuse_name or self._dialed - set(configuration.names):
+        non_members = self._dialed - set(configuration.names)
+        if may_reuse_name or non_members:
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
             self._loop.call_later(REMOVED_LINGER_S, self._drop_non_members)
         self._dial_members(transport, configuration)
@@ -141,7 +142,8 @@ class Connections:
             transport.add_peer(name, first, *others)
         self._dialed |= wanted.keys()
 
-        if wanted and self._started and not transport.listens and self._opening is None:
+        needs_port = bool(wanted) and self._started and not transport.listens
+        if needs_port and self._opening is None:
             self._opening = self._tasks.start(self._open_port(transport))
 
     async def _open_port(self, transport: PeerTransport) -> None:
@@ -190,9 +192,9 @@ class Connections:
         last_position = self._last_position()
         advertised = self._advertised.get(peer.name)
         if advertised is not None and advertised.position > max(position, last_position):
-            return advertised.identity
+            return advertised.identity  # a node that connected earlier has the newest registration
         if position > last_position:
-            return peer.identity
+            return peer.identity  # it is registered in a part of the log that this node lacks
         member = self._configuration().member(peer.name)
         return "" if member is None else member.identity
 
@@ -236,7 +238,7 @@ class Connections:
         if transport is None or name == self._name or transport.peer(name) is not None:
             return
 
-        with suppress(ValueError):
+        with suppress(ValueError):  # a malformed address
             address = parse_address(reported)
             self._reported_leader = {name: address}
             if name in configuration.names:
@@ -255,7 +257,7 @@ class Connections:
         if transport is None:
             return
 
-        with suppress(ValueError):
+        with suppress(ValueError):  # a malformed address
             address = parse_address(peer.address)
             previous = self._advertised.get(peer.name)
             has_changed = previous is not None and (previous.identity, previous.address) != (peer.identity, address)
@@ -325,7 +327,10 @@ def addresses_to_dial(
             addresses = [configured, replicated]
 
         if not fixed and claimed is not None and _is_from_member(claimed, member, last_position):
-            addresses.insert(0 if claimed.moved else len(addresses), claimed.address)
+            if claimed.moved:
+                addresses.insert(0, claimed.address)
+            else:
+                addresses.append(claimed.address)
         if not fixed and reported and member.name in reported:
             addresses.append(reported[member.name])
 

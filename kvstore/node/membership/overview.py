@@ -62,6 +62,10 @@ class _StatusPoll(NamedTuple):
     busy_members: set[str]
     health: dict[str, MemberHealth]
 
+    @classmethod
+    def empty(cls) -> "_StatusPoll":
+        return cls(backlogs={}, busy_members=set(), health={})
+
 
 class Overview:
     """Builds the status report of the cluster by querying every member."""
@@ -115,9 +119,10 @@ class Overview:
 
     async def query_health(self, name: str, timeout_s: float | None = None) -> str | None:
         """Why the member `name` cannot be counted on; None if it can. By default, waits as long as `view`."""
-        poll = _StatusPoll({}, set(), {})
+        poll = _StatusPoll.empty()
         response = await self._query_member_status(name, poll, timeout_s or self._status_timeout_s())
-        not_ready, writable = poll.health.get(name, (None, True))  # a member before 0.12 reports neither
+        assumed = MemberHealth(not_ready=None, writable=True)  # a member before 0.12 reports no health
+        not_ready, writable = poll.health.get(name, assumed)
         return why_unhealthy(reachable=response is not None, not_ready=not_ready, writable=writable)
 
     async def _query_member_status(
@@ -152,7 +157,7 @@ class Overview:
     async def _writable_members(self) -> list[str]:
         """The members that respond to this node and can store entries. One that is too old to say is included."""
         names = self._engine.configuration.names
-        poll = _StatusPoll({}, set(), {})
+        poll = _StatusPoll.empty()
         answers = await asyncio.gather(*(self._query_member_status(name, poll) for name in names))
         unable = {name for name, health in poll.health.items() if not health.writable}
         return [name for name, answer in zip(names, answers, strict=True) if answer is not None and name not in unable]
@@ -165,6 +170,7 @@ class Overview:
         if name == self._engine.name:
             return await self._writable_members()
 
+        # This waits longer than other status calls, because `name` first queries all members itself.
         deadline = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
             response = await self._context.calls.call(name, peer_api.STATUS, StatusRequest(writable=True), deadline)
@@ -176,14 +182,12 @@ class Overview:
         """Query `members`, by default all, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S."""
         status = self._engine.status()
         members = members or self._engine.configuration.members
-        poll = _StatusPoll({}, set(), {})
+        poll = _StatusPoll.empty()
         timeout_s = self._status_timeout_s()
         answers = await asyncio.gather(*(self._query_member_status(member.name, poll, timeout_s) for member in members))
 
-        digests = [dict(response.digests) for response in answers if response is not None]
-        common_indexes = set.intersection(*(set(by_index) for by_index in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
-        digest_index = max(common_indexes, default=None)
+        digest_index = _highest_common_digest_index(answers)
 
         return ClusterView(
             self._cluster_id,
@@ -243,8 +247,11 @@ class Overview:
         peer = self._engine.peer(name)
         if name == self._engine.name:
             http: str | None = self.http
+        elif peer:
+            http = peer.http or None
         else:
-            http = (peer.http if peer else member.http) or None
+            http = member.http or None
+
         role = "follower" if member.voter else "learner"
         catch_up = poll.backlogs[name]._asdict() if name in poll.backlogs else None
         handshake = self._own if name == self._engine.name else peer
@@ -273,7 +280,8 @@ class Overview:
 
         digest = None
         if digest_index is not None:
-            digest = {"index": digest_index, "value": f"{dict(response.digests)[digest_index]:016x}"}
+            digest_value = dict(response.digests)[digest_index]
+            digest = {"index": digest_index, "value": f"{digest_value:016x}"}
         if name == self._engine.name:
             match = response.last_index
         if (health := poll.health.get(name)) is not None:
@@ -287,3 +295,11 @@ class Overview:
             intents_pending=response.hints_pending,
             digest=digest,
         )
+
+
+def _highest_common_digest_index(answers: list[MemberStatus | None]) -> int | None:
+    """The highest applied index for which every responding member has a digest, or None."""
+    index_sets = [{index for index, _ in response.digests} for response in answers if response is not None]
+    if not index_sets:
+        return None
+    return max(set.intersection(*index_sets), default=None)

@@ -63,7 +63,7 @@ class NodeSpace(Protocol):
 class BackupDirectory:
     """The backups whose names begin with `stem`. Its methods block on the disk, and raise OSError.
 
-    `founding` returns that of the node's state (`kvstore.model.lineage`).
+    `founding` identifies the founding of the cluster in the node's state (`kvstore.model.lineage`).
     """
 
     def __init__(
@@ -83,7 +83,9 @@ class BackupDirectory:
         self._vault = vault
         self._node_space = node_space
         self._founding = founding
-        self._pattern = re.compile(re.escape(stem) + r"([0-9]{20})-([0-9]{8}T[0-9]{6}Z)" + re.escape(_SUFFIX))
+
+        index_and_moment = r"(?P<index>[0-9]{20})-(?P<moment>[0-9]{8}T[0-9]{6}Z)"
+        self._pattern = re.compile(re.escape(stem) + index_and_moment + re.escape(_SUFFIX))
         self._last_written: BackupFile | None = None
         self._intact: dict[BackupFile, bool] = {}  # for those that were verified
         self._foundings: dict[BackupFile, int | None] = {}  # for those whose header was read
@@ -96,15 +98,17 @@ class BackupDirectory:
         for name in self._disk.list(directory):
             if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL_SUFFIX):
                 self._disk.remove(os.path.join(directory, name))
-        with suppress(OSError):  # it must not prevent the next backup, after which it is reported
+        with suppress(OSError):  # a failure must not prevent the next backup; the removal after that one reports it
             self.remove_surplus()
 
         now = self._now()
         past = [backup.moment for backup in self._oldest_first() if backup.moment <= now]
-        return datetime.strptime(max(past), _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if past else 0.0
+        if not past:
+            return 0.0
+        return datetime.strptime(max(past), _TIME_FORMAT).replace(tzinfo=UTC).timestamp()
 
     def has_backup_of(self, log_index: int) -> bool:
-        """Whether this process has written that backup. An earlier one may hold the data of a former cluster."""
+        """Whether this process has written a backup at `log_index`. An older file may be of a former cluster."""
         last = self._last_written
         return last is not None and last.log_index == log_index and self._disk.exists(self.path(last))
 
@@ -122,7 +126,8 @@ class BackupDirectory:
         """
         missing = self._missing_bytes(backup_bytes) - reclaimable_bytes
         if missing > 0:
-            self._choose_for_removal(missing, max(backup_bytes, 1))  # 0 would mean that no backup is planned
+            # Called only for its StorageFull, which it does not raise for a size of 0.
+            self._choose_for_removal(missing, max(backup_bytes, 1))
 
     def probe_room(self, backup_bytes: int) -> None:
         """Raise the OSError of a full disk if a file of `backup_bytes` cannot be allocated. A quota counts too."""
@@ -174,9 +179,10 @@ class BackupDirectory:
             day, _, _ = backup.moment.partition("T")
             first_of_day.setdefault(day, backup)
 
-        days = self._schedule.keep_daily
-        # One more for the current day, so that the oldest is a full `days` old.
-        daily = set([*first_of_day.values()][-days - 1 :] if days else ())
+        daily: set[BackupFile] = set()
+        if self._schedule.keep_daily:
+            days = self._schedule.keep_daily + 1  # with the current day, so that the oldest is fully `keep_daily` old
+            daily = set(list(first_of_day.values())[-days:])
 
         surplus = [backup for backup in backups[: -self._schedule.keep] if backup not in daily]
         for backup in self._removable(surplus):
@@ -204,7 +210,8 @@ class BackupDirectory:
         if missing <= 0 or not self._choose_for_removal(missing, backup_bytes):
             return []
 
-        # The backup that stays may have been damaged since it was verified. Reading it at each check would be costly.
+        # Verify afresh and choose again: the backup that stays may have been damaged since it was verified. That is too
+        # costly to do unless something will be removed.
         self._intact.clear()
         chosen = self._choose_for_removal(missing, backup_bytes)
         for backup in chosen:
@@ -231,7 +238,8 @@ class BackupDirectory:
             f"a backup of {backup_bytes / _MIB:.1f} MiB was skipped, because the node needs the room on that disk; "
             f"{missing / _MIB:.1f} MiB are missing"
         )
-        if former := {*self._all_backups()} - {*self._own_backups()}:
+        former = set(self._all_backups()) - set(self._own_backups())
+        if former:
             detail += f". Move or delete {plural(len(former), 'backup')} of a former cluster, up to {max(former).name}"
         return StorageFull(detail)
 
@@ -254,14 +262,16 @@ class BackupDirectory:
 
     def _removable(self, candidates: list[BackupFile]) -> list[BackupFile]:
         """The `candidates` except the newest backup and the newest intact one."""
-        backups = self._oldest_first() if candidates else []
+        if not candidates:
+            return []
+        backups = self._oldest_first()
         if not backups:
             return []
 
         newest_intact = next(filter(self._is_intact, reversed(backups)), None)
         protected = {backups[-1], newest_intact}
         if self._last_written is None:
-            protected.add(max(backups))  # the clock may be wrong now, and not when that one was written
+            protected.add(max(backups))  # the one with the latest time: the clock may be wrong now, and not then
         return [backup for backup in candidates if backup not in protected]
 
     def _is_intact(self, backup: BackupFile) -> bool:
@@ -286,10 +296,11 @@ class BackupDirectory:
 
     def _all_backups(self) -> list[BackupFile]:
         matches = map(self._pattern.fullmatch, self._disk.list(self._schedule.directory))
-        return [BackupFile(moment=match[2], log_index=int(match[1]), name=match[0]) for match in matches if match]
+        return [BackupFile(match["moment"], int(match["index"]), name=match.string) for match in matches if match]
 
     def _own_backups(self) -> list[BackupFile]:
         backups = self._all_backups()
+        # Forget the cached foundings of the files that are gone.
         self._foundings = {backup: self._foundings[backup] for backup in backups if backup in self._foundings}
 
         founding = self._founding()
@@ -300,7 +311,8 @@ class BackupDirectory:
         if backup not in self._foundings:
             origin = read_origin(self._disk, self.path(backup), self._vault)
             if origin is None:
-                # It may be intact, and need a former cluster's key. A founding's number is its time.
+                # It is unreadable, perhaps only without a former cluster's key. So go by time: the number of a founding
+                # is the time at which it took place.
                 return founding is not None and backup.moment >= _moment_of(founding)
             self._foundings[backup] = origin.founding
 

@@ -7,7 +7,6 @@ or in a conflict between logs (rule 4 of `survivors`).
 
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
 from kvstore.encryption.envelope import NO_KEYS, Vault
@@ -55,8 +54,8 @@ class BadEntry(LocalError):
 class RecoveredState(NamedTuple):
     """The first state of the new cluster, `machine`, and how it was made.
 
-    `revision` is that at the end of `log`. `added_entries` follow that log, and hand off the `pending` writes. `losses`
-    describes what is left out because it cannot be read or applied.
+    `revision` is the store's revision at the end of `log`. `added_entries` follow that log, and hand off the `pending`
+    writes. `losses` describes what is left out because it cannot be read or applied.
     """
 
     machine: Machine
@@ -71,8 +70,9 @@ class RecoveredState(NamedTuple):
     def lost_voters(self) -> list[str]:
         """The last voters of the old cluster whose directories are not among the survivors."""
         log = self.log
-        earlier = log.chosen.initial if log.snapshot is None else log.snapshot.configuration
-        members = latest_configuration([log.entries[index] for index in sorted(log.entries)], earlier).members
+        base_configuration = log.chosen.initial if log.snapshot is None else log.snapshot.configuration
+        entries = [log.entries[index] for index in sorted(log.entries)]
+        members = latest_configuration(entries, base_configuration).members
         return [
             member.name
             for member in members
@@ -107,11 +107,12 @@ def recover_state(
         _check_same_cluster(survivors, foundings, accepts_unknown=skip_bad_entries)
     log = merge_logs(survivors)
 
-    load = partial(_load_snapshot, disk, vault)
-    skipped: dict[int, str] = {}
+    skipped: dict[int, str] = {}  # the descriptions of the bad entries, by index
     while True:
         try:
-            state = _replay(load(log.snapshot), survivors, log, skipped, wall_ms, without_auth=without_auth)
+            state = _replay(
+                _load_snapshot(disk, vault, log.snapshot), survivors, log, skipped, wall_ms, without_auth=without_auth
+            )
             break
         except BadEntry as error:
             if not skip_bad_entries:
@@ -169,7 +170,8 @@ def _hand_off(
         _apply(machine, entries[-1], skipped)
 
     if pending and machine.feature_level >= LINEAGE:
-        # Otherwise they would get the revisions of lost writes, and a condition on one of those could hold.
+        # Record the recovery first. Otherwise the pending writes would get the revisions of lost writes, and a
+        # condition on one of those could hold.
         append(commands.encode([commands.set_setting(RESTORED_MS, wall_ms)], machine.last_stamp))
     for command in handoff_commands(pending, machine, wall_ms):
         append(command)
@@ -185,6 +187,7 @@ def _apply(machine: Machine, entry: LogEntry, skipped: Container[int] = ()) -> N
         machine.skip(index, term)
     elif index in skipped:
         machine.skip(index, term)
+        # The hints of a skipped entry are discarded, or they would be handed off again.
         with suppress(commands.UnknownCommand):
             if (command := commands.decode(data)).origin is not None:
                 machine.discard_hints(command.origin, len(command.hints))
@@ -201,7 +204,7 @@ def _apply(machine: Machine, entry: LogEntry, skipped: Container[int] = ()) -> N
 def _load_snapshot(disk: Disk, vault: Vault, snapshot: SnapshotInfo | None) -> Machine:
     if snapshot is None:
         return Machine()
-    loader = Machine.loader(rehash=False)  # as at a start; see `record_check`
+    loader = Machine.loader(rehash=False)  # as when a node starts; see the module `record_check`
     try:
         for frame in read_snapshot(disk, snapshot.path, vault):
             loader.add(frame)
@@ -251,7 +254,8 @@ def _describe_cluster(cluster_id: str | None, number: int | None, known_founding
 def _is_identified(survivor: Survivor, survivors: Sequence[Survivor], foundings: _Foundings) -> bool:
     """Whether `survivor` is known to belong to the others. Their cluster ids and foundings do not conflict."""
     if not survivor.is_backup:
-        return survivor.identity != UNKNOWN_IDENTITY or all(foundings.values())
+        are_all_foundings_known = all(foundings.values())
+        return survivor.identity != UNKNOWN_IDENTITY or are_all_foundings_known
 
     # Backups must not vouch for each other against the directories.
     references = [other for other in survivors if not other.is_backup and not other.is_empty]
@@ -263,7 +267,8 @@ def _is_identified(survivor: Survivor, survivors: Sequence[Survivor], foundings:
     if foundings[survivor.path] and any(foundings[other.path] for other in references):
         return True  # both foundings are known, so they are the same
 
-    # The cluster began before feature level 9, or the directories have lost their snapshots.
+    # A founding is unknown: the cluster began before feature level 9, or the directories have lost their snapshots.
+    # Then a common member is the only link.
     return any(_member_identities(survivor) & _member_identities(other) for other in references)
 
 
@@ -279,6 +284,7 @@ def _founding_of(disk: Disk, survivor: Survivor, vault: Vault) -> int | None:
     if origin is not None and origin.founding is not None:
         return origin.founding
 
+    # Replay the committed entries until one records the founding.
     machine = _load_snapshot(disk, vault, survivor.snapshot)
     while (number := founding(machine.settings, machine.revision)) is None:
         entry = survivor.log.entries.get(machine.applied_index + 1)

@@ -99,6 +99,7 @@ def backup_path(disk: Disk, path: str) -> str:
     if not os.path.isdir(path):
         return path
     snapshots = snapshot_paths(disk, os.path.join(path, _SNAPSHOTS_DIRECTORY))
+    # A node that had been started in the directory would have added its journals.
     if not snapshots or set(disk.list(path)) - _IGNORED_FILE_NAMES != {IDENTITY_FILE, _SNAPSHOTS_DIRECTORY}:
         raise NotABackup(
             f"{path} is neither a backup nor an unused result of 'kv member recover'. If it is the data directory of a "
@@ -111,9 +112,12 @@ def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
     """The summary in a backup's header, after checking that it can be loaded. Raises CorruptData and WrongKey."""
     with _reraise_as_backup_errors(disk, path, vault):
         try:
-            return _summary(read_snapshot_header(disk, path, vault), verify_frames(read_snapshot(disk, path, vault)))
+            info = read_snapshot_header(disk, path, vault)
+            header = verify_frames(read_snapshot(disk, path, vault))
+            return _summary(info, header)
         except (CorruptSnapshot, UnknownFeatureLevel):
-            check_snapshot(disk, path, vault)  # the rest is unread, and a backup of a newer format may be damaged too
+            # Check the unread rest too, so that damage is reported even in a backup of a newer format.
+            check_snapshot(disk, path, vault)
             raise
 
 
@@ -151,7 +155,7 @@ def restore(
 
     cluster_id = cluster_id_of(bootstrap, rng)
     if len(bootstrap.members) > 1:
-        # The old cluster may have had the same members and token.
+        # The backup is mixed into the id, because the old cluster may have had the same members and token.
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
@@ -165,7 +169,9 @@ def recover(
 ) -> Identity:
     """Create the data directory `directory` for the only member of a new cluster. Raises CorruptData and NotEmpty."""
     incarnation = max(survivor.identity.incarnation for survivor in state.survivors)
-    identity = Identity(f"{rng.getrandbits(64):016x}", bootstrap.name, f"{rng.getrandbits(64):016x}", incarnation)
+    cluster_id = f"{rng.getrandbits(64):016x}"
+    directory_id = f"{rng.getrandbits(64):016x}"
+    identity = Identity(cluster_id, bootstrap.name, directory_id, incarnation)
     _write_directory(disk, directory, state.machine, identity, first_configuration(bootstrap), vault)
     return identity
 
@@ -211,13 +217,14 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
             raise CorruptData(path, 0, "no kvstore header", f"It is {foreign.kind}. {foreign.advice}") from error
         raise CorruptData(path, error.offset, error.problem, _CORRUPT_BACKUP_ADVICE) from error
     except CorruptSnapshot as error:
-        if is_from_newer_version(next(read_snapshot(disk, path, vault), b"")):
+        first_frame = next(read_snapshot(disk, path, vault), b"")
+        if is_from_newer_version(first_frame):
             raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from error
         raise CorruptData(path, 0, str(error), _CORRUPT_BACKUP_ADVICE) from error
 
 
 def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
-    # Each of these optional fields is a list of counters. Only the number of keys is needed.
+    # These optional fields are lists of counters. The number of collections is the third, that of streams the first.
     collections = header.get("collections", (0, 0, 0))[2]
     streams = header.get("streams", (0,))[0]
     return BackupSummary(
@@ -246,9 +253,8 @@ def _write_directory(
         index = machine.applied_index
         term = machine.applied_term
         configuration = Configuration(index, members.members)
-        writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS_DIRECTORY), vault).writer(
-            index, term, configuration
-        )
+        snapshots = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS_DIRECTORY), vault)
+        writer = snapshots.writer(index, term, configuration)
         for frame in machine.snapshot():
             writer.add(frame)
 

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
-from itertools import chain
 from typing import Any, Final
 
 import structlog
@@ -123,6 +122,7 @@ class Compaction:
         newest = self._snapshots.latest()
         if newest is None:
             return 0
+        # Scale the newest snapshot down if the state has shrunk since, but never up.
         remaining_share = min(machine.size_bytes / max(self._snapshot_state_bytes, 1), 1)
         # Any write since then may have replaced a value by one that compresses better.
         return max(int(newest.size * remaining_share) - self.log_bytes_since_snapshot, 0)
@@ -138,7 +138,7 @@ class Compaction:
         if log_bytes < self.interval.bytes * (1 - STAGGER_SHARE):
             return False  # saves asking the disk for its free space
 
-        # Members that are short of room stay in step. One whose disk fills before the others' would miss the deletes.
+        # Members that are short of room do not stagger: one whose disk filled before the others' would miss deletes.
         if len(self._journal.configuration.members) == 1 or not self.has_spare_room():
             return log_bytes >= self.interval.bytes
         return log_bytes >= self.interval.staggered_bytes(self._node, self._last_snapshot_index)
@@ -146,7 +146,7 @@ class Compaction:
     def has_spare_room(self) -> bool:
         """Whether more log can stay on disk without taking the room of the next snapshot, or of a backup of it."""
         newest = self._snapshots.latest()
-        # A snapshot in progress has taken up to that much of the free space, and returns it when it ends.
+        # A snapshot in progress already occupies up to a backup's size, which it frees when it ends.
         backup_bytes = newest.size if newest is not None and self._task is None else 0
         try:
             return self.interval.free_bytes() >= self.interval.reserved_bytes() + backup_bytes
@@ -171,10 +171,10 @@ class Compaction:
         Raises StorageFull, InternalError and OSError. Raises Expired at `deadline`, in which case the snapshot
         continues in the background.
         """
-        wanted = min_index or state.machine.applied_index
+        wanted_index = min_index or state.machine.applied_index
         while True:
             newest = self._snapshots.latest()
-            is_current = newest is not None and newest.index >= wanted and self._snapshots.uses_active_key
+            is_current = newest is not None and newest.index >= wanted_index and self._snapshots.uses_active_key
             if is_current and (opened := self._snapshots.open_latest_raw()) is not None:
                 return opened
 
@@ -189,7 +189,8 @@ class Compaction:
         try:
             _, file = await self.open_current_snapshot(state, deadline)
         except StorageFull:
-            # Deletes may be refused meanwhile, so this must not be a futile attempt: it does not count on compression.
+            # Deletes may be refused while the reserve is lent, so the attempt must not be futile. That is why it asks
+            # for room for the uncompressed state.
             with self._journal.lending_reserve(state.machine.size_bytes):
                 _, file = await self.open_current_snapshot(state, deadline)
         file.close()
@@ -223,19 +224,22 @@ class Compaction:
                 self._snapshot_state_bytes = state_bytes
                 self.taken_total += 1
                 self._alarms.clear(SNAPSHOT_FAILED, self._node)
-                self._task = None  # `has_spare_room` must know that it has ended
+                self._task = None  # before `_done`, which calls `has_spare_room`
                 self._done(info)
         finally:
             self._task = None
-            waiting = self._waiting
-            self._waiting = []
-            for ended in waiting:
-                if ended.done():
-                    continue
-                if failure is None:
-                    ended.set_result(None)
-                else:
-                    ended.set_exception(failure)
+            self._wake_waiters(failure)
+
+    def _wake_waiters(self, failure: Exception | None) -> None:
+        waiting = self._waiting
+        self._waiting = []
+        for ended in waiting:
+            if ended.done():
+                continue
+            if failure is None:
+                ended.set_result(None)
+            else:
+                ended.set_exception(failure)
 
     def _report_failure(self, error: Exception) -> Exception:
         """Count and log a failed snapshot, and return the error for the requests that wait for it."""
@@ -275,18 +279,14 @@ class Compaction:
             return info
         finally:
             self.pinned_state_bytes = 0
-            writer.abort()
+            writer.abort()  # does nothing after the commit
 
     async def _read_back(self, writer: SnapshotWriter) -> bool:
         """Check that the file can be loaded; False if it was abandoned. Raises CorruptData and CorruptSnapshot."""
         verifier = SnapshotVerifier()
         with closing(await self._offload(writer.read_back)) as frames:
             while batch := await self._offload(partial(take_frames, frames, self.pacing.bytes_to_read_back())):
-                # This work has its own bound. In the queue of `util.slices`, many clients could starve it.
-                verified_slices = chain.from_iterable(map(verifier.add_in_slices, batch))
-                for count, _ in enumerate(verified_slices, start=1):
-                    if count % READ_BACK_TURN_SLICES_MAX == 0:
-                        await asyncio.sleep(0)
+                await _verify_in_turns(verifier, batch)
                 self.pacing.advance(batch)
                 if self._abandoned:
                     return False
@@ -309,7 +309,7 @@ class Compaction:
             if not task.done():
                 return
 
-        # A start verifies all segments, including those that the snapshot covers.
+        # Remove the segments that the snapshot covers, one for each call: the next start would verify them all.
         while (newest := self._snapshots.latest()) is not None and not self._journal.failed:
             self._journal.compact(min(newest.index, machine.applied_index), self._log_keep_bytes)
             if not self._journal.compacting:
@@ -322,6 +322,16 @@ class Compaction:
         self._abandoned = True
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
+
+
+async def _verify_in_turns(verifier: SnapshotVerifier, frames: list[bytes]) -> None:
+    """Verify `frames`, a few slices in each turn. In the queue of `util.slices`, many clients could starve this."""
+    slices_done = 0
+    for frame in frames:
+        for _ in verifier.add_in_slices(frame):
+            slices_done += 1
+            if slices_done % READ_BACK_TURN_SLICES_MAX == 0:
+                await asyncio.sleep(0)
 
 
 def _add_frames(writer: SnapshotWriter, frames: list[bytes]) -> None:
