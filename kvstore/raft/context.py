@@ -184,7 +184,8 @@ class Context:
         if reply.success and index > durable_index:
             index = durable_index
 
-        # To the leader, entries that are applied but not synced mean a slow disk (`Progress.syncs_promptly`).
+        # The leader takes entries that are applied but not synced for a slow disk (`Progress.syncs_promptly`). So they
+        # are not reported while their sync is about to end.
         applied = self.core.applied_index
         if applied > durable_index and self._sync_ends_soon():
             applied = durable_index

@@ -108,6 +108,7 @@ def with_addresses(present: Configuration, found: Mapping[str, str]) -> tuple[Me
 
 def with_learner(present: Configuration, name: str, peer: str) -> tuple[Member, ...]:
     """The members plus the new member `name`, which starts as a learner (M4)."""
+    # The learner has no HTTP address, no vote and no recorded identity yet.
     return tuple(sorted([*present.members, Member(name, peer, "", False, "")]))
 
 
@@ -164,7 +165,8 @@ class ActiveConfiguration:
         """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
         latest = self.configuration_at(self._context.journal.last_index)
         previous = self.configuration_at(latest.index - 1)
-        if 1 < previous.index < latest.index:  # otherwise it comes from this node's settings, or was compacted
+        # Not checked if the previous configuration comes from this node's settings, or was compacted.
+        if 1 < previous.index < latest.index:
             assertions.check_configuration_change(previous, latest)
         self.adopt(latest)
 

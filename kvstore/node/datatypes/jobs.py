@@ -64,15 +64,17 @@ def job_queues(database: int | None, now_ms: int) -> Query[JobListing]:
 
     def run(state: State) -> JobListing:
         limiter = _Limiter()
+        numbers = range(limits.REDIS_DATABASES) if database is None else (database,)
         queues = (
             JobQueue(number, library, sizes)
-            for number in (range(limits.REDIS_DATABASES) if database is None else (database,))
+            for number in numbers
             for library, find in _LIBRARIES.items()
             for sizes in find(_Database(state.machine, database_prefix(number), now_ms, limiter))
         )
         listed = limiter.take(queues, limits.JOB_QUEUES_LISTED_MAX)
         return JobListing(listed, limiter.truncated)
 
+    # Database 0 has the empty prefix, so its permission covers all databases.
     return Query("jobs", permissions.on_prefix(READ, database_prefix(database or 0)), run)
 
 
@@ -98,10 +100,12 @@ class _Database(NamedTuple):
     limiter: _Limiter
 
     def get(self, name: bytes, cls: type[C]) -> C:
+        """The collection `name`; an empty one if it is missing, or not of the type `cls`."""
         collection = self.machine.collections.get(self.prefix + name)
         return collection if isinstance(collection, cls) else cls()
 
     def length(self, *names: bytes) -> int:
+        """The total number of elements in the collections `names`."""
         return sum(len(self.machine.collections.get(self.prefix + name) or ()) for name in names)
 
     def members(self, name: bytes) -> list[bytes]:
@@ -127,7 +131,7 @@ class _Database(NamedTuple):
                 yield segment
                 cursor = start + segment + b";"  # skips the other keys of this segment: ";" follows ":"
             else:
-                cursor = name + b"\0"
+                cursor = name + b"\0"  # the next possible name
 
         if next(self.machine.collections.names(cursor, prefix_end(start)), None) is not None:
             self.limiter.truncated = True
@@ -139,19 +143,26 @@ def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
     Each queue is a sorted set of jobs, scored by due time. A job stays in the set while it runs.
     """
     in_progress = dict.fromkeys(keys.suffixes(b"arq:in-progress:"))
-    for name in sorted({b"arq:queue" + key.removesuffix(b":health-check") for key in keys.suffixes(b"arq:queue")}):
+    names = {b"arq:queue" + suffix.removesuffix(b":health-check") for suffix in keys.suffixes(b"arq:queue")}
+    for name in sorted(names):
         jobs = keys.get(name, SortedSet)
         running = len(jobs.scores.keys() & in_progress.keys())
         scheduled = len(jobs.ranks(low=keys.now_ms, low_open=True, high=float("inf"), high_open=False))
-        yield QueueSizes(name, max(len(jobs) - running - scheduled, 0), running, scheduled)
+        waiting = max(len(jobs) - running - scheduled, 0)
+        yield QueueSizes(name, waiting, running, scheduled)
 
 
 def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for name in keys.name_segments_after(b"bull:"):
-        if keys.length(b"bull:%b:meta" % name):
-            states = (b"wait", b"paused", b"prioritized", b"active", b"delayed", b"failed")
-            *waiting, running, scheduled, failed = (keys.length(b"bull:%b:%b" % (name, state)) for state in states)
-            yield QueueSizes(name, sum(waiting), running, scheduled, failed)
+        prefix = b"bull:%b:" % name
+        if keys.length(prefix + b"meta"):
+            yield QueueSizes(
+                name,
+                waiting=keys.length(prefix + b"wait", prefix + b"paused", prefix + b"prioritized"),
+                running=keys.length(prefix + b"active"),
+                scheduled=keys.length(prefix + b"delayed"),
+                failed=keys.length(prefix + b"failed"),
+            )
 
 
 def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
@@ -174,7 +185,8 @@ def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
     running = Counter(routes.get(_kombu_route(message)) for message in unacked.values() if countable)
     for name in sorted(set(routes.values())):
         # Each priority above 0 has a list of its own.
-        waiting = keys.length(name, *(b"%b%b%d" % (name, _KOMBU_SEPARATOR, priority) for priority in _KOMBU_PRIORITIES))
+        priority_lists = [b"%b%b%d" % (name, _KOMBU_SEPARATOR, priority) for priority in _KOMBU_PRIORITIES]
+        waiting = keys.length(name, *priority_lists)
         yield QueueSizes(name, waiting, running[name] if countable else None)
 
 
@@ -197,8 +209,11 @@ def _dramatiq_queues(keys: _Database) -> Iterator[QueueSizes]:
     hashes = (key.removesuffix(b".msgs") for key in keys.suffixes(b"dramatiq:") if key.endswith(b".msgs"))
     # Each queue has two companions: ".DQ" for delayed messages, and ".XQ" for dead ones.
     for name in sorted({key.removesuffix(b".DQ").removesuffix(b".XQ") for key in hashes}):
-        parts = (b"", b".msgs", b".DQ.msgs", b".XQ.msgs")
-        waiting, unfinished, scheduled, failed = (keys.length(b"dramatiq:" + name + part) for part in parts)
+        queue_key = b"dramatiq:" + name
+        waiting = keys.length(queue_key)
+        unfinished = keys.length(queue_key + b".msgs")
+        scheduled = keys.length(queue_key + b".DQ.msgs")
+        failed = keys.length(queue_key + b".XQ.msgs")
         yield QueueSizes(name, waiting, max(unfinished - waiting, 0), scheduled, failed)
 
 

@@ -61,10 +61,12 @@ class DumpCopyCache(MutableMapping[_CopyId, Copy]):
         return copy
 
     def __setitem__(self, name: _CopyId, copy: Copy) -> None:
-        self.pop(name, None)
+        self.pop(name, None)  # cancels the timer of an earlier copy
         if len(self) >= DUMP_COPIES_MAX:
-            del self[next(iter(self))]
-        self._copies[name] = copy, asyncio.get_running_loop().call_later(DUMP_COPY_KEPT_S, self.pop, name)
+            oldest = next(iter(self))
+            del self[oldest]
+        expiry_timer = asyncio.get_running_loop().call_later(DUMP_COPY_KEPT_S, self.pop, name)
+        self._copies[name] = copy, expiry_timer
 
     def __delitem__(self, name: _CopyId) -> None:
         _, expiry_timer = self._copies.pop(name)
@@ -104,6 +106,12 @@ def _state_with_pending_writes(state: State) -> Machine:
     return cast(Machine, _MachineWithPendingWrites(state.machine, state.overlay.overrides(state.machine)))
 
 
+def _cost_of_listed_keys(result: tuple[Any, ...]) -> int:
+    """The cost of a query whose result begins with a list of keys."""
+    keys, *_ = result
+    return _KEY_COST_ITEMS * len(keys)
+
+
 def listing(
     start: bytes, end: bytes | None, first: Position, limit: int, *, skip_protected: bool = False
 ) -> Query[tuple[list[KeyInfo], Position | None, Counts]]:
@@ -125,7 +133,7 @@ def listing(
         permissions.on_range(READ, start, end),
         run,
         footprint=[(start, end)],
-        items=lambda page: _KEY_COST_ITEMS * len(page[0]),
+        items=_cost_of_listed_keys,
     )
 
 
@@ -188,5 +196,5 @@ def next_to_delete(op: DeleteKeys) -> Query[tuple[list[bytes], int]]:
         lambda state: state.machine.next_to_delete(op),
         key=first_key((start, end)),
         footprint=[(start, end)],
-        items=lambda part: _KEY_COST_ITEMS * len(part[0]),
+        items=_cost_of_listed_keys,
     )

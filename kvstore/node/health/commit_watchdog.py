@@ -33,8 +33,9 @@ STALLED_S_MIN: Final = 2.0
 SILENT_S: Final = 2.0
 # An entry that has waited so long for its commit is a symptom.
 COMMIT_S_MAX: Final = 3.0
-# For how many checks in a row replies must be later than an election timeout, and how late an answer may be then.
+# Replies that take longer than an election timeout are a symptom after so many checks in a row.
 LATE_CHECKS_MIN: Final = 3
+# The followers' answers to the watchdog may be late too, so it waits this much longer for them.
 LATE_ANSWER_S_MAX: Final = 10.0
 QUERY_EVERY_S: Final = 0.7
 
@@ -78,7 +79,7 @@ class CommitWatchdog:
         return 0.0 if self._waiting_at is None else self._loop.time() - self._waiting_since_s
 
     def on_leadership_changed(self) -> None:
-        """Begin the checks if this node leads. They end by themselves."""
+        """Begin the checks if this node leads. They end when one finds that it no longer does."""
         if self._timer is None and self._engine.leads:
             self._timer = self._loop.call_later(CHECK_EVERY_S, self._check)
 
@@ -136,11 +137,11 @@ class CommitWatchdog:
 
     def _are_replies_late(self) -> bool:
         """Whether a majority replies late, and neither load nor a long turn of this node's loop explains that."""
-        lead = self._engine.leadership
+        leadership = self._engine.leadership
         now_s = self._loop.time()
-        if lead is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
+        if leadership is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
             return False
-        return lead.has_late_replies(self._late_after_s)
+        return leadership.has_late_replies(self._late_after_s)
 
     def _has_disk_failed(self) -> bool:
         return self._engine.full or self._engine.is_sync_overdue()
@@ -154,7 +155,7 @@ class CommitWatchdog:
     # -- the search for a better majority
 
     def _query_followers(self) -> None:
-        # Earlier answers may still be on their way, but they can be out of date when they arrive.
+        # Ask again even if earlier answers are still on their way: those can be out of date when they arrive.
         self._queried_s = self._loop.time()
         for name in self._engine.configuration.voters:
             if name != self._engine.name:
@@ -162,19 +163,19 @@ class CommitWatchdog:
 
     async def _step_down_if_better(self, follower: str) -> None:
         engine = self._engine
-        lead = self._engine.leadership
+        leadership = self._engine.leadership
         try:
             writable = await self._writable_from(follower, LATE_ANSWER_S_MAX)
         except Unavailable:
             return
-        if lead is None or lead is not engine.leadership:
+        if leadership is None or leadership is not engine.leadership:
             return  # the leadership has changed meanwhile
 
         if writable is None:
             # A follower of 0.11 or earlier cannot say. If this node's disk has failed, assume that it is the only one.
             if not self._has_disk_failed():
                 return
-            writable = [name for name in lead.peers if lead.progress[name].room]
+            writable = [name for name in leadership.peers if leadership.progress[name].room]
 
         if follower in writable and follower not in engine.backlogs() and self._is_better_majority(writable):
             log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=follower)
@@ -189,7 +190,7 @@ class CommitWatchdog:
 
         if self._may_be_the_obstacle():
             if engine.name not in writable:
-                return True
+                return True  # that majority does without this node
         elif not self._is_commit_late():
             return False  # the symptom has passed
 

@@ -49,7 +49,7 @@ class LeaseTimers:
         self._expires_at: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []  # (time of the next check, lease)
         self._next_id = state.machine.leases.next_id  # as of the last `on_granted`
-        self._credits = state.machine.deadlines.credits  # how many subtracted downtimes the timers reflect
+        self._credits = state.machine.deadlines.credits  # changes when a downtime is subtracted from the checkpoints
 
         # The long turns of followers: when the earliest began, and when one was last seen.
         self._unread_since = -math.inf
@@ -81,6 +81,7 @@ class LeaseTimers:
     def renew(self, lease: int, seconds: float) -> None:
         """Set `lease` to expire in `seconds`."""
         deadline = self._now() + seconds
+        # A later deadline needs no new entry in the heap: `_pop_expired_leases` finds it at the old time.
         if deadline < self._expires_at.get(lease, float("inf")):
             heapq.heappush(self._heap, (deadline, lease))
         self._expires_at[lease] = deadline
@@ -115,19 +116,21 @@ class LeaseTimers:
         """
         machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
-        return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
+        checkpoint_ms = machine.lease_remaining_ms(lease, self._clock_ms()) or 0
+        return max(checkpoint_ms, least_ms) / 1000
 
     def _start_timers(self, leases: Iterable[int]) -> None:
         machine = self._state.machine
         now = self._now()
         for lease in leases:
             ttl_ms = machine.leases.ttl_ms(lease)
-            if ttl_ms is None:
+            if ttl_ms is None:  # the lease has ended
                 self._expires_at.pop(lease, None)
                 continue
 
             # One more millisecond, because a checkpoint is rounded down.
             initial_deadline = now + self._initial_s(lease) + 0.001
+            # A timer that is running already can only get shorter here.
             deadline = min(self._expires_at.get(lease, initial_deadline), initial_deadline)
             self._expires_at[lease] = deadline
             heapq.heappush(self._heap, (deadline, lease))
@@ -153,7 +156,9 @@ class LeaseTimers:
         """
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
-            self._stalled_s += now - (self._armed_at + self._timer_at) / 2
+            stall_began = (self._armed_at + self._timer_at) / 2
+            self._stalled_s += now - stall_began
+            # The next call must not count this stall again.
             self._armed_at = now
             self._timer_at = now
         return now - self._stalled_s
@@ -209,8 +214,12 @@ class LeaseTimers:
         due: list[int] = []
         key_count = 0
         for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):
-            if not heap or heap[0][0] > due_until or key_count > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
+            if not heap or key_count > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
                 break
+            next_check, _ = heap[0]
+            if next_check > due_until:
+                break
+
             _, lease = heapq.heappop(heap)
             expires_at = self._expires_at.get(lease)
             if expires_at is None:

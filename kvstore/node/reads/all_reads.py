@@ -74,20 +74,21 @@ class ReplicaComparison:
         if engine.unreachable() or any(context.is_older_peer(name, SURVEY_CALLS) for name in others):
             return None
 
+        # The survey gets at most half of the time, so that the slower way can still follow a failure.
         deadline = context.deadline_in(min((deadline - context.loop.time()) / 2, DRAIN_ROUND_S_MAX))
-        read_index = self._reads.try_once()
+        read_index_future = self._reads.try_once()
         try:
             await self._drains.drain_local(deadline)
             responses = await context.calls.call_each(others, peer_api.SURVEY, SurveyRequest(keys), deadline)
             reports = [report for report in responses.values() if len(report.contents) == len(keys)]
             if len(reports) < len(others):
                 return None
-            index = _covering_index(await context.deadlines.wait(read_index, deadline), reports)
+            index = _covering_index(await context.deadlines.wait(read_index_future, deadline), reports)
             await self._wait_applied(index, deadline)
         except CALL_ERRORS:
             return None
         finally:
-            read_index.cancel()
+            read_index_future.cancel()
 
         if voters != engine.configuration.voters:
             return None  # a new voter was not drained
@@ -95,11 +96,11 @@ class ReplicaComparison:
 
     def _unconfirmed_keys(self, keys: list[bytes], reports: list[SurveyResponse], index: int) -> set[bytes]:
         machine = self._state.machine
-        own = [*map(machine.inspect, keys)]
+        own_contents = [*map(machine.inspect, keys)]
         unconfirmed: set[bytes] = set()
         for report in reports:
-            if report.contents != own:
-                compared = zip(keys, own, report.contents, strict=True)
+            if report.contents != own_contents:
+                compared = zip(keys, own_contents, report.contents, strict=True)
                 unconfirmed.update(key for key, ours, theirs in compared if ours != theirs)
 
         if any(report.applied_index < index for report in reports):
@@ -114,7 +115,7 @@ class ReplicaComparison:
         return SurveyResponse(machine.applied_index, [*map(machine.inspect, request.keys)])
 
     async def _wait_until_log_is_confirmed(self, deadline: float) -> None:
-        """This node's state counts only once a leader has confirmed its log (R12)."""
+        """Wait for a leader, because this node's state counts only once one has confirmed its log (R12)."""
         self._context.fence.check(read=True)
         await self._context.leaders.wait(deadline, read=True)
 
@@ -126,13 +127,14 @@ class ReplicaComparison:
         """
         while True:
             voters = await self._drains.drain_all_voters(deadline, read=True)
-            await self._wait_applied(await self._reads.index(deadline), deadline)
+            read_index = await self._reads.index(deadline)
+            await self._wait_applied(read_index, deadline)
             if voters == self._context.engine.configuration.voters:
                 break  # otherwise there is a new voter, which was not drained
         await self.compare_key(key, deadline)
 
     async def compare_key(self, key: bytes, deadline: float) -> None:
-        """Step 3 alone. It raises the errors of `verify_key_on_all_voters`."""
+        """Compare the voters' reports on `key` (step 3). Raises the errors of `verify_key_on_all_voters`."""
         voters = self._context.engine.configuration.voters
         index = self._context.engine.applied_index
         self._context.engine.send_commit()  # the voters wait for it
@@ -151,6 +153,7 @@ class ReplicaComparison:
         self._compare_reports(key, reports)
 
     def _compare_reports(self, key: bytes, reports: Mapping[str, KeyReport]) -> None:
+        """Voters with the same revision must have the same digest, and those at the same index the same revision."""
         at_revision: dict[int, dict[str, str]] = {}
         at_index: dict[int, dict[str, int]] = {}
         for voter, report in reports.items():

@@ -61,7 +61,7 @@ class _DaemonWorker:
         self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        for call, future in iter(self._calls.get, None):
+        for call, future in iter(self._calls.get, None):  # until `close` queues None
             if future.set_running_or_notify_cancel():
                 try:
                     future.set_result(call())
@@ -72,7 +72,7 @@ class _DaemonWorker:
 class ScheduledBackups:
     """Writes backups on a schedule, from `start` until `close`. `not_ready` returns why the node cannot serve.
 
-    The first wait is shorter by `stagger_s`, so that members which start together take their snapshots apart.
+    The first wait is shorter by `stagger_s`, so that members which start together do not take snapshots together.
     """
 
     def __init__(
@@ -128,13 +128,7 @@ class ScheduledBackups:
         every_s = self.schedule.every_s
         while True:
             try:
-                self.last_s = max(self.last_s, await self._in_thread(self._directory.prepare))
-                due_s = self.last_s + every_s - self._wall_ms() / 1000
-                if due_s > 0:
-                    due_s -= self._stagger_s
-                    self._stagger_s = 0.0
-                await asyncio.sleep(min(max(due_s, 0.0), every_s))
-
+                await self._sleep_until_due(every_s)
                 await self._wait_until_ready()
                 await self._check_room()
                 await self._take_backup()
@@ -147,8 +141,19 @@ class ScheduledBackups:
                 self._raise_alarm(str(error))
                 await asyncio.sleep(min(every_s, limits.BACKUP_RETRY_S_MAX))
 
+    async def _sleep_until_due(self, every_s: float) -> None:
+        """Prepare the directory, and sleep until its newest backup is `every_s` old."""
+        newest_s = await self._in_thread(self._directory.prepare)
+        self.last_s = max(self.last_s, newest_s)
+
+        due_in_s = self.last_s + every_s - self._wall_ms() / 1000
+        if due_in_s > 0:
+            due_in_s -= self._stagger_s
+            self._stagger_s = 0.0
+        await asyncio.sleep(min(max(due_in_s, 0.0), every_s))  # at most one interval, even if the clock has gone back
+
     async def _keep_room_for_node(self) -> None:
-        """The data grows between two backups, and a node whose disk is full gets to no further backup."""
+        """Keep making room between backups too: the data grows, and a node with a full disk takes no further backup."""
         while True:
             await asyncio.sleep(ROOM_CHECK_S)
             if self._loop.time() - self._removed_early_s >= FREED_SPACE_DELAY_S:
@@ -192,7 +197,7 @@ class ScheduledBackups:
         self._alarms.set(Alarm(BACKUP_FAILED, self._node, f"no backup into {self.schedule.directory}: {reason}"))
 
     async def _check_room(self) -> None:
-        """Raise StorageFull or OSError if the backup cannot fit. Otherwise each retry would cost a snapshot."""
+        """Raise StorageFull or OSError if the backup cannot fit, before a snapshot is taken for it in vain."""
         if await self._in_thread(partial(self._directory.has_backup_of, self._backups.next_index)):
             return
 

@@ -84,12 +84,13 @@ class IssuedTickets:
             if op.issuer != self._issuer or (ticket := self.open.get(op.number)) is None:
                 continue
 
+            # The entry lacks the writes that the leader has refused. Their places are filled with None.
             ticket.results = list(results[op.first : op.first + ticket.count - len(op.refused)])
             for place in op.refused:
                 ticket.results.insert(place, None)
 
     def on_term_applied(self, index: int, term: int) -> None:
-        """End the waits for the leaders before `term`, of which the entry `index` is applied (TK2)."""
+        """End the waits for leaders of earlier terms, now that the entry `index` of `term` is applied (TK2)."""
         for ticket in self.open.values():
             # For a void ticket, only the former leader can still report the outcome.
             if ticket.id.term < term and not ticket.is_void:
@@ -131,7 +132,10 @@ class IssuedTickets:
         return self._engine.applied_index >= ticket.last_index
 
     async def _follow_log(self, ticket: OpenTicket, leader: str, deadline: float) -> None:
-        """Wait briefly for the entry that resolves `ticket`. Raises one of CALL_ERRORS, also if a later term does."""
+        """Wait briefly for the entry that resolves `ticket`.
+
+        Raises one of CALL_ERRORS. That includes LeaderChanged, if an entry of a later term resolves it.
+        """
         context = self._context
         if ticket.last_index is None and self._engine.term == ticket.id.term:
             response = await context.calls.call(leader, peer_api.CLOSE_TICKET, ticket.id, deadline, while_leading=True)
@@ -192,6 +196,9 @@ class AcceptedTickets:
         return LogIndex(self._engine.status().last_index)
 
     def _require_leadership(self, term: int) -> None:
-        """The log of a former leader may have been truncated, while another member still holds the ticket's entry."""
+        """Raise NoLeader unless this node leads `term`.
+
+        The log of a former leader may have been truncated, while another member still holds the ticket's entry.
+        """
         if not self._engine.leads or self._engine.term != term:
             raise NoLeader("this node no longer leads the term of the ticket")
