@@ -59,7 +59,8 @@ class _FileBuffer:
                 begin = max(start, 0)
                 part = data[begin - start : size - start]
                 content[begin : begin + len(part)] = part
-        return bytes(content[: max(self.size - offset, 0)])
+        bytes_until_end_of_file = max(self.size - offset, 0)
+        return bytes(content[:bytes_until_end_of_file])
 
     def flush(self, fd: int) -> None:
         """Apply the buffered changes to the real file, and clear them."""
@@ -84,7 +85,9 @@ class _DirectoryBuffer:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.real: dict[str, str | None] = {}
-        self._created: set[str] = set()
+        self._created: set[str] = set()  # the hidden names of the new files
+
+        # Hidden files are creations that an earlier process never synced.
         for name in os.listdir(directory):
             if name.startswith(_HIDDEN_PREFIX):
                 os.unlink(os.path.join(directory, name))
@@ -92,7 +95,8 @@ class _DirectoryBuffer:
     def list(self) -> "list[str]":
         on_disk = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN_PREFIX)}
         removed = {name for name, real in self.real.items() if real is None}
-        return sorted((on_disk - removed) | {name for name, real in self.real.items() if real is not None})
+        added = {name for name, real in self.real.items() if real is not None}
+        return sorted((on_disk - removed) | added)
 
     def path(self, name: str) -> str:
         """Return the file's path on the real disk. Raises FileNotFoundError."""
@@ -127,17 +131,18 @@ class _DirectoryBuffer:
         A file is renamed away before another takes its name. `forget` is called for each file that is deleted or
         replaced.
         """
+        # The renames to make on the real disk, from source to target.
         moves = {real: name for name, real in self.real.items() if real not in (None, name)}
         still_named = set(self.real.values())
         removed = {name for name, real in self.real.items() if real is None and name not in moves}
 
         while moves:
             # Choose a move whose target is not itself waiting to be moved.
-            real = next(real for real, name in moves.items() if name not in moves)
-            target = os.path.join(self.directory, moves.pop(real))
+            source = next(old_name for old_name, new_name in moves.items() if new_name not in moves)
+            target = os.path.join(self.directory, moves.pop(source))
             if os.path.exists(target):
                 forget(target)
-            os.replace(os.path.join(self.directory, real), target)
+            os.replace(os.path.join(self.directory, source), target)
 
         # Also delete the new files that were removed or replaced before this sync.
         for name in removed | (self._created - still_named):
@@ -266,4 +271,4 @@ def _write_fully(fd: int, data: bytes, offset: int) -> None:
     while view:
         written = os.pwrite(fd, view, offset)
         view = view[written:]
-        offset = offset + written
+        offset += written

@@ -70,8 +70,10 @@ class RunFiles:
 
         with open(self._record) as lock, open(self._log, "ab", opener=_open_owner_only) as output:
             fcntl.flock(lock, fcntl.LOCK_EX)
+            # The job inherits the lock, and holds it while the command runs.
+            command = (sys.executable, "-I", "-S", job.__file__, str(self._record), str(lock.fileno()))
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-I", "-S", job.__file__, str(self._record), str(lock.fileno())),
+                *command,
                 stdin=asyncio.subprocess.PIPE,
                 stdout=output,
                 stderr=output,
@@ -91,19 +93,17 @@ class RunFiles:
         except FileNotFoundError:
             return False
         except BlockingIOError:
-            return True
+            return True  # the job still holds the lock
         return False
 
     def outcome(self, run: Run) -> tuple[RunState, str]:
         """The final state of a run, and the reason for it."""
-        try:
-            label, reason = self._record.read_text().splitlines()
+        with suppress(OSError, ValueError):  # the record is missing, or has no outcome
+            label, outcome_line = self._record.read_text().splitlines()
             if label == _run_label(run):
-                reason = json.loads(reason)
+                reason = json.loads(outcome_line)
                 state = RunState.FAILED if reason else RunState.DONE
                 return state, reason
-        except (OSError, ValueError):
-            pass
         return RunState.LOST, "its result is unknown: the host or the agent was restarted while it ran"
 
 
@@ -163,14 +163,7 @@ class ScheduledRuns:
             try:
                 await check_store(self._client)
                 async with self._schedules, self._runs:
-                    while True:
-                        self._changed.clear()
-                        for name, entry in [*self._runs.items()]:
-                            await self._claim_or_resume_run(name, entry)
-                        self.problem = ""
-                        with suppress(TimeoutError):  # this host may have got the release that a due run needs
-                            async with asyncio.timeout(_RETRY_S):
-                                await self._changed.wait()
+                    await self._follow_runs()
             except (KvError, LocalError, OSError) as error:
                 if self.problem != str(error):
                     log.warning("cannot run schedules", problem=str(error))
@@ -179,15 +172,29 @@ class ScheduledRuns:
                 log.exception("internal error")
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
+    async def _follow_runs(self) -> None:
+        while True:
+            self._changed.clear()
+            for name, entry in list(self._runs.items()):
+                await self._claim_or_resume_run(name, entry)
+            self.problem = ""
+
+            # Look again even without a change: this host may have got the release that a due run needs.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_RETRY_S):
+                    await self._changed.wait()
+
     async def _claim_or_resume_run(self, name: str, entry: Entry[Run]) -> None:
         schedule = self._schedules.get(name)
         run = entry.row
         if schedule is None or schedule.row.program is None or name in self._running:
             return
 
-        if run.state is RunState.RUNNING and run.agent == self._agent_id():  # claimed earlier, as before a restart
+        if run.state is RunState.RUNNING and run.agent == self._agent_id():
+            # This agent has claimed the run earlier, for example before its restart.
             self._running[name] = self._supervisors.start(self._supervise(name, entry, schedule=None))
-        elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
+        elif RunFiles(self._directory, name).is_running():
+            # The run was declared lost while the agent was down. Wait for its command, but report nothing.
             self._running[name] = self._supervisors.start(self._supervise(name, entry=None, schedule=None))
         elif run.state is RunState.DUE and any(fnmatchcase(name, pattern) for pattern in self._allowed):
             service = schedule.row.service
@@ -224,7 +231,11 @@ class ScheduledRuns:
             while files.is_running():
                 await asyncio.sleep(_POLL_S)
             if entry is not None:
-                state, reason = (RunState.FAILED, failure) if failure else files.outcome(entry.row)
+                if failure:
+                    state = RunState.FAILED
+                    reason = failure
+                else:
+                    state, reason = files.outcome(entry.row)
                 await self._report_outcome(name, entry, finished_run(entry.row, state, reason, wall_ms()))
         finally:
             self._running.pop(name, None)

@@ -24,7 +24,7 @@ _RELEASE_LABEL: Final = "kv/release"
 _STATUS_ANNOTATION: Final = "kv/status"
 _REASON_ANNOTATION: Final = "kv/reason"
 _CONFIG_MAP_DATA_KEY: Final = "release.json"
-# By name, so that custom resources of the same kind do not match.
+# The kinds have their API groups, so that custom resources of the same kind do not match.
 _MANAGED_KINDS: Final = (
     "deployments.apps,services,configmaps,secrets,horizontalpodautoscalers.autoscaling,"
     "ingresses.networking.k8s.io,networkpolicies.networking.k8s.io"
@@ -59,12 +59,13 @@ class Releases:
         BadRequest.
         """
         history = self._history_with_current_status()
-        secret = [manifest.render_secret(self._name, secrets)] if secrets else []
-        if secrets is None and history:
+        secret = None
+        if secrets:
+            secret = manifest.render_secret(self._name, secrets)
+            workload = msgspec.structs.replace(workload, secret=secret["metadata"]["name"])
+        elif secrets is None and history:
             previous = _last_successful_release(history) or history[-1]
             workload = msgspec.structs.replace(workload, secret=previous.workload.secret)
-        elif secret:
-            workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
         return self._apply_new_release(history, workload, secret)
 
     def rollback(self, number: int | None) -> Release:
@@ -73,20 +74,13 @@ class Releases:
         """
         history = self._history_with_current_status()
         if number is None:
-            live = [
-                release
-                for release in history
-                if release.status in (DeploymentStatus.SUCCESS, DeploymentStatus.IN_PROGRESS)
-            ]
-            earlier = _last_successful_release([release for release in live if release.workload != live[-1].workload])
-            if earlier is None and live and live[-1] is not history[-1]:  # only the failed release can be undone
-                earlier = _last_successful_release(live)
+            earlier = _default_rollback_target(history)
         else:
             earlier = next((release for release in history if release.number == number), None)
 
         if earlier is None:
             raise NotFound(f"{self._name!r} has no {'earlier complete release' if number is None else 'such release'}")
-        return self._apply_new_release(history, earlier.workload, [])
+        return self._apply_new_release(history, earlier.workload, secret=None)
 
     def wait(self, release: Release) -> Release:
         """Wait for the rollout, and return `release` with its outcome. If the rollout fails, roll back to the last
@@ -97,12 +91,16 @@ class Releases:
         if history and history[-1].number != release.number:
             return self._record_outcome(release, f"superseded by release {history[-1].number}")
 
-        if reason and (good := _last_successful_release(history)) is not None:
+        if not reason:
+            return self._record_outcome(release, reason="")
+
+        good = _last_successful_release(history)
+        if good is None:
+            self._prune_objects(keep=[])
+        else:
             self._apply(manifest.render_objects(self._name, good.workload))
             if problem := self._await_rollout(good.workload):
                 reason += f"; release {good.number} was applied again and is not ready either: {problem}"
-        elif reason:
-            self._prune_objects([])
         return self._record_outcome(release, reason)
 
     def remove(self, *, wait: bool) -> None:
@@ -125,13 +123,17 @@ class Releases:
         """
         history = self.history()
         if history and history[-1].status is DeploymentStatus.IN_PROGRESS and self._is_rolled_out(history[-1].workload):
-            history[-1] = self._record_outcome(history[-1], "")
+            history[-1] = self._record_outcome(history[-1], reason="")
         return history
 
-    def _apply_new_release(self, history: Sequence[Release], workload: Workload, secret: Sequence[Object]) -> Release:
-        objects = [*secret, *manifest.render_objects(self._name, workload)]
+    def _apply_new_release(self, history: Sequence[Release], workload: Workload, secret: Object | None) -> Release:
+        objects = manifest.render_objects(self._name, workload)
+        if secret is not None:
+            objects.insert(0, secret)
+
         for existing in self._kubectl.get(objects=objects):
-            if not service_labels(self._name).items() <= existing["metadata"].get("labels", {}).items():
+            has_our_labels = service_labels(self._name).items() <= existing["metadata"].get("labels", {}).items()
+            if not has_our_labels:
                 kind, name = _kind_and_name(existing)
                 raise BadRequest(
                     f"{kind} {name!r} exists and was not made by 'kv deploy'; remove it, or rename the service"
@@ -153,17 +155,19 @@ class Releases:
             ]
             spec_by_kind["Deployment"]["replicas"] = max([autoscaler["minReplicas"], *current_replicas])
         self._kubectl.apply(objects)
-        self._prune_objects(objects)
+        self._prune_objects(keep=objects)
 
-    def _prune_objects(self, objects: Sequence[Object]) -> None:
-        """Delete the service's Kubernetes objects, except `objects` and those that are needed to roll back to a recent
-        release.
-        """
+    def _prune_objects(self, keep: Sequence[Object]) -> None:
+        """Delete the service's objects, except those in `keep` and those needed to roll back to a recent release."""
         existing = self._kubectl.get(_MANAGED_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
 
-        needed = set(map(_kind_and_name, objects))
-        for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful_release(history)]):
+        kept_releases = history[-limits.FLEET_DEPLOYMENTS_KEPT :]
+        if (good := _last_successful_release(history)) is not None:
+            kept_releases.append(good)
+
+        needed = set(map(_kind_and_name, keep))
+        for release in kept_releases:
             own = [self._release_config_map(release), *manifest.render_objects(self._name, release.workload)]
             needed |= {_kind_and_name(document) for document in own if document.get("immutable")}
             needed.add(("Secret", release.workload.secret))
@@ -183,11 +187,13 @@ class Releases:
 
         while not self._is_rolled_out(workload):
             pods = self._pods(workload)
-            if (ready := sum(map(_is_pod_ready, pods))) > most_ready:
-                most_ready = ready
+            ready_count = sum(map(_is_pod_ready, pods))
+            if ready_count > most_ready:
+                most_ready = ready_count
                 deadline = time.monotonic() + strategy.min_ready_s + deadline_s
 
-            restarts, problem = max((problem for pod in pods for problem in _pod_problems(pod)), default=(0, ""))
+            reports = [report for pod in pods for report in _pod_problems(pod)]
+            restarts, problem = max(reports, default=(0, ""))  # the one with the most restarts
             if restarts >= limits.FLEET_CRASHES_MAX:
                 return f"a pod has crashed {restarts} times: {problem}"
             if time.monotonic() > deadline:
@@ -253,14 +259,33 @@ def _last_successful_release(history: Sequence[Release]) -> Release | None:
     return next((release for release in reversed(history) if release.status is DeploymentStatus.SUCCESS), None)
 
 
+def _default_rollback_target(history: Sequence[Release]) -> Release | None:
+    """The last successful release that differs from the one that serves or is being deployed."""
+    usable = [
+        release for release in history if release.status in (DeploymentStatus.SUCCESS, DeploymentStatus.IN_PROGRESS)
+    ]
+    if not usable:
+        return None
+
+    current = usable[-1]
+    target = _last_successful_release([release for release in usable if release.workload != current.workload])
+    newest_has_failed = current is not history[-1]
+    if target is None and newest_has_failed:
+        return _last_successful_release(usable)  # this undoes only the failed release
+    return target
+
+
 def _kind_and_name(document: Object) -> tuple[str, str]:
     return document["kind"], document["metadata"]["name"]
 
 
 def _template_digest(objects: Sequence[Object]) -> str | None:
     """Find the Deployment among `objects`, and return the digest of its pod template."""
-    templates = (document["spec"]["template"] for document in objects if document["kind"] == "Deployment")
-    return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
+    for document in objects:
+        if document["kind"] == "Deployment":
+            labels: dict[str, str] = document["spec"]["template"]["metadata"]["labels"]
+            return labels.get(TEMPLATE_LABEL)
+    return None
 
 
 def _is_pod_ready(pod: Object) -> bool:

@@ -26,6 +26,7 @@ from kvfleet import limits
 from kvfleet.registry.registry import Registry
 
 _TTL: Final = 0
+_SRV_PRIORITY: Final = 1
 _UDP_BYTES_DEFAULT: Final = 512
 _UDP_BYTES_MAX: Final = 8_192
 _TCP_BYTES_MAX: Final = 0x3FFF  # the largest offset of a name compression pointer
@@ -86,7 +87,8 @@ class DnsResponder:
 
         try:
             query = DNSRecord.parse(packet)
-            if query.header.qr or len(query.questions) != 1:
+            is_response = query.header.qr
+            if is_response or len(query.questions) != 1:
                 return None
             response = self._respond(query, udp=udp)
         except (DNSError, ValueError, struct.error):
@@ -95,9 +97,9 @@ class DnsResponder:
         return response
 
     def _respond(self, query: DNSRecord, *, udp: bool) -> bytes:
+        # The flags mean: a response (qr), authoritative (aa), and recursion desired (rd), which is echoed.
         reply = DNSRecord(DNSHeader(id=query.header.id, qr=1, aa=1, rd=query.header.rd), q=query.q)
         edns = next((record for record in query.ar if record.rtype == QTYPE.OPT), None)
-        size = _UDP_BYTES_DEFAULT if edns is None else min(max(edns.edns_len, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
         if edns is not None and edns.edns_ver:  # only version 0 exists
             return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_EDNS_BAD_VERSION)])
 
@@ -106,7 +108,7 @@ class DnsResponder:
             reply.header.opcode = query.header.opcode
             reply.header.rcode = RCODE.NOTIMP
             return _pack(reply, [], options)
-        return _pack_truncated(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
+        return _pack_truncated(reply, self._resolve(reply), options, _response_bytes_max(edns, udp=udp))
 
     def _resolve(self, reply: DNSRecord) -> list[_AnswerRecords]:
         """Look up the DNS records that answer the question in `reply`, and return them in a stable order. Also sets the
@@ -119,7 +121,7 @@ class DnsResponder:
 
         targets = self._find_targets(labels[: -len(self._domain)])
         if not targets and not self._has_registry():
-            reply.header.rcode = RCODE.SERVFAIL
+            reply.header.rcode = RCODE.SERVFAIL  # the name may exist, but this agent cannot know yet
             return []
         if targets is None:
             reply.header.rcode = RCODE.NXDOMAIN
@@ -169,16 +171,27 @@ class DnsResponder:
         hosts = [*dict.fromkeys(target.host for target in targets)]
         addresses = [record for host in hosts if (record := _address_record(name, host)) is not None]
         if hosts and not addresses and kind in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME, QTYPE.ANY):
-            # All of them are registered by name, and a name may have only one CNAME.
+            # All targets are registered by name, not by IP address. A DNS name may have only one CNAME.
             return [_AnswerRecords(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
         return [_AnswerRecords(address) for address in addresses if kind in (address.rtype, QTYPE.ANY)]
 
     def _srv_records(self, name: DNSLabel, target: Target) -> _AnswerRecords:
         host = target.host
-        with suppress(ValueError):  # an instance that is registered by name
+        # An SRV record must point at a name, so an IP address is encoded as one: 10.0.0.1 is 0a000001.addr.DOMAIN.
+        with suppress(ValueError):  # the host is a name already
             host = f"{ipaddress.ip_address(host).packed.hex()}.addr.{self._zone}"
-        answer = RR(name, QTYPE.SRV, ttl=_TTL, rdata=SRV(1, target.weight, target.port, host))
+        answer = RR(name, QTYPE.SRV, ttl=_TTL, rdata=SRV(_SRV_PRIORITY, target.weight, target.port, host))
         return _AnswerRecords(answer, _address_record(host, target.host))
+
+
+def _response_bytes_max(edns: RR | None, *, udp: bool) -> int:
+    """The largest response to a query. With an `edns` record, a client can ask for larger UDP packets."""
+    if not udp:
+        return _TCP_BYTES_MAX
+    if edns is None:
+        return _UDP_BYTES_DEFAULT
+    requested: int = edns.edns_len
+    return min(max(requested, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
 
 
 def _address_hash(target: Target) -> bytes:
@@ -198,10 +211,14 @@ def _address_record(name: str | DNSLabel, host: str) -> RR | None:
 
 def _pack_truncated(reply: DNSRecord, records: list[_AnswerRecords], options: list[RR], size: int) -> bytes:
     """Encode a response with as many of the leading `records` as fit into `size` bytes (RFC 6891, section 7)."""
+
+    def packed_bytes(record_count: int) -> int:
+        return len(_pack(reply, records[:record_count], options))
+
     count = min(len(records), size // _RECORD_BYTES_MIN)
-    if len(_pack(reply, records[:count], options)) > size:
-        # Search for the largest count that fits.
-        count = bisect.bisect(range(1, count), size, key=lambda length: len(_pack(reply, records[:length], options)))
+    if packed_bytes(count) > size:
+        # `bisect` returns how many of the counts 1, 2, ... fit, which is also the largest that fits.
+        count = bisect.bisect(range(1, count), size, key=packed_bytes)
     reply.header.tc = int(count < len(records))
     return _pack(reply, random.sample(records[:count], count), options)
 
@@ -237,6 +254,7 @@ class DnsServer:
         self._tcp = await asyncio.start_server(self._serve, host, port)
         listener = self._tcp.sockets[0]
         self._udp = socket.socket(listener.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        # Have the kernel report the address that each query was sent to; see `_on_datagram`.
         if listener.family == socket.AF_INET:
             self._udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
         else:

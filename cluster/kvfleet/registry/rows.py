@@ -144,9 +144,11 @@ def row_to_dict(row: msgspec.Struct) -> dict[str, Any]:
     """Convert a stored struct to a dict. Unlike its stored form, the dict includes the fields that have their default
     value.
     """
-    fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
-    values = ((name, getattr(row, field)) for name, field in fields)
-    return {name: row_to_dict(value) if isinstance(value, msgspec.Struct) else value for name, value in values}
+    fields: dict[str, Any] = {}
+    for stored_name, attribute in zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True):
+        value = getattr(row, attribute)
+        fields[stored_name] = row_to_dict(value) if isinstance(value, msgspec.Struct) else value
+    return fields
 
 
 def hosts_table(client: AsyncClient) -> Table[Host]:
@@ -167,7 +169,7 @@ async def edit_instance(
     """
     table = instances_table(client)
     writer = EventWriter(client, SERVICES_STREAM, quiet=True)
-    while (entry := await table.get(host)) is not None:
+    while (entry := await table.get(host)) is not None:  # try again if the row changes before the write
         before = entry.row
         instance = next((other for other in before.instances if other.id == instance_id), None)
         if instance is None:
@@ -192,13 +194,16 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
     transaction that writes the change.
     """
     previous = {} if before is None else {instance.id: instance for instance in before.instances}
-    changes: list[tuple[str, ServiceInstance, str]] = []
+    changes: list[tuple[str, ServiceInstance, str]] = []  # the kind of event, its subject, and the reason
     for instance in after.instances:
         old = previous.pop(instance.id, None)
         if old is None or old.created_at_ms != instance.created_at_ms:
             changes.append(("registered", instance, ""))
-        if (health := _health_event_kind(instance)) and (old is None or health != _health_event_kind(old)):
+        health = _health_event_kind(instance)
+        old_health = "" if old is None else _health_event_kind(old)
+        if health and health != old_health:
             changes.append((health, instance, instance.health_status.error_message))
+    # The loop has left in `previous` only the instances that are gone.
     changes = [("deregistered", removed, "") for removed in previous.values()] + changes
 
     events = []
@@ -223,9 +228,10 @@ def parse_routes(routes: str) -> tuple[tuple[str, str], ...]:
     parsed = []
     for route in routes.split(" "):
         host, slash, path = route.partition("/")
-        valid = (not host or _ROUTE_HOST.fullmatch(host)) and (not slash or URL_PATH.fullmatch(slash + path))
+        is_host_valid = not host or _ROUTE_HOST.fullmatch(host)
+        is_path_valid = not slash or URL_PATH.fullmatch(slash + path)
         is_stray_space = bool(routes) and not route
-        if not valid or is_stray_space:
+        if not is_host_valid or not is_path_valid or is_stray_space:
             raise BadRequest(f"{route or routes!r} is not a route: HOST, /PATH or both, as in shop.example/api")
         parsed.append((host.lower(), slash + path))
     return tuple(dict.fromkeys(parsed))
@@ -271,7 +277,9 @@ def _validate_check(check: Check) -> None:
     if check.http and not check.http.startswith("/"):
         raise BadRequest(f"{check.http!r} is not a path of the service itself, which begins with /")
 
-    times = (check.interval_s, check.timeout_s, *([check.ttl_s] if check.ttl_s else []))
+    times = [check.interval_s, check.timeout_s]
+    if check.ttl_s:
+        times.append(check.ttl_s)
     if not all(limits.FLEET_CHECK_S_MIN <= seconds <= limits.FLEET_CHECK_S_MAX for seconds in times):
         raise BadRequest(f"the times of a check must be {limits.FLEET_CHECK_S_MIN:g} to {limits.FLEET_CHECK_S_MAX:g} s")
     if not all(1 <= threshold <= limits.FLEET_CHECK_THRESHOLD_MAX for threshold in (check.rise, check.fall)):

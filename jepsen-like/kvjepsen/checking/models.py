@@ -38,8 +38,11 @@ class UnknownOperation(LocalError):
 class Call(NamedTuple):
     """An operation in the form that the model uses. It lasts from the history index `invoked` to `ended`.
 
-    `condition` is the revision that a conditional write expects. A `required` call certainly took effect. Any other
-    call is optional: it may take effect at any time after `invoked`, or never.
+    `i` identifies the operation. `value` is what it reads or writes. `old` is the value that a cas expects, and
+    `condition` the revision that a conditional write expects.
+
+    A `required` call certainly took effect. Any other call is optional: it may take effect at any time after `invoked`,
+    or never.
     """
 
     i: int
@@ -86,7 +89,9 @@ class Model(NamedTuple):
 
     def knows(self, operation: Operation) -> bool:
         """Whether the model describes `operation`. It appends only to strings, not to lists."""
-        return operation.f in self.functions and (operation.f != "append" or isinstance(operation.value, str))
+        if operation.f == "append" and not isinstance(operation.value, str):
+            return False
+        return operation.f in self.functions
 
 
 MODELS: Final = {
@@ -185,7 +190,7 @@ def _step_failed_condition(state: VersionedState, condition: int) -> State:
     if not _condition_can_hold(state, condition):
         return state
     if state.exact or condition == 0:
-        return ILLEGAL
+        return ILLEGAL  # the condition certainly holds, so it cannot have failed
     return state._replace(excluded_revisions=state.excluded_revisions | {condition})
 
 
@@ -193,13 +198,17 @@ def _condition_can_hold(state: VersionedState, condition: int) -> bool:
     """Whether the revision condition can hold in this state. Condition 0 requires the key to be absent."""
     if condition == 0:
         return state.value is None
+    if state.value is None:
+        return False
     if state.exact:
-        return state.value is not None and condition == state.revision
-    return state.value is not None and condition > state.revision and condition not in state.excluded_revisions
+        return condition == state.revision
+    return condition > state.revision and condition not in state.excluded_revisions
 
 
 def _append(value: Any, suffix: str) -> Any:
-    return (value or "") + suffix if suffix else value
+    if not suffix:
+        return value  # an absent key stays absent
+    return (value or "") + suffix
 
 
 def _to_call(op: Operation) -> Call | None:
@@ -212,25 +221,39 @@ def _to_call(op: Operation) -> Call | None:
         value = comparable(op.shown)
         return Call(*position, required=True, kind=READ, value=value, revision=op.revision, version=op.version)
 
-    versioning = (op.revision, op.version, op.asked_revision)
-    if op.f == "write":
-        return Call(*position, op.took_effect, WRITE, comparable(op.value), None, *versioning)
     if op.f == "delete":
         # The version of a deleted key is 0, or not reported.
         return Call(*position, op.took_effect, WRITE, revision=op.revision, condition=op.asked_revision)
+    if op.f == "write":
+        return _mutation_call(op, WRITE, comparable(op.value))
     if op.f == "cas":
         old, new = op.value
-        return Call(*position, op.took_effect, CAS, comparable(new), comparable(old), *versioning)
+        return _mutation_call(op, CAS, comparable(new), old=comparable(old))
     if not isinstance(op.value, str):
         raise UnknownOperation(f"operation {op.i} appends what is not a string")
-    return Call(*position, op.took_effect, APPEND, op.value, None, *versioning)
+    return _mutation_call(op, APPEND, op.value)
+
+
+def _mutation_call(op: Operation, kind: int, value: Any, old: Any = None) -> Call:
+    return Call(
+        i=op.i,
+        invoked=op.i,
+        ended=op.ended,
+        required=op.took_effect,
+        kind=kind,
+        value=value,
+        old=old,
+        revision=op.revision,
+        version=op.version,
+        condition=op.asked_revision,
+    )
 
 
 def _failed_to_call(op: Operation) -> Call | None:
     """Convert a failed operation to a read-only call if its error reveals the key's state. Otherwise return None."""
     position = (op.i, op.i, op.ended)
     if op.error == ABSENT:
-        return Call(*position, required=True, kind=READ)
+        return Call(*position, required=True, kind=READ, value=None)
     if op.error != UNMET:
         return None
     if op.asked_revision is not None:

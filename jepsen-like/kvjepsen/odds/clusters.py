@@ -105,7 +105,9 @@ class RealCluster:
 
     def _has_effect(self, failed: Sequence[str], fault: NodeFailure) -> bool:
         """Whether the fault would change anything. Isolating the node of a single-node cluster would not."""
-        return bool(failed) and (fault != "isolate" or len(self.names) > 1)
+        if fault == "isolate" and len(self.names) <= 1:
+            return False
+        return bool(failed)
 
     async def restart(self, name: str) -> None:
         """Start `name` again, without waiting until it serves."""
@@ -115,7 +117,7 @@ class RealCluster:
         return await self._put(name, key, value, level, left_s, {"Idempotency-Key": key})
 
     async def put_once(self, name: str, key: str, left_s: float) -> Attempt:
-        return await self._put(name, key, b"written", "quorum", left_s, {})
+        return await self._put(name, key, b"written", "quorum", left_s, headers={})
 
     async def _put(
         self, name: str, key: str, value: bytes, level: str, left_s: float, headers: dict[str, str]
@@ -142,7 +144,8 @@ class RealCluster:
 
     async def versions(self, name: str, prefix: str) -> dict[str, int]:
         target = f"/v1/kv?prefix={quote(prefix)}&limit={WRITES_MAX}&level=quorum"
-        page = parse_range(_require_ok(await self._request(name, "GET", target, _READ_TIMEOUT_S)).body)
+        response = await self._request(name, "GET", target, _READ_TIMEOUT_S)
+        page = parse_range(_require_ok(response).body)
         return {key.decode(): record.version for key, record in page.records}
 
     async def setting(self, name: str) -> int:
@@ -205,14 +208,14 @@ def real_cluster_factory(
 
     @asynccontextmanager
     async def real_cluster(n: int) -> AsyncIterator[RealCluster]:
-        what = f"a cluster of {plural(n, 'node')}"
-        with setting_up(what):
+        description = f"a cluster of {plural(n, 'node')}"
+        with setting_up(description):
             directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
 
         keep_logs = False
         proxy = fault == "isolate" and n > 1
         try:
-            with setting_up(what):
+            with setting_up(description):
                 processes = await in_thread(
                     lifecycle.bring_up, directory, n, env=env, proxy=proxy, redis=True, etcd=True, program=program
                 )
@@ -237,10 +240,11 @@ async def run_over_time_on_real_cluster(
     Return the record of the run, or an error message if the cluster did not recover. Raises SetupFailed.
     """
     try:
-        async with real_cluster_factory("kill", progress, mutant)(failure_model.n) as cluster:
+        open_cluster = real_cluster_factory("kill", progress, mutant)
+        async with open_cluster(failure_model.n) as cluster:
             return await run_over_time(cluster, failure_model, REAL_PROBES)
     except SetupFailed:
-        raise
+        raise  # not a fault of the store, so it must not be caught below
     except LocalError as error:
         return f"over time, n{failure_model.n}: {error}"
 
@@ -274,10 +278,10 @@ async def measure_failover(
             failover = Failover(real_cluster.cluster, FAILOVER_WRITER_COUNT, FAILOVER_ATTEMPT_TIMEOUT_S, progress)
             # One round at a time, so that the budget never interrupts a restart.
             while len(results.failovers_s) < rounds and time.monotonic() < until:
-                await failover.run(1, 0)
+                await failover.run(kills=1, pauses=0)
                 results.add_failover(n, failover.gaps_s["kill"][-1])
     except SetupFailed:
-        raise
+        raise  # not a fault of the store, so it must not be caught below
     except LocalError as error:
         results.add_problem(f"failover of {n} nodes: {error}")
 

@@ -42,8 +42,8 @@ class ProbeSettings(NamedTuple):
 
 # A late response counts as lost, so delays on a busy machine count as failover loss, even at level ONE, which has no
 # failover. Virtual time has no such delays.
-REAL_PROBES: Final = ProbeSettings(0.2, 0.25, 0.05)
-SIMULATED_PROBES: Final = ProbeSettings(1.0, 0.1, 0.02)
+REAL_PROBES: Final = ProbeSettings(interval_s=0.2, deadline_s=0.25, next_node_after_s=0.05)
+SIMULATED_PROBES: Final = ProbeSettings(interval_s=1.0, deadline_s=0.1, next_node_after_s=0.02)
 
 
 class RestartableCluster(TrialCluster, Protocol):
@@ -90,6 +90,7 @@ async def run_over_time(
     changes: list[NodeChange] = []
     probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
 
+    # The jobs append to `changes` and `probes`.
     jobs = [_apply_changes(cluster, draw_schedule(failure_model), changes, begun)]
     for position, level in enumerate(LEVELS):
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
@@ -103,7 +104,7 @@ async def run_over_time(
     async with Tasks("trial") as tasks:
         await asyncio.gather(*(tasks.start(job, awaited=True) for job in jobs))
 
-    for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
+    for name in _nodes_left_down(changes):
         await cluster.restart(name)
     await wait_healthy(cluster)
     return OverTimeRecord(failure_model, probe_settings, changes, probes, await _verify_probes(cluster, probes))
@@ -124,9 +125,9 @@ async def _apply_changes(
             applied.append(change._replace(at_s=loop.time() - begun))
 
 
-def _is_down(name: str, changes: Sequence[NodeChange]) -> bool:
-    own_changes = [change for change in changes if change.node == name]
-    return not own_changes[-1].up
+def _nodes_left_down(changes: Sequence[NodeChange]) -> list[str]:
+    last_changes = {change.node: change for change in changes}
+    return sorted(name for name, change in last_changes.items() if not change.up)
 
 
 async def _probe_level(
@@ -139,10 +140,10 @@ async def _probe_level(
 ) -> None:
     loop = asyncio.get_running_loop()
     names = list(cluster.names)
-    n = len(cluster.names)
 
     async def send_probe(number: int) -> None:
-        order = names[number % n :] + names[: number % n]
+        first = number % len(names)  # each probe begins at the next node
+        order = names[first:] + names[:first]
         since = loop.time()
         written = await write_with_retries(
             cluster.attempt,
@@ -187,10 +188,9 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
     levels = {level: _evaluate_level(record, level) for level in LEVELS}
     untried = [level for level, result in levels.items() if not result["up"]]
     failures = sum(not change.up for change in record.changes)
-    violations = [
-        *record.violations,
-        *(line for level, result in levels.items() for line in _level_violations(level, result)),
-    ]
+    violations = list(record.violations)
+    for level, result in levels.items():
+        violations += _level_violations(level, result)
 
     if violations:
         verdict = "refuted"
@@ -231,7 +231,7 @@ def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
             "outages": expected.per_second * failure_model.seconds,
             "mean_s": expected.mean_s,
         },
-        "structural": {
+        "structural": {  # what follows from the recorded failures alone, whatever the probes saw
             "unavailability": down_s / failure_model.seconds,
             "outages": outages_begun,
             # Downtime per outage that began during the run, so that frequency times duration is the downtime.
@@ -268,12 +268,12 @@ def _is_within(probe: Probe, outage: Outage) -> bool:
     return outage.since_s <= probe.since_s and probe.until_s <= outage.until_s
 
 
-def _longest_loss_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
+def _longest_loss_s(while_up: Sequence[Probe], probes: Sequence[Probe], interval_s: float) -> float:
     """Return the duration of the longest streak of probes that failed although enough nodes were alive."""
-    lost = {probe.since_s for probe in up if not probe.served}
+    lost_start_times = {probe.since_s for probe in while_up if not probe.served}
     longest = 0
     streak = 0
     for probe in probes:
-        streak = streak + 1 if probe.since_s in lost else 0
+        streak = streak + 1 if probe.since_s in lost_start_times else 0
         longest = max(longest, streak)
-    return longest * probe_s
+    return longest * interval_s

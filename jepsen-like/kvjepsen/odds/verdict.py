@@ -6,6 +6,9 @@ that could not be set up refutes nothing, and leaves the run incomplete.
 
 The documented formula counts a tie (exactly half of the nodes failed) as available. Trials that contradict it are
 counted, and for random trials its p-value is reported.
+
+A trial is either random, with a failure probability `p`, or one of the exhaustive trials of all subsets; then its `p`
+is None.
 """
 
 import platform
@@ -64,7 +67,8 @@ def evaluate(
     `unreached` lists planned trials that did not run, and `problems` the clusters that broke in any run.
     `over_time` has the results of `evaluate_over_time`. Exhaustive trials are weighted for each of `layouts`.
     """
-    ps = sorted({*ps, *(observation.trial.p for observation in observations if observation.trial.p is not None)})
+    tried_ps = {observation.trial.p for observation in observations if observation.trial.p is not None}
+    ps = sorted({*ps, *tried_ps})
     layouts = _tried_layouts(observations, layouts)
     cells = evaluate_cells(observations, unreached, layouts, ps)
     counts = count_by_failures(observations)
@@ -75,10 +79,11 @@ def evaluate(
     violations = [f"{observation.trial.id}: {line}" for observation in observations for line in observation.wrong]
     violations += [f"over time, n={run['n']}: {line}" for run in over_time for line in run["wrong"]]
     verdicts = {row["verdict"] for row in (*cells, *kinds, *over_time)}
+    nothing_has_run = not observations and not over_time
     verdict: Verdict
     if mismatches or violations or problems or "refuted" in verdicts:
         verdict = "refuted"
-    elif unreached or setup_failures or "incomplete" in verdicts or not (observations or over_time):
+    elif unreached or setup_failures or "incomplete" in verdicts or nothing_has_run:
         verdict = "incomplete"
     else:
         verdict = "confirmed"
@@ -109,7 +114,8 @@ def _tried_layouts(observations: Sequence[Observation], requested: Sequence[Layo
     sizes = {observation.trial.n for observation in observations}
     layouts = {layout for layout in requested if layout.n in sizes}
     layouts |= {observation.trial.layout for observation in observations if observation.trial.p is not None}
-    layouts |= {Layout(n) for n in sizes - {layout.n for layout in layouts}}
+    sizes_without_layout = sizes - {layout.n for layout in layouts}
+    layouts |= {Layout(n) for n in sizes_without_layout}
     return sorted(layouts, key=lambda layout: (layout.n, len(layout.zones), layout))
 
 
@@ -133,7 +139,8 @@ def _kind_rows(observations: Sequence[Observation], unreached: Sequence[Trial]) 
     """Return one row per protocol and kind. `first_uses` counts its trials on new clusters with a minority failed."""
     rows = []
     mismatches = Counter(name for observation in observations for name in observation.mismatched_kinds())
-    for name in dict.fromkeys(name for observation in observations for name in observation.kinds):
+    distinct_names = dict.fromkeys(name for observation in observations for name in observation.kinds)
+    for name in distinct_names:
         tried = [observation for observation in observations if name in observation.kinds]
         first_uses = sum(observation.new_cluster and observation.trial.fails_minority for observation in tried)
         if mismatches[name]:
@@ -163,7 +170,7 @@ def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
         trial = observation.trial
         when = f"when {len(trial.failed)} of {trial.n} fail"
         for level in filter(observation.mismatch, LEVELS):
-            must = "must not" if observation.served(level) else "must"
+            must = "must not" if observation.served(level) else "must"  # the opposite of what happened
             yield (
                 f"MISMATCH {trial.id}: {level} {must} be served {when}, "
                 f"and was {observation.outcomes[level]} (leader {observation.leader})"
@@ -185,7 +192,8 @@ def _gap_notes(
     observations: Sequence[Observation], cells: Sequence[dict[str, Any]], over_time: Sequence[dict[str, Any]]
 ) -> Iterator[str]:
     """Yield notes on what the trials have not shown."""
-    for n in sorted({cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}):
+    partly_tried_sizes = {cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}
+    for n in sorted(partly_tried_sizes):
         tried = sum(observation.trial.n == n and observation.trial.p is None for observation in observations)
         yield f"n={n}: only {tried} of the {len(exhaustive_trials(n))} trials of all subsets have run"
     if inconclusive := sum(cell["verdict"] == "inconclusive" for cell in cells):
@@ -206,7 +214,8 @@ def _tie_notes(counts: Sequence[dict[str, Any]], cells: Sequence[dict[str, Any]]
         n = row["n"]
         failed = row["failed"]
         trials = row["trials"]
-        if 2 * failed == n:
+        is_tie = 2 * failed == n
+        if is_tie:
             yield (
                 f"n={n}: the documented formula counts {failed} failed of {n} as available; "
                 f"QUORUM was not served in {trials - row['served']['quorum']} of {trials} such trials"

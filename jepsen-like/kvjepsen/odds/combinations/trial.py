@@ -29,17 +29,18 @@ from kvstore.raft.context import RaftSettings
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 
-FAULT_INTERVAL_S: Final = 4.0  # between faults that come one after the other
-WATCH_S: Final = 20.0
-SHORT_WATCH_S: Final = 12.0  # without a working majority
+FAULT_INTERVAL_S: Final = 4.0  # the pause between faults that come one after the other
+WATCH_S: Final = 20.0  # how long the clients go on after the last fault
+SHORT_WATCH_S: Final = 12.0  # the same, if there is no working majority
 RECOVERY_S_MAX: Final = 20.0
 
-_TIMEOUT_S: Final = 5.0  # the default of every request
-_LATE_S_MAX: Final = 0.5
-_PROMPT_S: Final = 0.25
-_ROUND_S: Final = 1.0  # in which each client reads and writes at QUORUM
+_TIMEOUT_S: Final = 5.0  # the default timeout of every request
+_LATE_S_MAX: Final = 0.5  # how long after its timeout a request may end
+_PROMPT_S: Final = 0.25  # a read that takes no longer is prompt
+_ROUND_S: Final = 1.0  # in each round, every client reads and writes at QUORUM
 _POLL_S: Final = 0.1
-_FILL_S: Final = 0.5  # until a full disk takes effect
+_FILL_S: Final = 0.5  # the time until a full disk takes effect
+_AMPLE_DISK_BYTES: Final = 1 << 40
 
 
 @dataclass(slots=True)
@@ -96,11 +97,11 @@ class _Trial:
         self._running = set(range(combination.n))
         self._writes: list[_Request] = []
         self._reads: list[_Request] = []
-        self._newest_key = b""  # of the last write that a majority has acknowledged
+        self._newest_key = b""  # the key of the last write that a majority has acknowledged
         self._clients_began_s = 0.0
         self._not_ready_s = [0.0] * combination.n  # when each node last said that it is not ready
         self.is_set_up = False
-        self.result = Result(combination.id, {}, [])
+        self.result = Result(combination.id, pauses_s={}, problems=[])
 
     def report(self, problem: str) -> None:
         if problem not in self.result.problems:
@@ -120,6 +121,7 @@ class _Trial:
         clients.cancel()
         with suppress(asyncio.CancelledError):
             await clients
+
         for level in LEVELS:
             self._check_level(level, last_fault_s)
         self._check_deadlines()
@@ -171,7 +173,7 @@ class _Trial:
         cluster.network.heal_all()
         for name in self._names:
             cluster.network.catch_up(name)
-            cluster.disks[name].capacity_bytes = 1 << 40
+            cluster.disks[name].capacity_bytes = _AMPLE_DISK_BYTES
             cluster.resume(name)
             cluster.start(name)
 
@@ -234,7 +236,8 @@ class _Trial:
     def _check_level(self, level: str, last_fault_s: float) -> None:
         writes = [write for write in self._writes if write.level == level and write.began_s > last_fault_s]
         served_s = sorted(write.ended_s for write in writes if write.ended_s and write.outcome == "acknowledged")
-        pause_s = max(later - earlier for earlier, later in pairwise([last_fault_s, *served_s, self._time.now]))
+        moments_s = [last_fault_s, *served_s, self._time.now]
+        pause_s = max(later - earlier for earlier, later in pairwise(moments_s))
         self.result.pauses_s[level] = round(pause_s, 2)
 
         prediction = predict(self._combination, level)
@@ -242,7 +245,7 @@ class _Trial:
             self.report(f"level {level} was not served")
         elif prediction.pause_s_max is not None and pause_s > prediction.pause_s_max:
             self.report(f"level {level} paused for {pause_s:.1f} s")
-        elif prediction.served is False and served_s:
+        elif prediction.served is False and served_s:  # None would allow either result
             self.report(f"level {level} was served although too few nodes could sync")
 
     def _check_deadlines(self) -> None:
@@ -253,9 +256,9 @@ class _Trial:
     def _check_readiness(self, node: int) -> None:
         """Compare what `node` says about itself with its last reads."""
         now_s = self._time.now
-        reason = self._node(node).ready()  # why it is not ready, or None
+        unready_reason = self._node(node).ready()
         previously_not_ready_s = self._not_ready_s[node]
-        if reason is not None:
+        if unready_reason is not None:
             self._not_ready_s[node] = now_s
 
         # The node may have been able to serve until just before the next read was sent, hence one round more.
@@ -271,9 +274,9 @@ class _Trial:
             self.report(f"{node_label(node)} is ready, but answers no read")
 
         # A fault may have struck since the last read, so the node must have said the same before that read.
-        stays_not_ready = reason is not None and previously_not_ready_s >= reads[-1].began_s
+        stays_not_ready = unready_reason is not None and previously_not_ready_s >= reads[-1].began_s
         if stays_not_ready and prompt == reads and not self._has_overdue_disk(node):
-            self.report(f"{node_label(node)} answers reads, but is not ready: {reason}")
+            self.report(f"{node_label(node)} answers reads, but is not ready: {unready_reason}")
 
     def _has_overdue_disk(self, node: int) -> bool:
         return self._combination.state_of(node) in (plan.CRAWLING, plan.HUNG)
