@@ -47,7 +47,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.etcd.records import key_value, lease_of, span
-from kvstore.etcd.service import Call, retry_without_leader, unavailable_error
+from kvstore.etcd.service import Call, retry_without_leader, to_etcd_revision, to_store_revision, unavailable_error
 from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
@@ -72,13 +72,13 @@ class Locks(KeyValues, Leases):
 
     async def lock(self, request: LockRequest, call: Call) -> LockResponse:
         """Wait for the lock. The returned key exists as long as the lock is held."""
-        waiter = await self._acquire(request.name, request.lease, None, call)
+        waiter = await self._acquire(request.name, request.lease, value=None, call=call)
         return LockResponse(header=self.header(), key=waiter.key)
 
     @retry_without_leader
     async def unlock(self, request: UnlockRequest, call: Call) -> UnlockResponse:
         """Release a lock."""
-        span(request.key, b"")  # validates it
+        span(request.key, b"")  # validates the key
         _check_not_abandoned(call)
         try:
             deleted = await self.store(call).write(commands.delete(request.key), timeout_s=call.left_s)
@@ -104,7 +104,8 @@ class Locks(KeyValues, Leases):
     async def resign(self, request: ResignRequest, call: Call) -> ResignResponse:
         """Give up leadership. Does nothing if the caller no longer leads."""
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=request.leader.key))
-        return ResignResponse(header=(await self._txn_if_leader(request.leader, delete, call)).header)
+        response = await self._txn_if_leader(request.leader, delete, call)
+        return ResignResponse(header=response.header)
 
     async def _txn_if_leader(self, leader: LeaderKey, then: RequestOp, call: Call) -> TxnResponse:
         if not leader.key:
@@ -130,7 +131,7 @@ class Locks(KeyValues, Leases):
                         if leader != last_sent:
                             last_sent = leader
                             await slices.take(slices.WRITE_ITEMS, len(leader.value))
-                            yield LeaderResponse(header=self.header(revision - 1), kv=leader)
+                            yield LeaderResponse(header=self.header(to_store_revision(revision)), kv=leader)
             except Compacted:
                 pass  # an observer that has fallen behind the history continues with the current leader
             except (EtcdError, KvError) as error:
@@ -153,7 +154,7 @@ class Locks(KeyValues, Leases):
 
             async with aclosing(changes):
                 async for event in changes:
-                    revision = event.revision + 1  # in etcd's numbering
+                    revision = to_etcd_revision(event.revision)
                     if leader is None or event.record is None or event.record.version == 1:
                         break  # a key was created or deleted, so another one may lead
                     yield revision, key_value(event.key, event.record)
@@ -165,7 +166,7 @@ class Locks(KeyValues, Leases):
 
     async def _acquire(self, name: bytes, lease: int, value: bytes | None, call: Call) -> KeyValue:
         """Join the queue for `name`, and return the waiter's key once it is the oldest. A lock has no `value`."""
-        own_lease = 0
+        own_lease = 0  # the lease that is granted for this call, if the client has named none
         if not lease:
             grant = await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), call.step())
             own_lease = grant.ID
@@ -174,7 +175,7 @@ class Locks(KeyValues, Leases):
         key = prefix + b"%x" % lease
 
         # The write is a task of its own, so that even a cancelled call learns which key it has to delete.
-        has_failed = False
+        has_failed = False  # once it is set, the task begins no further write (rule 3)
         step = call.step(disconnected=lambda: has_failed or call.cancelled)
         enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
         enqueuing = self.tasks.start(self.retry_until_leader(step, enqueue), awaited=True)
@@ -203,11 +204,13 @@ class Locks(KeyValues, Leases):
             if revision is not None:
                 break
             # The key is not as expected. Try again, on the condition that it stays as it is now.
-            existing = (await store.view(queries.get(put.key), timeout_s=call.left_s)).record
+            read = await store.view(queries.get(put.key), timeout_s=call.left_s)
+            existing = read.record
             value = existing.value if existing is not None and keep_value else put.value
             condition = MUST_BE_ABSENT if existing is None else existing.mod_revision
 
-        mod_revision = (await self.written(revision, call)).revision
+        header = await self.written(revision, call)
+        mod_revision = header.revision  # in etcd's numbering, like all revisions of a KeyValue
         create_revision = mod_revision if existing is None else key_value(put.key, existing).create_revision
         return KeyValue(key=put.key, create_revision=create_revision, mod_revision=mod_revision, lease=put.lease)
 
@@ -215,9 +218,10 @@ class Locks(KeyValues, Leases):
         """Wait until `own_key` is the oldest. Raises EtcdError if it is deleted, even if it is created again."""
         same_key = RangeRequest(key=own_key.key, max_create_revision=own_key.create_revision, serializable=True)
         while True:
-            # In this order: the key may be deleted for as long as it has a predecessor (rule 2).
+            # The own key is read second: another call may delete it for as long as it has a predecessor (rule 2).
             predecessor = await self._predecessor(prefix, own_key, call)
-            if not (await self.range(same_key, call.step())).kvs:
+            own_key_now = await self.range(same_key, call.step())
+            if not own_key_now.kvs:
                 raise EtcdError(*LEASE_NOT_FOUND)
             if predecessor is None:
                 return
@@ -232,7 +236,7 @@ class Locks(KeyValues, Leases):
         response = await self.range(
             RangeRequest(
                 key=prefix,
-                range_end=prefix_end(prefix) or b"\0",
+                range_end=_range_end(prefix),
                 limit=1,
                 sort_target=RangeRequest.CREATE,
                 sort_order=RangeRequest.DESCEND,
@@ -244,10 +248,10 @@ class Locks(KeyValues, Leases):
         return response if response.kvs else None
 
     async def _oldest_waiter(self, prefix: bytes, call: Call, revision: int = 0) -> RangeResponse:
-        """The oldest key with `prefix`: now, or at a `revision` that this node has applied."""
+        """The oldest key with `prefix` at a `revision` that this node has applied; with 0, the oldest one now."""
         request = RangeRequest(
             key=prefix,
-            range_end=prefix_end(prefix) or b"\0",
+            range_end=_range_end(prefix),
             limit=1,
             sort_target=RangeRequest.CREATE,
             revision=revision,
@@ -269,7 +273,8 @@ class Locks(KeyValues, Leases):
         """
         loop = asyncio.get_running_loop()
         timeout_s = call.step().left_s
-        watch = await store.watch(key, prefix=prefix, start=after_revision, timeout_s=timeout_s)
+        start = to_store_revision(after_revision) + 1
+        watch = await store.watch(key, prefix=prefix, start=start, timeout_s=timeout_s)
         try:
             with store.on_unavailable(lambda _reason: watch.close()):
                 while True:
@@ -309,13 +314,17 @@ class Locks(KeyValues, Leases):
             return
 
         # Rule 2. If the older key leaves first, nothing is deleted, and the loop looks for another one.
-        while older := await self.retry_until_leader(call, partial(self._older_key, prefix, own_key, call)):
+        find_older = partial(self._older_key, prefix, own_key, call)
+        while older := await self.retry_until_leader(call, find_older):
             request = _if_created_at(older.key, older.create_revision, delete)
             request.compare.append(unchanged)
             await self._clean_up(Plan(request).transaction, call)
 
     async def _older_key(self, prefix: bytes, own_key: KeyValue, call: Call) -> KeyValue | None:
-        """Any key that `own_key` waits for, or None if that has changed. Like `_clean_up`, it needs no permission."""
+        """Any key that `own_key` waits for; None if there is none, or if `own_key` was deleted or written again.
+
+        Like `_clean_up`, it needs no permission.
+        """
         record = (await self.node.view(queries.get(own_key.key), timeout_s=call.left_s)).record
         if record is None or key_value(own_key.key, record).mod_revision != own_key.mod_revision:
             return None
@@ -349,6 +358,11 @@ def _check_not_abandoned(call: Call) -> None:
     """Raises EtcdError if the client has left, so that no write begins for it (rule 3)."""
     if call.cancelled:
         raise EtcdError(*CANCELLED)
+
+
+def _range_end(prefix: bytes) -> bytes:
+    """The end of the range of keys with `prefix`. In etcd, a zero byte means no upper bound."""
+    return prefix_end(prefix) or b"\0"
 
 
 def _leader_key(name: bytes, waiter: KeyValue) -> LeaderKey:

@@ -41,6 +41,16 @@ _BEARER: Final = "bearer "
 _LEADER_POLL_S: Final = 0.02
 
 
+def to_etcd_revision(store_revision: int) -> int:
+    """A revision as etcd counts: an empty etcd is at revision 1, and the empty store at 0."""
+    return store_revision + 1
+
+
+def to_store_revision(etcd_revision: int) -> int:
+    """The inverse of `to_etcd_revision`."""
+    return etcd_revision - 1
+
+
 class Parts:
     """A large response in parts: concatenated protobuf messages parse as one. `hold` is called with every change of
     the memory that they take.
@@ -70,7 +80,7 @@ class Parts:
         while self._parts:
             serialize, size, held_bytes = self._parts.popleft()
             self._count(-size, -held_bytes)
-            await slices.take(1, size)
+            await slices.take(size=size)
             yield serialize()
         if self._evicted is not None:
             raise ConnectionAbortedError("the rest of the response was dropped")
@@ -135,7 +145,7 @@ class Call:
 
     @property
     def left_s(self) -> float:
-        """The seconds left until the deadline."""
+        """The seconds left until the deadline, within the bounds of a timeout: at least a millisecond."""
         left_s = self.until - asyncio.get_running_loop().time()
         return min(max(left_s, 0.001), limits.TIMEOUT_MS_MAX / 1000)
 
@@ -144,13 +154,15 @@ def authorization_of(token: str | None) -> str | None:
     """A client's token in the form of an Authorization header. etcd's clients leave out the scheme."""
     if not token:
         return None
-    return token if token[: len(_BEARER)].lower() == _BEARER else f"Bearer {token}"
+    has_scheme = token[: len(_BEARER)].lower() == _BEARER
+    return token if has_scheme else f"Bearer {token}"
 
 
 def unavailable_error(call: Call) -> EtcdError:
     """The error that ends a waiting call on a node that cannot serve.
 
-    After "no leader", etcd's clients give up a watch instead of resuming it. So only those get it that asked for it.
+    After "no leader", etcd's clients give up a watch instead of resuming it. So a client gets that error only if it
+    has required a leader.
     """
     return EtcdError(*(NO_LEADER if call.has_leader else TIMED_OUT))
 
@@ -172,10 +184,10 @@ def retry_without_leader(
     """
 
     @wraps(handler)
-    async def waits(service: S, request: Request, call: Call) -> Response:
+    async def retrying(service: S, request: Request, call: Call) -> Response:
         return await service.retry_until_leader(call, lambda: handler(service, request, call))
 
-    return waits
+    return retrying
 
 
 class Service:
@@ -214,7 +226,10 @@ class Service:
         return self.layer.store(call.lasting_caller or self.caller(call))
 
     def lasting(self, call: Call) -> Call:
-        """A copy of `call` for all steps of a stream (`Caller.lasting`). Raises EtcdError, KvError."""
+        """A copy of `call` that all steps of a stream use, without authenticating again (`Caller.lasting`).
+
+        Raises EtcdError, KvError.
+        """
         caller = self.caller(call)
         return replace(call, lasting_caller=None if caller is None else caller.lasting())
 
@@ -251,7 +266,7 @@ class Service:
     async def _keep_renewing(self, token: str) -> None:
         while True:
             with suppress(KvError):  # the call checks its credentials itself
-                self.gate.caller(authorization_of(token))
+                self.gate.caller(authorization_of(token))  # using a sliding token renews it
             await asyncio.sleep(self.gate.renewal_interval_s)
 
     def can_serve(self) -> bool:
@@ -303,7 +318,9 @@ class Service:
                 return await attempt()
             except KvError as error:
                 is_out_of_time = asyncio.get_running_loop().time() + backoff_s >= until
-                if is_out_of_time or not is_leaderless_error(error) or call.has_leader or self.stopping:
+                if is_out_of_time or not is_leaderless_error(error):
+                    raise
+                if call.has_leader or self.stopping:  # the client, or this node, will not wait for a leader
                     raise
 
             await asyncio.sleep(backoff_s)
@@ -331,7 +348,7 @@ class Service:
         try:
             await self.node.view(queries.revision(), timeout_s=call.left_s)
         except KvError:
-            raise EtcdError(*TIMED_OUT) from None  # the write itself is there
+            raise EtcdError(*TIMED_OUT) from None  # the write is committed, and must not be retried
         return self.header()
 
     async def applied(self, revision: int, timeout_s: float) -> None:
@@ -349,7 +366,7 @@ class Service:
         return ResponseHeader(
             cluster_id=members.cluster_id,
             member_id=members.member_id,
-            revision=(self.revision() if revision is None else revision) + 1,  # an empty etcd is at 1, the store at 0
+            revision=to_etcd_revision(self.revision() if revision is None else revision),
             raft_term=members.term,
         )
 

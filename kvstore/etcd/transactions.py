@@ -83,9 +83,10 @@ def comparisons(compare: Iterable[Compare]) -> tuple[Comparison, ...]:
 def _comparison(compare: Compare) -> Comparison | None:
     """The store's comparison for one of etcd's; None if it always holds."""
     key, end = span(compare.key, compare.range_end)
-    if not _is_key(key, end):
+    if not _is_single_key(key, end):
         raise unimplemented("comparisons of ranges")
-    if compare.result not in _RELATIONS or (compare.target not in _NUMBERS and compare.target != Compare.VALUE):
+    is_known_target = compare.target in _NUMBERS or compare.target == Compare.VALUE
+    if compare.result not in _RELATIONS or not is_known_target:
         raise unimplemented("this comparison")
 
     relation = _RELATIONS[compare.result]
@@ -108,7 +109,7 @@ def _number_comparison(number: _Number, key: bytes, relation: int, operand: int)
         return Comparison(number.target, key, relation, operand - number.offset)
 
     # No key has this number.
-    never = Comparison(of_store.TARGET_VERSION, key, of_store.LESS, 0)
+    never = Comparison(of_store.TARGET_VERSION, key, of_store.LESS, 0)  # no version is negative
     if relation == of_store.EQUAL:
         return never
     if relation == of_store.NOT_EQUAL:
@@ -116,7 +117,7 @@ def _number_comparison(number: _Number, key: bytes, relation: int, operand: int)
     if operand < 0:
         return never if relation == of_store.LESS else None
 
-    # It is above "none" and below every real number, so it only tests whether the key has one.
+    # The operand is above "none" and below every number that occurs, so it only tests whether the key has one.
     if relation == of_store.LESS:
         return Comparison(number.target, key, of_store.EQUAL, 0)
     return Comparison(number.target, key, of_store.GREATER, 0)
@@ -126,7 +127,7 @@ def _number_comparison(number: _Number, key: bytes, relation: int, operand: int)
 
 _LIMIT_MAX: Final = (1 << 31) - 1
 
-_Response = Callable[[Iterator[Any], Iterator[Any], "_Effects"], Awaitable[ResponseOp]]
+_ResponseBuilder = Callable[[Iterator[Any], Iterator[Any], "_Effects"], Awaitable[ResponseOp]]
 """Builds the response to one request, consuming its share of the store's read and write results."""
 
 
@@ -136,19 +137,19 @@ class _Branch:
     def __init__(self, requests: Iterable[RequestOp], before: Sequence[Span] = (), *, nested: bool = False) -> None:
         self.reads: list[Step] = []
         self.writes: list[Step] = []
-        self.changed: list[Span] = []
+        self.changed: list[Span] = []  # the ranges that the requests so far may put or delete
         self._before = before
         self._nested = nested
         self._deleted: list[Span] = []
-        self._responses = [self._request(request) for request in requests]
+        self._response_builders = [self._request(request) for request in requests]  # also fills the lists above
 
     async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
         """The responses to the branch's requests, from the store's results for `reads` and `writes`."""
         read_results = iter(reads)
         write_results = iter(writes)
-        return [await build_response(read_results, write_results, effects) for build_response in self._responses]
+        return [await build(read_results, write_results, effects) for build in self._response_builders]
 
-    def _request(self, request: RequestOp) -> _Response:
+    def _request(self, request: RequestOp) -> _ResponseBuilder:
         """Add the steps for `request`, and return the function that will build its response."""
         kind = request.WhichOneof("request")
         if kind == "request_range":
@@ -159,9 +160,9 @@ class _Branch:
             return self._delete(request.request_delete_range)
         if kind == "request_txn":
             return self._txn(request.request_txn)
-        raise EtcdError(*KEY_NOT_FOUND)
+        raise EtcdError(*KEY_NOT_FOUND)  # the request is empty
 
-    def _range(self, request: RangeRequest) -> _Response:
+    def _range(self, request: RangeRequest) -> _ResponseBuilder:
         key_range = span(request.key, request.range_end)
         ranges.check_order(request)
         if request.revision > 0:
@@ -169,13 +170,16 @@ class _Branch:
 
         # Earlier writes are laid over the result, so after one the whole range is read, whatever the limit.
         follows_write = any(_overlap(key_range, changed) for changed in (*self._before, *self.changed))
-        limit = 0
-        if not follows_write and not ranges.scans_all(request):
-            limit = 1 if request.count_only else min(max(request.limit, 0), _LIMIT_MAX)
+        if follows_write or ranges.scans_all(request):
+            limit = 0  # all records
+        elif request.count_only:
+            limit = 1  # the result counts the whole range, whatever the limit
+        else:
+            limit = min(max(request.limit, 0), _LIMIT_MAX)
         self.reads.append(_read(key_range, limit, descending=ranges.descending(request)))
         return partial(_range_response, request, key_range, follows_write)
 
-    def _put(self, request: PutRequest) -> _Response:
+    def _put(self, request: PutRequest) -> _ResponseBuilder:
         check_put(request)
         if request.ignore_value or request.ignore_lease:
             raise unimplemented("ignore_value and ignore_lease within a transaction")
@@ -187,7 +191,7 @@ class _Branch:
         self.changed.append((request.key, successor(request.key)))
         return partial(_put_response, request)
 
-    def _delete(self, request: DeleteRangeRequest) -> _Response:
+    def _delete(self, request: DeleteRangeRequest) -> _ResponseBuilder:
         key_range = span(request.key, request.range_end)
         if request.prev_kv:
             self.reads.append(_read(key_range))
@@ -197,12 +201,14 @@ class _Branch:
         for earlier in self._deleted:
             remaining = [part for piece in remaining for part in _subtract(piece, earlier)]
         for start, end in remaining:
-            self.writes.append(txn_steps.Delete(start) if _is_key(start, end) else txn_steps.DeleteRange(start, end))
+            self.writes.append(
+                txn_steps.Delete(start) if _is_single_key(start, end) else txn_steps.DeleteRange(start, end)
+            )
         self._deleted.append(key_range)
         self.changed.append(key_range)
         return partial(_delete_response, request, key_range, len(remaining))
 
-    def _txn(self, request: TxnRequest) -> _Response:
+    def _txn(self, request: TxnRequest) -> _ResponseBuilder:
         if self._nested:
             raise unimplemented("transactions nested more than one level deep")
 
@@ -211,9 +217,10 @@ class _Branch:
         then = _Branch(request.success, before, nested=True)
         otherwise = _Branch(request.failure, before, nested=True)
 
+        # The nested transaction is split into a reading and a writing half. Both compare the same state, so both take
+        # the same branch. One without any step still has to compare, and does so as a writing half.
         has_reads = bool(then.reads or otherwise.reads)
-        has_writes = not has_reads or bool(then.writes or otherwise.writes)  # an empty one still has to compare
-        # It is split into a reading and a writing half. Both compare the same state, so both take the same branch.
+        has_writes = bool(then.writes or otherwise.writes) or not has_reads
         if has_reads:
             self.reads.append(txn_steps.Nested(compared, tuple(then.reads), tuple(otherwise.reads)))
         if has_writes:
@@ -237,20 +244,20 @@ def _check_value(value: bytes) -> None:
         raise TooLarge(f"a value may have at most {limits.LARGE_VALUE_BYTES_MAX} bytes")
 
 
-def _is_key(start: bytes, end: bytes | None) -> bool:
+def _is_single_key(start: bytes, end: bytes | None) -> bool:
     return end == successor(start)
 
 
 def _read(key_range: Span, limit: int = 0, *, descending: bool = False) -> Step:
     """A step that reads a range, `limit` records of it unless that is 0."""
     start, end = key_range
-    return txn_steps.Get(start) if _is_key(start, end) else txn_steps.Range(start, end, limit, int(descending))
+    return txn_steps.Get(start) if _is_single_key(start, end) else txn_steps.Range(start, end, limit, int(descending))
 
 
 async def _records(key_range: Span, result: Any) -> tuple[int, list[KeyValue], bool]:
     """The result of a `_read` step as the number of keys in the range, the records, and whether there are more."""
     start, end = key_range
-    if _is_key(start, end):
+    if _is_single_key(start, end):
         kvs = [] if result is None else [key_value(start, result)]
         return len(kvs), kvs, False
 
@@ -309,10 +316,10 @@ class _Effects:
     def apply_to(self, kvs: list[KeyValue], key_range: Span) -> list[KeyValue]:
         """The current content of `key_range`, in key order, given its content `kvs` before the transaction."""
         before = {kv.key: kv for kv in kvs}
-        now = {key: kv for key, kv in before.items() if not any(inside(key, deleted) for deleted in self.deletes)}
+        current = {key: kv for key, kv in before.items() if not any(inside(key, deleted) for deleted in self.deletes)}
         for key, (request, version) in self.puts.items():
             if inside(key, key_range):
-                now[key] = KeyValue(
+                current[key] = KeyValue(
                     key=key,
                     create_revision=self.revision if version == 1 else before[key].create_revision,
                     mod_revision=self.revision,
@@ -320,7 +327,7 @@ class _Effects:
                     value=request.value,
                     lease=request.lease,
                 )
-        return [now[key] for key in sorted(now)]
+        return [current[key] for key in sorted(current)]
 
 
 async def _range_response(
@@ -328,7 +335,7 @@ async def _range_response(
     key_range: Span,
     follows_write: bool,
     reads: Iterator[Any],
-    _: Iterator[Any],
+    _writes: Iterator[Any],
     effects: _Effects,
 ) -> ResponseOp:
     count, kvs, more = await _records(key_range, next(reads))
@@ -439,7 +446,7 @@ class Plan:
 
 
 def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Txn | LargeTxn:
-    """A large transaction only if it has to be one: members of earlier releases cannot apply those."""
+    """The store's transaction, a large one only if need be: members of earlier releases cannot apply those."""
     with suppress(BadTransaction):
         of_store.check(compared, then, otherwise)
         return of_store.transaction(compared, then, otherwise)
@@ -454,7 +461,7 @@ def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: 
 
 
 def _count(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> int:
-    """How many comparisons and steps there are, on both levels."""
+    """The number of comparisons and steps, including those of nested transactions."""
     inner = sum(
         _count(step.comparisons, step.then, step.otherwise)
         for step in (*then, *otherwise)

@@ -37,7 +37,7 @@ from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.etcd.records import Span, span
-from kvstore.etcd.service import Call, Service, unavailable_error
+from kvstore.etcd.service import Call, Service, to_store_revision, unavailable_error
 from kvstore.model.primitives import Level, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.local.watches import Event
@@ -52,6 +52,7 @@ _NO_WATCH_ID: Final = -1
 
 _FRAGMENT_FIELD: Final = WatchResponse(fragment=True).SerializeToString()
 _STOP_WAIT_S: Final = 0.25
+_LOWEST_KEY: Final = b"\0"  # a request with an empty key means this one
 
 # In items of `kvstore.util.slices`: serving a request, and cancelling a watch's task.
 _REQUEST_ITEMS: Final = 48
@@ -74,7 +75,7 @@ class Watches(Service):
         notified = [stream.closed for stream in self._streams if stream.has_progress_notifications]
         self.node.end_watches()
         if notified:
-            await asyncio.wait(notified, timeout=2 * _STOP_WAIT_S)
+            await asyncio.wait(notified, timeout=2 * _STOP_WAIT_S)  # longer than `_Stream.stop` waits
 
     async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[_Response]:
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
@@ -169,19 +170,15 @@ class _Stream:
         await self._report_progress()
 
     async def _create(self, request: WatchCreateRequest) -> None:
-        if request.watch_id in self._watches and request.watch_id:
-            return await self._refused("etcdserver: mvcc: duplicate watch ID provided on the WatchStream")
+        """Starts a watch, or tells the client why not. With a `watch_id` of 0, the server chooses the id."""
+        if request.watch_id and request.watch_id in self._watches:
+            return await self._refuse("etcdserver: mvcc: duplicate watch ID provided on the WatchStream")
         # An empty `range_end` means one key, and "\0" all keys from there on.
-        if request.range_end not in (b"", b"\0") and request.range_end <= (request.key or b"\0"):
-            return await self._refused("mvcc: watcher range is empty")
+        has_upper_bound = request.range_end not in (b"", b"\0")
+        if has_upper_bound and request.range_end <= (request.key or _LOWEST_KEY):
+            return await self._refuse("mvcc: watcher range is empty")
 
-        watch_id = request.watch_id
-        if not watch_id:
-            while self._next_id in self._watches:
-                self._next_id += 1
-            watch_id = self._next_id
-            self._next_id += 1
-
+        watch_id = request.watch_id or self._new_watch_id()
         failed: EtcdError | None = None
         try:
             if request.start_revision < 0:
@@ -190,11 +187,11 @@ class _Stream:
             await watch.begin()
         except (EtcdError, KvError) as error:
             failed = of_error(error)
-            stream_error = of_stream_error(failed) if self._was_admitted else failed
+            stream_error = of_stream_error(failed) if self._was_admitted else failed  # rule 7
             # A client gives up a watch that is refused, but resumes one whose stream ends.
             if stream_error.code == Code.UNAVAILABLE:
                 return await self.put(stream_error)
-            return await self._refused(failed.status)
+            return await self._refuse(failed.status)
         finally:
             self.service.audit("Watch", "watch", self.call, keys=[request.key], failed=failed)
 
@@ -207,14 +204,22 @@ class _Stream:
         watch.run()
         return None
 
-    async def _refused(self, reason: str) -> None:
+    def _new_watch_id(self) -> int:
+        while self._next_id in self._watches:
+            self._next_id += 1
+        watch_id = self._next_id
+        self._next_id += 1
+        return watch_id
+
+    async def _refuse(self, reason: str) -> None:
         header = self.service.header()
         await self.put(
             WatchResponse(header=header, watch_id=_NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
         )
 
     async def _cancel(self, watch_id: int) -> None:
-        if self._remove(watch_id):
+        existed = self._remove(watch_id)
+        if existed:
             await self.put(WatchResponse(header=self.service.header(), watch_id=watch_id, canceled=True))
             self._behind.discard(watch_id)
             await self._report_progress()
@@ -250,8 +255,9 @@ class _Stream:
             await self.put(EtcdError(*STOPPED))
 
     async def ended(self, watch_id: int, **why: Any) -> None:
-        """Ends a watch from the server's side. It stays registered until that is sent, so that `close` cancels its
-        task.
+        """Ends a watch from the server's side. `why` are the fields of the last response that give the reason.
+
+        The watch stays registered until that response is queued, so that `close` still cancels its task.
         """
         self._watches[watch_id].close()
         await self.put(WatchResponse(header=self.service.header(), watch_id=watch_id, canceled=True, **why))
@@ -269,7 +275,7 @@ class _Watch:
         self._watch_id = watch_id
         self._request = request
         self.progress_notify = request.progress_notify
-        self._span = span(request.key or b"\0", request.range_end)
+        self._span = span(request.key or _LOWEST_KEY, request.range_end)
         self._sends_puts = request.NOPUT not in request.filters
         self._sends_deletes = request.NODELETE not in request.filters
         self._id_field = WatchResponse(watch_id=watch_id).SerializeToString()
@@ -277,20 +283,21 @@ class _Watch:
         self._store: Store = self._service.store(self._service.lasting(stream.call))
         self._source: Watch  # the store's watch, set by `_open`
         self.task: asyncio.Task[None] | None = None
-        self._first: list[Event] = []  # the changes of the last compacted revision (rule 3)
+        self._compacted_events: list[Event] = []  # the changes of the last compacted revision, sent first (rule 3)
         self.revision = 0
         """All changes up to this revision have been sent."""
 
     async def begin(self) -> None:
         """Open the watch at its start revision, or after the current one. Raises EtcdError, KvError."""
-        start = self._request.start_revision - 1  # as the store counts
-        if start < 0:  # the request has none: from now on
+        if self._request.start_revision > 0:
+            start = to_store_revision(self._request.start_revision)
+        else:  # from now on
             if not self._service.can_serve():
-                # It may be replaying its log, and would report old changes as new. A watch needs no leader.
+                # The node may be replaying its log, and would report old changes as new. A watch needs no leader.
                 with suppress(Unavailable):
                     await self._service.fresh_revision(Level.ONE, limits.TIMEOUT_MS_MAX / 1000)
             start = self._service.revision() + 1
-        await self._open(max(start, 1))
+        await self._open(max(start, 1))  # revision 0 is the empty store, which has no changes
 
     async def _open(self, start: int) -> None:
         """Set `_source` to a watch from the store's revision `start`, or to one that only reports the compaction."""
@@ -300,24 +307,26 @@ class _Watch:
         except Compacted as compacted:
             # The first revision that the store can watch. It is also etcd's number of the last compacted one.
             oldest = compacted.revision or 1
-            if start + 1 != oldest:
+            last_compacted = oldest - 1
+            if start != last_compacted:
                 self._source = _Compacted(oldest)
                 return
 
             # The watch begins at exactly the last compacted revision (rule 3).
             deleted = self._service.node.machine.deleted_at_compaction(*self._span)
             if deleted is None:
+                # Its deletions are forgotten, so the client can begin one revision later at the earliest.
                 self._source = _Compacted(oldest + 1)
                 return
             self._source = await self._watch(oldest)
             try:
-                self._first = await self._changed(start, deleted)
+                self._compacted_events = await self._changes_at(start, deleted)
             except BaseException:
                 self._source.close()
                 raise
 
         self.revision = start - 1
-        if self._stream.awaits_progress:  # the request may have arrived while there was no source
+        if self._stream.awaits_progress:  # the progress request may have arrived while there was no source
             self._source.wake()
 
     async def _watch(self, start: int) -> Watch:
@@ -325,14 +334,14 @@ class _Watch:
         timeout_s = limits.TIMEOUT_MS_DEFAULT / 1000
         return await self._store.watch(key, prefix=prefix, start=start, within=self._span, timeout_s=timeout_s)
 
-    async def _changed(self, revision: int, deleted: Sequence[bytes]) -> list[Event]:
+    async def _changes_at(self, revision: int, deleted: Sequence[bytes]) -> list[Event]:
         """The changes of `revision`, the last compacted one, in key order."""
-        events = await slices.each(lambda key: Event.create(revision, key, None, None), deleted)
-        events += [event async for event in self._put(revision)]
+        events = await slices.each(lambda key: Event.create(revision, key, record=None, previous=None), deleted)
+        events += [event async for event in self._puts_at(revision)]
         events.sort(key=lambda event: event.key)
         return events
 
-    async def _put(self, revision: int) -> AsyncIterator[Event]:
+    async def _puts_at(self, revision: int) -> AsyncIterator[Event]:
         """The puts of `revision`. The permission to watch a key covers them."""
         after: bytes | None = None
         while True:
@@ -342,7 +351,7 @@ class _Watch:
             slices.spend(len(page.records))
             for key, record in page.records:
                 if record.mod_revision == revision:
-                    yield Event.create(revision, key, record, None)
+                    yield Event.create(revision, key, record, previous=None)
             after = page.next_key
             if after is None:
                 return
@@ -377,21 +386,22 @@ class _Watch:
 
     async def _send_all(self) -> None:
         loop = asyncio.get_running_loop()
-        sent_s = loop.time()
+        last_sent_s = loop.time()
         while True:
-            if self._first:
-                first = self._first
-                self._first = []
-                await self._send(first)
+            if self._compacted_events:
+                events = self._compacted_events
+                self._compacted_events = []
+                await self._send(events)
 
+            # The outcome is a list of events, or else why the source has ended, with the revision to resume at.
             outcome = await self._source.changes(loop.time() + self._wait_s())
             if isinstance(outcome, list):
                 has_sent = await self._send(outcome)
                 self.revision = self._source.revision
                 if has_sent:
-                    sent_s = loop.time()
-                elif self.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
-                    sent_s = loop.time()
+                    last_sent_s = loop.time()
+                elif self.progress_notify and loop.time() >= last_sent_s + limits.ETCD_WATCH_PROGRESS_S:
+                    last_sent_s = loop.time()
                     await self._notify_progress(self.revision)
                 await self._stream.reached(self._watch_id, self.revision)
             elif outcome.why == "compacted":
@@ -401,6 +411,7 @@ class _Watch:
                     await self._notify_progress(outcome.revision - 1)
                 return await self._stream.stop()
             elif (refused := getattr(self._source, "refused", None)) is not None:
+                # The permission check of `kvstore.service.guards` has ended the source.
                 raise refused if isinstance(refused, KvError) else EtcdError(*PERMISSION_DENIED)
             else:
                 await self._open(outcome.revision)  # continue from the history (rule 2)
@@ -428,7 +439,8 @@ class _Watch:
         part: list[Event] = []
         size = 0
         for count, event in enumerate(events, 1):
-            if not count % limits.SLICE_SMALL_ITEMS_MAX:  # fewer are covered by the charge for waking this task
+            # Fewer events than this are covered by the charge for waking this task.
+            if count % limits.SLICE_SMALL_ITEMS_MAX == 0:
                 await slices.take(limits.SLICE_SMALL_ITEMS_MAX)
             is_wanted = self._sends_deletes if event.record is None else self._sends_puts
             if not is_wanted:
@@ -448,6 +460,7 @@ class _Watch:
         return bool(part)
 
     def _envelope(self, *, fragment: bool = False) -> bytes:
+        """The serialized fields of a response, except its events. Concatenated protobuf messages parse as one."""
         envelope = self._service.header_bytes(self._source.revision) + self._id_field
         return envelope + _FRAGMENT_FIELD if fragment else envelope
 
@@ -456,11 +469,16 @@ def _bytes_sent(event: Event, *, prev_kv: bool) -> int:
     """The bytes of keys and values in a response. `event.size` includes the previous value, but the key only once."""
     if event.previous is None:
         return event.size
-    return event.size + len(event.key) if prev_kv else event.size - len(event.previous.value)
+    if prev_kv:
+        return event.size + len(event.key)
+    return event.size - len(event.previous.value)
 
 
 class _Compacted:
-    """A watch that cannot begin: `revision` is the last one that is compacted, as etcd counts."""
+    """The source of a watch that cannot begin, which is also its own outcome of `changes`.
+
+    `revision` is the last one that is compacted, as etcd counts.
+    """
 
     def __init__(self, revision: int) -> None:
         self.why = "compacted"
@@ -478,7 +496,7 @@ class _Compacted:
 
 
 def watched(of: Span) -> tuple[bytes, bool]:
-    """The key, or the longest prefix of keys (True), that the store has to watch for a range.
+    """What the store has to watch for a range: (key, False), or (the longest prefix that covers the range, True).
 
     >>> watched((b"a", b"a\\0")), watched((b"ab", b"ac")), watched((b"ab", b"ad"))
     ((b'a', False), (b'ab', True), (b'a', True))

@@ -52,7 +52,7 @@ class Answer:
     __slots__ = ("body", "for_audit", "headers", "keep_alive", "level", "outcome", "request_id", "status")
 
     CACHING: ClassVar[bytes] = b"Cache-Control: no-store\r\n"
-    """A value, or the absence of a key, may be outdated a moment later; and a cache would keep secrets."""
+    """No response is cached: a value, or the absence of a key, may be outdated a moment later, or be a secret."""
 
     def __init__(self, status: int, headers: bytes, body: bytes, level: str = "") -> None:
         self.status = status
@@ -72,7 +72,7 @@ class Answer:
         """
         return b"%b%b%b%bX-Request-Id: %b\r\n%b\r\n%b" % (
             _head(self.status, int(_unix_time())),
-            # In a 304 it would have to be the length of the body that is left out.
+            # A 304 has no Content-Length, which would have to be that of the body that is left out.
             b"" if self.status == 304 else b"Content-Length: %d\r\n" % len(self.body),
             self.CACHING,
             _connection(self.keep_alive) if connection_header else b"",
@@ -82,7 +82,7 @@ class Answer:
         )
 
     def write(self, transport: asyncio.Transport, *, connection_header: bool, body: bool = True) -> None:
-        """Writes it to `transport`, which buffers what the client does not read at once. `body` is False for HEAD."""
+        """Writes the response to `transport`, which buffers what is not read at once. `body` is False for HEAD."""
         if not body:
             transport.write(self.head(connection_header=connection_header))
         elif len(self.body) <= _JOIN_BYTES_MAX:
@@ -92,7 +92,7 @@ class Answer:
             transport.write(self.body)
 
     async def prepare(self, request: "Request") -> None:
-        """Sends it; called by aiohttp. Raises ConnectionError if the client has disconnected or does not read."""
+        """Sends the response; called by aiohttp. Raises ConnectionError if the client has left or does not read."""
         transport = _transport(request)
         connection_header = not self.keep_alive or request.version == HttpVersion10
         self.write(transport, connection_header=connection_header, body=request.method != "HEAD")
@@ -152,12 +152,15 @@ class StreamAnswer(Answer):
         is_http10 = request.version == HttpVersion10
         chunked = self._length is None and not is_http10
         # Without chunks or a length only the end of the connection can mark the end of the body.
-        self.keep_alive = self.keep_alive and not self._endless and (chunked or self._length is not None)
+        has_framing = chunked or self._length is not None
+        self.keep_alive = self.keep_alive and has_framing and not self._endless
 
         framing_line = b"Transfer-Encoding: chunked\r\n" if chunked else b""
         if self._length is not None:
             framing_line = b"Content-Length: %d\r\n" % self._length
-        connection_line = b"" if self.keep_alive and not is_http10 else _connection(self.keep_alive)
+        connection_line = b""  # keep-alive is the default from HTTP/1.1 on
+        if is_http10 or not self.keep_alive:
+            connection_line = _connection(self.keep_alive)
         transport.write(
             b"%b%b%b%bX-Request-Id: %b\r\n%b\r\n"
             % (
@@ -176,11 +179,12 @@ class StreamAnswer(Answer):
             if self.stopped is not None and self.stopped():
                 raise ConnectionAbortedError("the rest of the response is withheld")
             if part:
+                # `_transport` is called anew, to raise if the client has disconnected meanwhile.
                 _transport(request).write(b"%x\r\n%b\r\n" % (len(part), part) if chunked else part)
                 if transport.get_write_buffer_size() > limits.HTTP_WRITE_BUFFER_BYTES_MAX:
                     await drained(request, transport, charge_unsent(request, transport, len(part)))
         if chunked:
-            _transport(request).write(b"0\r\n\r\n")
+            _transport(request).write(b"0\r\n\r\n")  # the last chunk
 
 
 def content_type(media_type: str) -> bytes:
@@ -222,7 +226,8 @@ def _transport(request: "Request") -> asyncio.Transport:
 
 def charge_unsent(request: "Request", transport: asyncio.Transport, size: int) -> Account:
     """Charges the memory budget for a write of `size` bytes that the client has not read. Pass it to `drained`."""
-    account: Account = cast(Any, request.protocol).budget.account("responses", lambda _error: transport.abort())
+    budget: MemoryBudget = cast(Any, request.protocol).budget  # both kinds of connection have one
+    account = budget.account("responses", lambda _error: transport.abort())  # an eviction cuts the connection
     account.add(max(size, transport.get_write_buffer_size()))  # the transport keeps all of a write until its last byte
     return account
 
@@ -325,7 +330,7 @@ def problem(error: KvError, *, request_id: str, read: bool, level: str | None, h
     if error.status == 401:
         lines += b"WWW-Authenticate: Bearer\r\n"
 
-    answer = Answer(error.status, lines, msgspec.json.encode(body), body["level"] or "")
+    answer = Answer(error.status, lines, msgspec.json.encode(body), level=body["level"] or "")
     answer.outcome = error.outcome or ""
     return answer
 
@@ -418,8 +423,8 @@ class RecordBody(msgspec.Struct):
         return cls(
             key_text,
             key_bytes,
-            UNSET,
-            value if with_value else UNSET,
+            UNSET,  # value
+            value if with_value else UNSET,  # value_base64
             create_revision,
             mod_revision,
             version,
@@ -498,7 +503,9 @@ async def encode_elements(
     request is `repeatable`, as a GET is. If they are evicted, it raises Overloaded for a request that is `repeatable`
     or `read_only`, and otherwise an error with an unknown outcome.
     """
-    memory = min(2 * memory_of(items, size), budget.bytes_max // 2)  # twice: the items, and their encoding
+    charge_max = budget.bytes_max // 2
+    memory = min(2 * memory_of(items, size), charge_max)  # twice: the items, and their encoding
+    # The callback lets the budget evict the account. It has nothing to do, because the loop checks `account.closed`.
     with budget.account("responses", lambda _error: None) as account:
         if repeatable and not account.admits(memory):
             raise NoRoom(memory)
@@ -516,9 +523,9 @@ async def encode_elements(
             encoded = [msgspec.Raw(encode(make(item), media_type)) for item in part]
             elements += encoded
             encoded_bytes += sum(map(len, encoded))
-            if encoded_bytes > memory:  # in JSON text, a control character takes six bytes
-                account.set(min(encoded_bytes, budget.bytes_max // 2))
-        await slices.take(1, encoded_bytes)  # for the copy into the body
+            if encoded_bytes > memory:  # the estimate was too low: in JSON text, a control character takes six bytes
+                account.set(min(encoded_bytes, charge_max))
+        await slices.take(size=encoded_bytes)  # for the copy into the body
         return elements
 
 

@@ -130,16 +130,16 @@ _CHANGE_ERRORS: Final = (*BODY_ERRORS, AuthRefused, AuthNotFound, UpgradeIncompl
 _CHANGED: Final = {200: stamped(AuthChangedBody, "Done, and in effect on the responding node.")}
 
 
-def _name(description: str) -> Parameter:
+def _name_parameter(description: str) -> Parameter:
     schema = {"type": "string", "minLength": 1, "maxLength": limits.AUTH_NAME_CHARS_MAX, "pattern": f"^{NAME.pattern}$"}
     return Parameter("name", description, schema | {"examples": ["app"]})
 
 
-_USER: Final = _name("The user.")
-_ROLE: Final = _name("The role.")
+_USER: Final = _name_parameter("The user.")
+_ROLE: Final = _name_parameter("The role.")
 
 
-def _change(body: type[msgspec.Struct] | None = None, path_parameter: Parameter | None = None) -> Operation:
+def _change_route(body: type[msgspec.Struct] | None = None, path_parameter: Parameter | None = None) -> Operation:
     """The description of a route whose handler ends with `changed`."""
     content = None if body is None else structured(body)
     errors = (*IDEMPOTENT_WRITE_ERRORS, *_CHANGE_ERRORS)
@@ -158,13 +158,14 @@ async def get_auth(services: Services, request: Request, raw_key: str, query: st
     user = None if services.caller is None else services.caller.user
     account = None if user is None else auth.users.get(user)
 
-    body = AuthBody(auth.enabled, auth.revision, user, [] if account is None else list(account.roles))
+    roles = [] if account is None else list(account.roles)
+    body = AuthBody(auth.enabled, auth.revision, user, roles)
     if user not in (None, ROOT):
         body.permissions = [_granted(permission) for role in body.roles for permission in auth.permissions(role)]
     return structured_answer(services, request, 200, body)
 
 
-ENABLE_AUTH: Final = _change(EnableBody)
+ENABLE_AUTH: Final = _change_route(EnableBody)
 
 
 async def enable_auth(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -176,7 +177,7 @@ async def enable_auth(services: Services, request: Request, raw_key: str, query:
     return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s, new_password)
 
 
-DISABLE_AUTH: Final = _change()
+DISABLE_AUTH: Final = _change_route()
 
 
 async def disable_auth(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -185,7 +186,7 @@ async def disable_auth(services: Services, request: Request, raw_key: str, query
     return await changed(services, request, AUTH_DISABLE, (), timeout_s)
 
 
-ROTATE_KEYS: Final = _change(KeysBody)
+ROTATE_KEYS: Final = _change_route(KeysBody)
 
 
 async def rotate_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -214,6 +215,8 @@ async def get_token(services: Services, request: Request, raw_key: str, query: s
 
 
 class _NewPassword(NamedTuple):
+    """The password that a request sets, in plain text, for `_check_same_password`."""
+
     user: str
     password: str | None
 
@@ -222,9 +225,11 @@ def _applied_change(services: Services, user: str, result: OpResult) -> Password
     """The password change that produced `result`; None if that is no longer known."""
     if result.detail:
         return msgspec.msgpack.decode(result.detail, type=PasswordChange)
-    # Below feature level 12, the password is known only until it is replaced.
+    # Below the feature level STORED_PASSWORD_CHANGES, the password is known only until it is replaced.
     account = services.gate.store.auth.users.get(user)
-    return PasswordChange(account.password) if account is not None and account.since == result.revision else None
+    if account is None or account.since != result.revision:  # `since` is the auth revision that set the password
+        return None
+    return PasswordChange(account.password)
 
 
 async def _check_same_password(
@@ -243,10 +248,10 @@ async def _check_same_password(
         raise IdempotencyConflict("this idempotency key was already used with a different keep_old_seconds")
     if applied.record == requested.record:
         return
-    if new_password.password is None or not await services.gate.passwords.verify_password(
-        applied.record, new_password.password
-    ):
-        raise IdempotencyConflict("this idempotency key was already used with a different password")
+    password = new_password.password
+    if password is not None and await services.gate.passwords.verify_password(applied.record, password):
+        return
+    raise IdempotencyConflict("this idempotency key was already used with a different password")
 
 
 async def changed(
@@ -267,7 +272,7 @@ async def changed(
 
 
 async def new_record(services: Services, request: Request, user: str, password: str | None) -> bytes:
-    """The record of a new password; empty without one."""
+    """The record (the salted hash) of a new password; empty without one."""
     return await services.gate.new_record(services.caller, user, password, client_address(request.transport))
 
 
@@ -331,7 +336,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         start = self._bytes_of("start")
         end = self._bytes_of("end")
         has_range = start is not None or end is not None
-        if sum((key is not None, prefix is not None, has_range)) != 1:
+        if [key is not None, prefix is not None, has_range].count(True) != 1:
             raise BadRequest("give a key, a prefix (empty for all keys), or start and end")
 
         span: tuple[bytes, bytes | None]
@@ -348,7 +353,9 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         for bound in (key, prefix, start, end):
             if bound is not None and len(bound) > limits.KEY_BYTES_MAX:
                 raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
-        verb_bits = sum({VERBS[verb] for verb in self.verbs})
+        verb_bits = 0
+        for verb in self.verbs:
+            verb_bits |= VERBS[verb]
         return verb_bits, *span
 
     def _bytes_of(self, name: str) -> bytes | None:
@@ -425,13 +432,14 @@ async def get_user(services: Services, request: Request, raw_key: str, query: st
     """A user, with its roles."""
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "user")
-    user = (await services.store.view(queries.users_and_roles(), timeout_s=timeout_s)).users.get(name)
+    auth = await services.store.view(queries.users_and_roles(), timeout_s=timeout_s)
+    user = auth.users.get(name)
     if user is None:
         raise AuthNotFound(f"there is no user {name}")
     return structured_answer(services, request, 200, UserBody.of(name, user, services.gate.now_s()))
 
 
-ADD_USER: Final = _change(NewUserBody)
+ADD_USER: Final = _change_route(NewUserBody)
 
 
 async def add_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -443,7 +451,7 @@ async def add_user(services: Services, request: Request, raw_key: str, query: st
     return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s, new_password)
 
 
-DELETE_USER: Final = _change(path_parameter=_USER)
+DELETE_USER: Final = _change_route(path_parameter=_USER)
 
 
 async def delete_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -452,7 +460,7 @@ async def delete_user(services: Services, request: Request, raw_key: str, query:
     return await changed(services, request, USER_DELETE, (name_of(raw_key, "user"),), timeout_s)
 
 
-SET_PASSWORD: Final = _change(PasswordBody, _USER)
+SET_PASSWORD: Final = _change_route(PasswordBody, _USER)
 
 
 async def set_password(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -465,13 +473,16 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     if not body.keep_old_seconds:
         return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s, new_password)
 
-    if body.password is not None:  # a repeated request must not make the new password the old one
+    if body.password is not None:
+        # If this is the password already, its record is reused: a repeated request must not make it the old one.
         record = await services.gate.current_record(name, body.password) or record
     now_s = services.gate.now_s()
     user = services.gate.store.auth.users.get(name)
     until_ms = int((now_s + body.keep_old_seconds) * 1000)
-    if user and user.password == record and user.old and not user.old_password_at(now_s):
-        until_ms = user.old.until_ms  # a repeated request must not revive an expired password
+    if user is not None and user.password == record:  # a repeated request
+        has_grace_ended = not user.old_password_at(now_s)
+        if user.old and has_grace_ended:
+            until_ms = user.old.until_ms  # the expired password must not be revived
 
     arguments: tuple[object, ...] = (name, record, until_ms)
     if await services.store.has_feature_level(STORED_PASSWORD_CHANGES, timeout_s=timeout_s - took_s):
@@ -480,23 +491,23 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     return await changed(services, request, USER_ROTATE, arguments, timeout_s - took_s, new_password)
 
 
-GRANT_ROLE_TO_USER: Final = _change(RoleNameBody, _USER)
+GRANT_ROLE_TO_USER: Final = _change_route(RoleNameBody, _USER)
 
 
 async def grant_role_to_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Give a user a role. Body: {"role"}."""
-    return await _user_and_role(services, request, raw_key, query, USER_GRANT)
+    return await _change_role_of_user(services, request, raw_key, query, USER_GRANT)
 
 
-REVOKE_ROLE_OF_USER: Final = _change(RoleNameBody, _USER)
+REVOKE_ROLE_OF_USER: Final = _change_route(RoleNameBody, _USER)
 
 
 async def revoke_role_of_user(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Take a role from a user. Body: {"role"}."""
-    return await _user_and_role(services, request, raw_key, query, USER_REVOKE)
+    return await _change_role_of_user(services, request, raw_key, query, USER_REVOKE)
 
 
-async def _user_and_role(services: Services, request: Request, raw_key: str, query: str, action: int) -> Answer:
+async def _change_role_of_user(services: Services, request: Request, raw_key: str, query: str, action: int) -> Answer:
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, RoleNameBody, timeout_s=timeout_s)
@@ -529,7 +540,7 @@ async def get_role(services: Services, request: Request, raw_key: str, query: st
     return structured_answer(services, request, 200, _role(name, auth.permissions(name)))
 
 
-ADD_ROLE: Final = _change(NewRoleBody)
+ADD_ROLE: Final = _change_route(NewRoleBody)
 
 
 async def add_role(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -539,7 +550,7 @@ async def add_role(services: Services, request: Request, raw_key: str, query: st
     return await changed(services, request, ROLE_ADD, (check_name(body.name, "role"),), timeout_s - took_s)
 
 
-DELETE_ROLE: Final = _change(path_parameter=_ROLE)
+DELETE_ROLE: Final = _change_route(path_parameter=_ROLE)
 
 
 async def delete_role(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -548,23 +559,23 @@ async def delete_role(services: Services, request: Request, raw_key: str, query:
     return await changed(services, request, ROLE_DELETE, (name_of(raw_key, "role"),), timeout_s)
 
 
-GRANT_PERMISSION: Final = _change(PermissionBody, _ROLE)
+GRANT_PERMISSION: Final = _change_route(PermissionBody, _ROLE)
 
 
 async def grant_permission(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Give a role verbs on a key, a prefix or a range."""
-    return await _permission(services, request, raw_key, query, ROLE_GRANT)
+    return await _change_permission(services, request, raw_key, query, ROLE_GRANT)
 
 
-REVOKE_PERMISSION: Final = _change(PermissionBody, _ROLE)
+REVOKE_PERMISSION: Final = _change_route(PermissionBody, _ROLE)
 
 
 async def revoke_permission(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Take verbs from a role, on exactly the range on which it has them."""
-    return await _permission(services, request, raw_key, query, ROLE_REVOKE)
+    return await _change_permission(services, request, raw_key, query, ROLE_REVOKE)
 
 
-async def _permission(services: Services, request: Request, raw_key: str, query: str, action: int) -> Answer:
+async def _change_permission(services: Services, request: Request, raw_key: str, query: str, action: int) -> Answer:
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "role")
     body, took_s = await read_body_as(services, request, PermissionBody, timeout_s=timeout_s)
@@ -577,13 +588,13 @@ def _role(name: str, permissions: list[Permission]) -> RoleBody:
 
 def _granted(permission: Permission) -> GrantedBody:
     verbs, start, end = permission
-    start_text, start_encoded = _text(start)
-    end_text, end_encoded = (UNSET, UNSET) if end is None else _text(end)
+    start_text, start_encoded = _printable_or_bytes(start)
+    end_text, end_encoded = (UNSET, UNSET) if end is None else _printable_or_bytes(end)
     return GrantedBody(verb_names(verbs), start_text, start_encoded, end_text, end_encoded)  # type: ignore[arg-type]
 
 
-def _text(key: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
-    """Text if it is printable, else base64."""
+def _printable_or_bytes(key: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
+    """`key` as text if it is printable, else as bytes for a member ending in `_base64`; the other one is UNSET."""
     try:
         text = key.decode()
     except UnicodeDecodeError:

@@ -36,7 +36,7 @@ class Parameter:
 
 
 class Number(Parameter):
-    """An integer within bounds. `default` applies if it is left out."""
+    """An integer within bounds. `default` only goes into the schema: the caller of `of` applies it."""
 
     def __init__(self, name: str, minimum: int, maximum: int, description: str, *, default: int | None = None) -> None:
         bounds = {"type": "integer", "minimum": minimum, "maximum": maximum}
@@ -45,7 +45,7 @@ class Number(Parameter):
         self._maximum = maximum
 
     def of(self, params: Params) -> int | None:
-        """Its value. Raises BadRequest."""
+        """The value in `params`; None if it is left out. Raises BadRequest."""
         raw = params.get(self.name)
         if raw is None:
             return None
@@ -63,7 +63,7 @@ class Seconds(Parameter):
         super().__init__(name, description, {"type": "number", "minimum": self._min_s, "maximum": self._max_s})
 
     def of(self, params: Params) -> int | None:
-        """Its value in milliseconds. Raises BadRequest."""
+        """The value in `params`, in milliseconds; None if it is left out. Raises BadRequest."""
         raw = params.get(self.name)
         if raw is None:
             return None
@@ -79,7 +79,7 @@ class Flag(Parameter):
         super().__init__(name, description, {"type": "boolean", "default": False})
 
     def of(self, params: Params) -> bool:
-        """Its value. Raises BadRequest."""
+        """The value in `params`. Raises BadRequest."""
         raw = params.get(self.name, b"false").lower()
         if raw not in (b"true", b"false"):
             raise BadRequest(f"{self.name} must be true or false")
@@ -96,7 +96,7 @@ class Key(Parameter):
         self._bytes_min = bytes_min
 
     def of(self, params: Params) -> bytes | None:
-        """Its value. Raises BadRequest if it is too short, KeyTooLong."""
+        """The value in `params`; None if it is left out. Raises BadRequest if it is too short, KeyTooLong."""
         raw = params.get(self.name)
         if raw is None:
             return None
@@ -126,14 +126,15 @@ class Levels(Parameter):
         self._why = why
 
     def of(self, params: Params) -> Level:
-        """Its value. Raises BadRequest."""
+        """The level in `params`; QUORUM if it is left out. Raises BadRequest."""
         raw = params.get(self.name)
         if raw is None:
             return Level.QUORUM
         level = self._levels.get(raw.lower())
         if level is not None:
             return level
-        if self._why and raw.lower() in (any_level.value.encode() for any_level in Level):
+        is_other_level = raw.lower() in (any_level.value.encode() for any_level in Level)
+        if is_other_level and self._why:
             raise BadRequest(self._why)
         raise BadRequest(f"level must be one of {b', '.join(self._levels).decode()}")
 
@@ -153,9 +154,9 @@ class Query:
                 continue
             name, _, raw = part.partition("=")
             if name not in self._names:
-                advice = (
-                    f"this route takes: {', '.join(sorted(self._names))}" if self._names else "this route takes none"
-                )
+                advice = "this route takes none"
+                if self._names:
+                    advice = f"this route takes: {', '.join(sorted(self._names))}"
                 raise BadRequest(f"unknown parameter {name[:64]!a}; {advice}")
             if name in params:
                 raise BadRequest(f"the parameter {name} is given twice")
@@ -265,11 +266,14 @@ _LEVEL_NAMES: Final = frozenset(level.value for level in Level)
 _ABSOLUTE: Final = re.compile(r"https?://[^/?#]*", re.IGNORECASE)
 ENTITY_TAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 _ENTITY_TAGS: Final = re.compile(r'(?:W/)?"[^"]*"')
+# SESSION/SEQUENCE/FLOOR
 SESSION: Final = re.compile(r"([1-9][0-9]{0,18})/([1-9][0-9]{0,18})/([1-9][0-9]{0,18})")
+# MS.COUNTER.NODE.SEQUENCE, where the node may be empty
 STAMP: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.([a-z0-9][a-z0-9_.-]*)?\.([0-9]{1,18})")
 NO_STAMPS: Final = "none"
+# "none", or stamps with commas between them, at most as many as a cluster can have members
 PENDING_STAMPS: Final = re.compile(rf"{NO_STAMPS}|{STAMP.pattern}(?:, ?{STAMP.pattern}){{0,{limits.MEMBERS_MAX - 1}}}")
-# A cursor is one byte for the direction, then these (the revision, and the number of keys in the range), then a key.
+# A cursor is one byte for the direction, two numbers (the revision, and the count of keys in the range), and a key.
 _CURSOR: Final = Struct(">QQ")
 _MEDIA_RANGE: Final = re.compile(r"\s*([^\s;/]+)/([^\s;/]+)\s*(?:;(.*))?")
 _QUALITY: Final = re.compile(r"\s*q\s*=\s*(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)\s*", re.IGNORECASE)
@@ -436,22 +440,27 @@ def watch_options(query: str, last_event_id: str | None) -> WatchOptions:
         raise BadRequest("watch one key, or all keys with a prefix: give key or prefix")
 
     start = FROM.of(params)
-    if last_event_id:
+    if last_event_id:  # a client that reconnects resumes after the last revision that it has received
         if DIGITS.fullmatch(last_event_id.encode("utf-8", "surrogateescape")) is None:
             raise BadRequest("Last-Event-ID must be a revision that a watch has sent")
         start = min(int(last_event_id) + 1, limits.REVISION_MAX)
     return WatchOptions(
-        key or prefix or b"", key is None, start, PREVIOUS.of(params), timeout_s(params), AS_TEXT.of(params)
+        key=key or prefix or b"",
+        prefix=prefix is not None,
+        start=start,
+        previous=PREVIOUS.of(params),
+        timeout_s=timeout_s(params),
+        text=AS_TEXT.of(params),
     )
 
 
 def timeout_option(query: str) -> float:
-    """Seconds, for a call that takes nothing but `timeout_ms`. Raises BadRequest."""
+    """The timeout in seconds, for a call that takes nothing but `timeout_ms`. Raises BadRequest."""
     return timeout_s(TIMEOUT.parse(query))
 
 
 def revision_at_options(query: str) -> tuple[int, float]:
-    """(milliseconds since 1970, seconds). Raises BadRequest."""
+    """The time to look up, in milliseconds since 1970, and the timeout in seconds. Raises BadRequest."""
     params = REVISION_AT.parse(query)
     at_ms = AT_MS.of(params)
     if at_ms is None:
@@ -465,13 +474,13 @@ def no_options(query: str) -> None:
 
 
 def trace_options(query: str) -> tuple[int, int]:
-    """(number of the first event, how many). Raises BadRequest."""
+    """The number of the first event of a trace to send, and the most events to send. Raises BadRequest."""
     params = TRACE.parse(query)
     return TRACE_FROM.of(params) or 1, TRACE_LIMIT.of(params) or limits.TRACE_EVENTS_MAX
 
 
 def removal_options(query: str) -> tuple[bool, float]:
-    """(force, seconds) of the removal of a member. Raises BadRequest."""
+    """Whether to force the removal of a member, and the timeout in seconds. Raises BadRequest."""
     params = REMOVAL.parse(query)
     return FORCE.of(params), timeout_s(params)
 
@@ -502,7 +511,8 @@ def read_options(query: str) -> ReadOptions:
         raise BadRequest("max_staleness_ms requires level one; the other levels are never stale")
 
     revision = REVISION.of(params)
-    if revision is not None and (level is Level.ALL or min_revision is not None or staleness_ms is not None):
+    asks_for_freshness = level is Level.ALL or min_revision is not None or staleness_ms is not None
+    if revision is not None and asks_for_freshness:
         raise BadRequest(
             "a read at a revision cannot be combined with min_revision, max_staleness_ms or level all: its result "
             "never changes"
@@ -532,17 +542,19 @@ def range_options(query: str) -> RangeOptions:
     )
 
     page_start = options.cursor
-    if page_start is not None and (page_start.after < start or (end is not None and page_start.after >= end)):
-        raise BadRequest("the cursor belongs to another range")
-    if page_start is not None and options.revision not in (None, page_start.revision):
-        raise BadRequest("the cursor belongs to another revision; send it without the revision parameter")
+    if page_start is not None:
+        is_past_end = end is not None and page_start.after >= end
+        if page_start.after < start or is_past_end:
+            raise BadRequest("the cursor belongs to another range")
+        if options.revision is not None and options.revision != page_start.revision:
+            raise BadRequest("the cursor belongs to another revision; send it without the revision parameter")
     if options.count_only and (page_start is not None or options.limit is not None):
         raise BadRequest("count_only counts the whole range: give it neither limit nor cursor")
     return options
 
 
 def level_of(query: str) -> str | None:
-    """The level that `query` names, the default if none, or None if it names no level at all. Never raises."""
+    """The level in `query`: the default if it is left out, and None if it is invalid or repeated. Never raises."""
     named = [part.removeprefix("level=").lower() for part in query.split("&") if part.startswith("level=")]
     if not named:
         return Level.QUORUM.value
@@ -586,7 +598,8 @@ def matches_etag(conditions: Sequence[str], tag: str, *, strong: bool = False) -
         return True
 
     tags = _ENTITY_TAGS.findall(text)
-    if not tags or _ENTITY_TAGS.sub("", text).strip(", \t"):
+    stray_text = _ENTITY_TAGS.sub("", text).strip(", \t")
+    if not tags or stray_text:
         raise BadRequest('If-Match and If-None-Match take * or entity tags in double quotes, for example "42"')
     if not strong:
         tags = [listed_tag.removeprefix("W/") for listed_tag in tags]  # a weak tag matches, too
@@ -657,8 +670,9 @@ def cursor_of(raw: bytes, *, reverse: bool) -> Cursor:
     """Decodes a cursor. Raises BadRequest for one that `cursor` did not write, or wrote for the other direction."""
     if len(raw) > limits.CURSOR_CHARS_MAX:
         raise BadRequest("the cursor is too long to be valid")
+    padding = b"=" * (-len(raw) % 4)  # `cursor` strips it
     try:
-        packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
+        packed = base64.b64decode(raw + padding, altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         packed = b""  # refused below
 
@@ -669,7 +683,7 @@ def cursor_of(raw: bytes, *, reverse: bool) -> Cursor:
     if (direction == b"<") != reverse:
         raise BadRequest("the cursor was issued for the opposite direction")
 
-    revision, total = _CURSOR.unpack_from(packed, 1)
+    revision, total = _CURSOR.unpack_from(packed, offset=1)
     if max(revision, total) > limits.REVISION_MAX:
         raise BadRequest("the cursor was not issued by this API")
     return Cursor(after, revision, total)
@@ -684,12 +698,12 @@ def preferred(accept: str, offers: tuple[str, ...]) -> str:
     """
     ranges = [parsed for part in accept.split(",") if (parsed := _media_range(part)) is not None]
     best = offers[0]
-    best_rank = (0.0, 0)
+    best_rank = (0.0, 0)  # quality, and then specificity
     for offer in offers:
         kind, _, subtype = offer.partition("/")
         # The most specific range that matches decides: text/plain (2) before text/* (1) before */* (0).
         matches = [
-            ((range_subtype != "*") + (range_kind != "*"), quality)
+            (2 - (range_kind, range_subtype).count("*"), quality)
             for range_kind, range_subtype, quality in ranges
             if range_kind in (kind, "*") and range_subtype in (subtype, "*")
         ]
@@ -729,5 +743,5 @@ def bounds(params: Params) -> tuple[bytes, bytes | None]:
         if start is not None or end is not None:
             raise BadRequest("give prefix, or start and end, not both")
         return prefix, prefix_end(prefix)
-    # An empty end was left blank in a form or script: no key is below the empty one.
+    # An empty end means no upper bound. Taken literally it would select nothing, so a form or script left it blank.
     return start or b"", end or None

@@ -117,7 +117,8 @@ class LongWaits:
         if connection in self._tasks:
             self._tasks[connection].cancel()
         if connection in self._on_lost:
-            self._on_lost.pop(connection)()
+            callback = self._on_lost.pop(connection)
+            callback()
 
     def end(self) -> None:
         """Ends all waits: the server is about to stop."""
@@ -135,21 +136,23 @@ TRACEPARENT: Final = "traceparent"
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """What a handler may use. `described`, `explained`: the API as a document and as a page. `caller`: the
-    authenticated user, if auth is enabled and the route is not open; `store` has that user's permissions. `audited`:
-    whether handlers must fill in `Answer.for_audit`.
-    """
+    """What a handler may use."""
 
     store: Store
+    """The store, with the permissions of `caller`."""
     metrics: Metrics
     budget: MemoryBudget
     described: Callable[[], bytes]
+    """Returns the OpenAPI document."""
     explained: Callable[[], bytes]
+    """Returns the API's reference page."""
     waiting: LongWaits
     gate: Authenticator
     reports: Reports
     caller: Caller | None = None
+    """The authenticated user, if auth is enabled and the route is not open."""
     audited: bool = False
+    """Whether handlers must fill in `Answer.for_audit`."""
     dump_copies: DumpCopyCache = field(default_factory=DumpCopyCache)
 
 
@@ -172,20 +175,22 @@ async def read_body(
     declared = request.content_length
     if declared is not None and declared > bytes_max:
         raise too_large(bytes_max)
-    account.reserve(declared or 0)
+    account.reserve(declared or 0)  # without a declared length, each part is reserved as it arrives
     transport = request.transport
     if transport is not None and request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     parts: list[bytes] = []
-    evictions: list[Overloaded] = []  # gets an error if the memory budget drops this upload
+    eviction: Overloaded | None = None  # set if the memory budget drops this upload
     size = 0
     began = asyncio.get_running_loop().time()
     try:
         async with asyncio.timeout(min(timeout_s, limits.HTTP_BODY_READ_S_MAX)) as timeout:
 
             def evict(error: Overloaded) -> None:
-                evictions.append(error)
+                nonlocal eviction
+                if eviction is None:
+                    eviction = error
                 if not timeout.expired():
                     timeout.reschedule(0)  # interrupts the read
 
@@ -200,8 +205,8 @@ async def read_body(
                 account.touch()
                 parts.append(part)
     except TimeoutError:
-        if evictions:
-            raise evictions[0] from None
+        if eviction is not None:
+            raise eviction from None
         raise _too_slow(size, declared, timeout_s) from None
     except (web.RequestPayloadError, OSError) as exc:
         raise BadRequest("the body broke off or is malformed") from exc
@@ -268,9 +273,12 @@ def observe_stamp(services: Services, headers: MultiMapping[str]) -> bool:
 
 def pending_stamps_of(headers: MultiMapping[str]) -> list[Stamp]:
     """The stamps of the pending writes that a request names. Raises BadRequest."""
-    stamps = parse.pending_stamps(",".join(headers.getall(_PENDING, (parse.NO_STAMPS,))))
-    if _STAMP in headers and (highest := parse.stamp(headers[_STAMP])) not in stamps:
-        stamps.append(highest)
+    header_lines = headers.getall(_PENDING, (parse.NO_STAMPS,))
+    stamps = parse.pending_stamps(",".join(header_lines))
+    if _STAMP in headers:
+        highest = parse.stamp(headers[_STAMP])
+        if highest not in stamps:
+            stamps.append(highest)
     return stamps
 
 
@@ -287,7 +295,10 @@ def stamp_header(services: Services) -> bytes:
 
 
 class _Content:
-    """The body of a plain request."""
+    """The body of a plain request, with the methods of aiohttp's `StreamReader`.
+
+    `is_eof` means that all of it has arrived, and `at_eof` that all of it has been read.
+    """
 
     __slots__ = ("_data",)
 
@@ -384,9 +395,10 @@ class PlainRequest(_PlainRequestBase):
 class KeyCall(Pending, _PlainRequestBase):
     """A request for one key; `kvstore.http.kv` derives a class for each method.
 
-    It is one object from its head to its response: it waits in the node itself (`Pending`), and its callback builds the
-    response. `reply` is called once, with the response or the exception. For a request that aiohttp has read, `awaited`
-    fills in only the connection, headers, key and query.
+    One object serves from the request's head to its response: it is the request, it waits in the node (as a `Pending`),
+    and its callback builds the response. `reply` is called once, with the response or the exception.
+
+    `connection.read_plain` and `HttpServer.begin` set the fields, or `awaited` for a request that aiohttp has read.
     """
 
     __slots__ = (
@@ -416,7 +428,7 @@ class KeyCall(Pending, _PlainRequestBase):
     raw_key: bytes
     reply: Callable[["KeyCall", Answer | Exception], None]
     request_id: bytes
-    endpoint: Any
+    endpoint: Any  # the server's `_Endpoint`
 
     @property
     def raw_path(self) -> str:
@@ -517,7 +529,8 @@ async def read_body_as(
         body, took_s = await read_body(request, bytes_max, account, timeout_s)
     try:
         if media_type(request) == MSGPACK:
-            return msgspec.convert(msgspec.msgpack.decode(body) if body else {}, shape, builtin_types=(bytes,)), took_s
+            untyped = msgspec.msgpack.decode(body) if body else {}
+            return msgspec.convert(untyped, shape, builtin_types=(bytes,)), took_s
         return msgspec.json.decode(body or b"{}", type=shape), took_s
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest(f"the request body is invalid: {error}") from error

@@ -68,7 +68,10 @@ from kvstore.state.datatypes.stream_types import UNKNOWN, Group, Stream, event_o
 from kvstore.util import slices
 from kvstore.util.cloudevents import STRUCTURED, VERSION, NoCloudEvent, from_binary, from_structured, is_binary
 
-_DECODING_COST: Final = 8  # of a byte of an event, compared with copying it
+_DECODING_COST: Final = 8  # decoding a byte of an event is charged like copying this many
+_LIMIT_DEFAULT: Final = 100
+_TIMEOUT_S_MIN: Final = 0.001  # for a request whose body has used up its time
+_END_OF_STREAM: Final = b""  # as the position of a group
 
 T = TypeVar("T")
 
@@ -81,7 +84,7 @@ _AFTER: Final = Opaque(
     _ID,
     "1795472243071-0",
 )
-_LIMIT: Final = Number("limit", 1, limits.EVENTS_AT_ONCE_MAX, "The maximum number of events.", default=100)
+_LIMIT: Final = Number("limit", 1, limits.EVENTS_AT_ONCE_MAX, "The maximum number of events.", default=_LIMIT_DEFAULT)
 _WAIT_MS: Final = Number(
     "wait_ms",
     0,
@@ -115,6 +118,7 @@ class EventBody(msgspec.Struct, omit_defaults=True):
         """The body for `event`."""
         plain = {}
         encoded = {}
+        # Names and values alternate in `event.fields`.
         for name, value in zip(event.fields[::2], event.fields[1::2], strict=True):
             text, _ = text_or_bytes(value)
             text_name = name.decode("utf-8", "backslashreplace")
@@ -275,7 +279,8 @@ def _packed(fields: list[bytes]) -> bytes:
 
 
 async def _change(services: Services, op: Op, timeout_s: float, level: Level = Level.QUORUM) -> OpResult:
-    return (await services.store.write(op, level=level, timeout_s=max(timeout_s, 0.001))).result
+    written = await services.store.write(op, level=level, timeout_s=max(timeout_s, _TIMEOUT_S_MIN))
+    return written.result
 
 
 _CLOUD_EVENT: Final[Schema] = {
@@ -295,14 +300,15 @@ APPEND: Final = Operation(
 
 async def _cloud_event(services: Services, request: Request, timeout_s: float) -> tuple[bytes, float] | None:
     """The packed fields of a CloudEvent, and how long its body took; None if the request holds none."""
-    binary = media_type(request) != STRUCTURED  # a structured event may repeat its attributes as headers
-    if binary and not is_binary(request.headers):
+    # The media type decides first, because a structured event may also have the headers of the binary mode.
+    is_structured = media_type(request) == STRUCTURED
+    if not is_structured and not is_binary(request.headers):
         return None
 
     with services.budget.account("requests") as account:
         body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, account, timeout_s)
     try:
-        event = from_binary(request.headers, body) if binary else from_structured(body)
+        event = from_structured(body) if is_structured else from_binary(request.headers, body)
     except NoCloudEvent as error:
         raise BadRequest(f"no CloudEvent: {error}") from None
     fields = [part for name, value in event.fields.items() for part in (name.encode(), value)]
@@ -323,7 +329,8 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
         body, took_s = await read_body_as(
             services, request, NewEventBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
         )
-        event_id = b"" if body.id is None else event_id_of(body.id)
+        if body.id is not None:
+            event_id = event_id_of(body.id)
         if event_id == FIRST_ID:
             raise BadRequest("an event's id must be above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
@@ -341,7 +348,7 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
     """Events after an id or a time, in order; `wait_ms` waits for the next one."""
     name = parse.key_of(raw_key)
     params = READ.parse(query)
-    limit = _LIMIT.of(params) or 100
+    limit = _LIMIT.of(params) or _LIMIT_DEFAULT
     reverse = _REVERSE.of(params)
     level = parse.READ_LEVEL.of(params)
     timeout_s = parse.timeout_s(params)
@@ -357,6 +364,7 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
             start = id_after(after)
 
     def read(stream: Stream | None) -> tuple[list[bytes], EventId]:
+        """The records of the page, and the stream's last id."""
         if stream is None:
             return [], FIRST_ID
         if start is None or end is None:
@@ -384,7 +392,8 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
 
 def _event_bytes(event: Event) -> int:
     """The size of an event for `slices`: each field counts as an item."""
-    return sum(map(len, event.fields)) + len(event.fields) // 2 * limits.SLICE_ITEM_BYTES
+    field_count = len(event.fields) // 2  # names and values alternate
+    return sum(map(len, event.fields)) + field_count * limits.SLICE_ITEM_BYTES
 
 
 GET_STREAMS: Final = Operation(LIST, {200: stamped(StreamsBody, "The streams.")}, READ_ERRORS)
@@ -424,13 +433,13 @@ async def get_stream(services: Services, request: Request, raw_key: str, query: 
             raise StreamNotFound("there is no such stream", read=True)
         bounds = stream.bounds
         return StreamBody(
-            _text(name),
-            len(stream),
-            stream.bytes,
-            show_id(stream.first_id) if len(stream) else None,
-            show_id(stream.last_id),
-            BoundsBody(bounds.events, bounds.bytes, bounds.ms / 1_000, bool(bounds.discard)),
-            [_group(stream, group_name, group, now_ms) for group_name, group in sorted(stream.groups.items())],
+            stream=_text(name),
+            events=len(stream),
+            bytes=stream.bytes,
+            first_id=show_id(stream.first_id) if len(stream) else None,
+            last_id=show_id(stream.last_id),
+            bounds=BoundsBody(bounds.events, bounds.bytes, bounds.ms / 1_000, bool(bounds.discard)),
+            groups=[_group(stream, group_name, group, now_ms) for group_name, group in sorted(stream.groups.items())],
         )
 
     body = await services.store.view(queries.stream(name, read), timeout_s=timeout_s)
@@ -439,7 +448,9 @@ async def get_stream(services: Services, request: Request, raw_key: str, query: 
 
 def _group(stream: Stream, name: bytes, group: Group, now_ms: int) -> GroupBody:
     consumers = [
-        ConsumerBody(_text(consumer_name), len(consumer.pending), max(now_ms - consumer.seen_ms, 0) / 1_000)
+        ConsumerBody(
+            _text(consumer_name), len(consumer.pending), idle_seconds=max(now_ms - consumer.seen_ms, 0) / 1_000
+        )
         for consumer_name, consumer in sorted(group.consumers.items())
     ]
     return GroupBody(
@@ -483,8 +494,10 @@ async def put_bounds(services: Services, request: Request, raw_key: str, query: 
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, BoundsBody, timeout_s=timeout_s)
 
-    bounds = body.events, body.bytes, round(body.seconds * 1_000), int(body.discard)
-    op = commands.stream(name, stream_actions.SetBounds(*bounds), idempotency_token_of(request))
+    bounds = stream_actions.SetBounds(
+        body.events, body.bytes, ms=round(body.seconds * 1_000), discard=int(body.discard)
+    )
+    op = commands.stream(name, bounds, idempotency_token_of(request))
     await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
@@ -506,7 +519,7 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
     idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
 
-    after = b"" if body.after is None else event_id_of(body.after)  # b"" means the end of the stream
+    after = _END_OF_STREAM if body.after is None else event_id_of(body.after)
     await create_group(
         services.store,
         name,
@@ -532,8 +545,8 @@ async def move_group(services: Services, request: Request, raw_key: str, query: 
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
 
-    after = b"" if body.after is None else event_id_of(body.after)
-    move = stream_actions.SetGroupId(body.group.encode(), after, UNKNOWN)
+    after = _END_OF_STREAM if body.after is None else event_id_of(body.after)
+    move = stream_actions.SetGroupId(body.group.encode(), after, read=UNKNOWN)
     await _change(services, commands.stream(name, move, idempotency_token_of(request)), timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
@@ -571,8 +584,15 @@ CONSUME: Final = Operation(
 )
 
 
+class _Delivery(msgspec.Struct):
+    """An event, and how often it has been delivered."""
+
+    event: Event
+    times: int
+
+
 class _Disconnected(Exception):
-    """The client has disconnected."""
+    """A wait for events has ended because the client has disconnected, or the server stops."""
 
 
 async def consume(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -580,7 +600,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     name = parse.key_of(raw_key)
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, ConsumeBody, timeout_s=timeout_s)
-    timeout_s = max(timeout_s - took_s, 0.001)
+    timeout_s = max(timeout_s - took_s, _TIMEOUT_S_MIN)
 
     if body.ids:
         delivered = await _claim_by_ids(services, request, name, body, timeout_s)
@@ -589,12 +609,14 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
 
     deliveries = delivered.times or (1,) * len(delivered.events)  # `times` is empty if all are first deliveries
     pairs = zip(delivered.events, deliveries, strict=True)
+    # A deleted event is only an id, and is left out.
+    existing = [_Delivery(event, times) for event, times in pairs if isinstance(event, Event)]
     events = await encode_elements(
         services.budget,
-        lambda pair: EventBody.of(*pair),
-        [(event, count) for event, count in pairs if isinstance(event, Event)],  # a deleted event is only an id
+        lambda delivery: EventBody.of(delivery.event, delivery.times),
+        existing,
         structured_offer(request),
-        lambda pair: _event_bytes(pair[0]),
+        size=lambda delivery: _event_bytes(delivery.event),
     )
     return structured_answer(services, request, 200, ConsumedBody(events))
 
@@ -613,8 +635,10 @@ async def _claim_by_ids(
         options=options,
         bytes_max=limits.EVENTS_BYTES_AT_ONCE_MAX,
     )
-    op = commands.with_token(commands.consume(name, claim), await supported_token_of(services, request, timeout_s))
-    return unpack_delivered((await _change(services, op, timeout_s)).detail)
+    idempotency_token = await supported_token_of(services, request, timeout_s)
+    op = commands.with_token(commands.consume(name, claim), idempotency_token)
+    result = await _change(services, op, timeout_s)
+    return unpack_delivered(result.detail)
 
 
 async def _idle_or_next_events(
@@ -649,8 +673,8 @@ async def _idle_or_next_events(
             interruptible=while_connected,
         )
     except _Disconnected:
-        return Delivered(())
-    return by_stream.get(name, Delivered(()))
+        return Delivered(events=())
+    return by_stream.get(name, Delivered(events=()))
 
 
 ACKNOWLEDGE: Final = Operation(

@@ -56,7 +56,7 @@ class Operation(Generic[T]):
     name: str
 
     well_formed: Callable[[T], bool]
-    """What the types of the fields cannot say. Part of the log format: every replica checks it before it applies."""
+    """The checks beyond the types of the fields. Part of the log format: every replica runs them before it applies."""
 
     permission: Callable[[T, Subject], Need]
     """The permission that a user needs to send it."""
@@ -93,7 +93,7 @@ def _first_level(_op: Op) -> int:
     return 1
 
 
-def _small(_op: Op) -> int:
+def _small_result(_op: Op) -> int:
     return 0
 
 
@@ -105,7 +105,9 @@ def _is_known_setting(op: commands.SetSetting) -> bool:
     lowest_value = 0 if op.name in DATABASE_SETTINGS else 1
     if op.value < lowest_value:
         return False
-    return op.value <= features.LEVEL if op.name == FEATURE_LEVEL else op.name in _SETTING_NAMES
+    if op.name == FEATURE_LEVEL:
+        return op.value <= features.LEVEL
+    return op.name in _SETTING_NAMES
 
 
 # -- limits
@@ -139,7 +141,7 @@ def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:
     action = op.parsed
     if not isinstance(action, SetPassword | RotatePassword):
         return permissions.admin
-    removing = not action.record
+    removing = not action.record  # an empty record means no password
     return permissions.set_password(subject.user, action.user, has_password=subject.has_password(), removing=removing)
 
 
@@ -169,7 +171,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=False,
         feature_level=lambda op: features.PUTS_OF_ANY_TYPE if op.condition == ANY_TYPE else 1,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.PutLeased,
@@ -181,7 +183,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.PutTtl,
@@ -193,7 +195,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=False,
         feature_level=lambda _: features.KEY_TTL,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Delete,
@@ -205,7 +207,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.DeleteRange,
@@ -217,7 +219,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.DeleteKeys,
@@ -230,7 +232,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=lambda _: features.NAMED_ADMINISTRATION,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Txn,
@@ -242,7 +244,7 @@ _ROWS: Final = (
         frees_room=transactions.frees_room,
         ignores_quota=False,
         feature_level=transactions.feature_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.LargeTxn,
@@ -266,7 +268,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Grant,
@@ -278,7 +280,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.GrantTo,
@@ -290,7 +292,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=False,
         feature_level=lambda _: features.LEASE_OWNERS,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Revoke,
@@ -302,7 +304,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.ExpireLeases,
@@ -314,7 +316,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Checkpoint,
@@ -326,7 +328,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=lambda _: features.DEADLINES,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.ExpireKeys,
@@ -338,7 +340,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=lambda _: features.DEADLINES,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Ticket,
@@ -350,7 +352,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=lambda _: features.TICKETS,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.OpenSession,
@@ -362,7 +364,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=True,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.OpenSessionOf,
@@ -374,7 +376,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=True,
         feature_level=lambda _: features.USER_SCOPES,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.CloseSession,
@@ -386,7 +388,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.SetSetting,
@@ -398,7 +400,7 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_setting_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.ChangeAuth,
@@ -410,7 +412,7 @@ _ROWS: Final = (
         frees_room=_never,
         ignores_quota=True,
         feature_level=_auth_level,
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.ChangeStream,
@@ -422,7 +424,7 @@ _ROWS: Final = (
         frees_room=lambda op: stream_actions.frees_room(op.action),
         ignores_quota=False,
         feature_level=lambda op: stream_actions.feature_level(op.action),
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
     Operation(
         commands.Consume,
@@ -458,7 +460,7 @@ _ROWS: Final = (
         frees_room=lambda op: frees_room(op.op),
         ignores_quota=False,
         feature_level=lambda op: max(features.AUTH, required_level(op.op)),
-        result_bytes=_small,
+        result_bytes=_small_result,
     ),
 )
 OPERATIONS: Final[dict[type[Op], Operation[Any]]] = {row.kind: row for row in _ROWS}
@@ -512,17 +514,19 @@ def op_bytes(op: Op) -> int:
         size = _fields_bytes(commands.without_token(op)) + OPERATIONS[type(op)].result_bytes(op)
 
     if op.token is not None:
+        # The name: an idempotency key is bytes, and the overhead covers a session's three numbers.
         size += _OP_OVERHEAD_BYTES + (len(op.token) if type(op.token) is bytes else 0)
     return size
 
 
 def hint_bytes(hint: HintedWrite) -> int:
-    """Like `op_bytes`, for a write at level ONE."""
+    """Like `op_bytes`, for a write at level ONE. It always counts the overhead twice, as for a named operation."""
     value = hint.value if type(hint) is commands.HintedPut else b""
     return 2 * _OP_OVERHEAD_BYTES + len(hint.key) + len(value) + len(hint.idempotency_key or b"")
 
 
 def _fields_bytes(fields: Sequence[object]) -> int:
+    """The size of a tuple of fields: overheads for the tuple and for each field, and the bytes at any depth."""
     size = _OP_OVERHEAD_BYTES + _FIELD_OVERHEAD_BYTES * len(fields)
     for field in fields:
         if type(field) is bytes:
@@ -530,16 +534,17 @@ def _fields_bytes(fields: Sequence[object]) -> int:
         elif type(field) is int:
             continue  # the overhead covers it, and this saves the slower checks below
         elif isinstance(field, tuple):
+            # A nested tuple has the overhead of a tuple, in place of that of a field.
             size += _fields_bytes(field) - _FIELD_OVERHEAD_BYTES
         elif isinstance(field, Fields):
-            # A tag counts as one more field.
+            # A struct counts like a tuple of its fields, and its tag as one more field.
             size += _fields_bytes(astuple(field)) - (0 if isinstance(field, Tagged) else _FIELD_OVERHEAD_BYTES)
     return size
 
 
 # -- whole log entries
 
-# (kind, whether it has no origin)
+# The valid pairs of an entry's kind and `origin is None`.
 _VALID_ENTRY_SHAPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK, True))
 
 
@@ -564,7 +569,7 @@ def check_command(command: Command) -> None:
     ):
         raise UnknownCommand(f"malformed origin {origin!r}")
 
-    for op in filterfalse(is_well_formed, ops):  # raises at the first malformed one
+    for op in filterfalse(is_well_formed, ops):  # the body runs at most once, for the first malformed operation
         # An unknown operation anywhere in the entry takes precedence: it must stop the node.
         for other_op in ops:
             _check_known(commands.plain(other_op))
