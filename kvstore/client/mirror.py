@@ -123,7 +123,7 @@ class AsyncMirror(MirrorMapping[V]):
         """Creates the state that belongs to one process; a forked child needs its own."""
         self._pid = os.getpid()
         self._watch: AsyncWatch | None = None
-        self._follower: asyncio.Task[None] | None = None
+        self._follower: asyncio.Task[None] | None = None  # runs `_follow`; None before the start and after `close`
         self._loading = asyncio.Lock()
         self._tasks = Tasks("client mirror")
 
@@ -228,14 +228,15 @@ class AsyncMirror(MirrorMapping[V]):
             self._client._mirrors[id(self)] = self
 
     def _notice_fork(self) -> None:
-        """No task follows the store in a child, so a mirror must not go on serving the parent's entries unnoticed. The
-        process id is compared, because uWSGI forks without running Python's fork hooks.
+        """In a forked child, sets the parent's entries aside: no task keeps them current there.
+
+        The process id is compared, because uWSGI forks without running Python's fork hooks.
         """
         if self._pid != os.getpid():
             if self._follower is not None:
                 # Keeps the parent's watch from being finalized here, which could take its connection from the parent.
                 INHERITED.append(vars(self).copy())
-                self._inherited = self._entries or self._inherited
+                self._inherited = self._entries or self._inherited  # the parent may itself have only inherited some
                 self._entries = None
             self._reset()
 
@@ -253,23 +254,30 @@ class AsyncMirror(MirrorMapping[V]):
             self._provisional = level == "one"
             self._read_at = -math.inf if self._provisional else started
 
-            # The watch goes on during the read, and may have advanced `self.revision` beyond what was read.
             store_was_restored = read_revision < revision_before
-            if not store_was_restored and read_revision < self.revision:
-                return
-            if store_was_restored and self._watch is not None:
-                self._watch.close()  # it waits for a revision of the old store
+            if store_was_restored:
+                if self._watch is not None:
+                    self._watch.close()  # it waits for a revision of the old store
+            elif read_revision < self.revision:
+                return  # the watch went on during the read, and has applied newer changes
+            self._replace_entries(records, read_revision)
 
-            self.unreadable = set()
-            decoded = ((self._name(key), self._decoded(key, record)) for key, record in records)
-            entries = {name: value for name, value in decoded if value is not _ABSENT}
-            old_entries = self._inherited if self._entries is None else self._entries
-            self._entries = entries
-            self.revision = read_revision
-            self._inherited = {}
+    def _replace_entries(self, records: list[tuple[bytes, Record]], revision: int) -> None:
+        """Makes `records` the whole mapping, and notifies the callbacks of the differences."""
+        self.unreadable = set()
+        entries: dict[str, V] = {}
+        for key, record in records:
+            value = self._decoded(key, record)
+            if value is not _ABSENT:
+                entries[self._name(key)] = value
 
-            names = {*old_entries, *entries}
-            self._notify({name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)})
+        old_entries = self._inherited if self._entries is None else self._entries
+        self._entries = entries
+        self.revision = revision
+        self._inherited = {}
+
+        names = {*old_entries, *entries}
+        self._notify({name for name in names if old_entries.get(name, _ABSENT) != entries.get(name, _ABSENT)})
 
     async def _follow(self) -> None:
         """Applies changes until it is cancelled. Whenever the watch ends, it reads the prefix and starts another."""
@@ -301,7 +309,8 @@ class AsyncMirror(MirrorMapping[V]):
         changes: dict[bytes, Record | None] = {}
         async for event in watch:
             changes[event.key] = event.record
-            if watch.revision is not None and watch.revision >= event.revision:  # the last change of its revision
+            is_last_of_revision = watch.revision is not None and watch.revision >= event.revision
+            if is_last_of_revision:
                 if event.revision > self.revision:
                     self._apply(changes, event.revision)
                 changes = {}

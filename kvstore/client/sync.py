@@ -51,7 +51,8 @@ class Watch(Wrapper[AsyncWatch]):
     def __init__(self, runner: LoopThread, watch: AsyncWatch) -> None:
         super().__init__(runner, watch)
         self._loop_may_read = False
-        """Whether the loop may be taking an event. It stays true after an interrupted call, which ends only later."""
+        """Whether the event loop may be taking an event, so that this thread must not. It stays true after an
+        interrupted `__next__`, whose task in the loop ends only later."""
 
     @property
     def revision(self) -> int | None:
@@ -139,7 +140,7 @@ class Mirror(MirrorMapping[V]):
         if not callable(callback) or inspect.iscoroutinefunction(callback):
             raise TypeError("'callback' must be a plain function. For a coroutine function use AsyncClient.")
         self._current()
-        if not self._callbacks.functions:
+        if not self._callbacks.functions:  # the event loop has one callback, which passes changes on to the thread
             self._wrapped.on_change(self._callbacks.submit)
         self._callbacks.functions.append(callback)
         return callback
@@ -179,14 +180,14 @@ class _CallbackThread:
 
     def _reset(self) -> None:
         self._pid = os.getpid()
-        self._lock = threading.Lock()  # only for the loop and this thread (rule 6 of runner.py)
-        self._names: set[str] = set()  # that have changed since the callbacks last began
+        self._lock = threading.Lock()  # only the event loop and this thread take it (rule 6 of runner.py)
+        self._names: set[str] = set()  # the names that have changed since the callbacks last began
         self._flushes: list[Latch] = []  # set once the callbacks for those names have run
         self._thread: threading.Thread | None = None
 
     def submit(self, names: set[str]) -> None:
         """Called by the event loop for each change."""
-        if self._pid != os.getpid():
+        if self._pid != os.getpid():  # a forked child has none of its parent's threads
             self._reset()
         with self._lock:
             self._names |= names
@@ -197,7 +198,8 @@ class _CallbackThread:
     def flush(self, runner: LoopThread) -> None:
         """Waits for the callbacks of the changes so far, unless one of them is the caller."""
         if self._pid == os.getpid() and threading.current_thread() is not self._thread:
-            runner.call(self._add_flush).wait()
+            flushed = runner.call(self._add_flush)
+            flushed.wait()
 
     def _add_flush(self) -> Latch:
         flushed = Latch()
@@ -284,8 +286,8 @@ class _LeaseLike(Wrapper[L_co]):
         try:
             self._thread.run(enter())
         except BaseException as error:
-            # An interrupt (Ctrl-C, a time limit of gevent or Celery) may come just after the acquisition. No block
-            # would end it, and it would be kept alive for ever.
+            # An interrupt (Ctrl-C, a time limit of gevent or Celery) may come just after the acquisition. `__exit__`
+            # would then never run, and the lease would be kept alive for ever.
             with suppress(RuntimeError, ConnectionLost):
                 self._thread.run(undo(error), cleanup=True)
             raise
@@ -295,11 +297,11 @@ class _LeaseLike(Wrapper[L_co]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._thread.forked:
-            return  # only the parent ends it
+            return  # only the parent process ends the lease
         if not self._thread.closed:
             self._thread.run(self._wrapped.__aexit__(kind, error, trace), cleanup=True)
         elif error is None and self._wrapped.lost:
-            self._wrapped.check()  # raises LeaseLost
+            self._wrapped.check()  # the client is closed, so all that is left to do is to raise LeaseLost
 
 
 class Lease(_LeaseLike[AsyncLease]):
@@ -358,8 +360,12 @@ class Lock(_LockLike[AsyncLock]):
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         """As a decorator: each call runs in a `with` block of this lock, also in a forked child."""
-        deferred = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-        if not callable(function) or any(test(function) for test in deferred):
+        runs_later = (
+            inspect.iscoroutinefunction(function)
+            or inspect.isgeneratorfunction(function)
+            or inspect.isasyncgenfunction(function)
+        )
+        if not callable(function) or runs_later:
             raise TypeError(
                 "A lock of Client decorates a plain function: a generator or a coroutine would run after the release. "
                 "For a coroutine function use AsyncClient."
@@ -463,7 +469,7 @@ class Client(Wrapper[AsyncClient], Configurable):
         if thread.forked and not thread.closed:
             INHERITED.append(thread)  # so that the parent's loop is not finalized here
             thread = thread.successor()
-            # In the loop, where neither another caller nor a signal handler can interrupt it.
+            # `_reopen` runs in the loop, where neither another caller nor a signal handler can interrupt it.
             thread.call(self._reopen)
             self._thread = thread
         return thread

@@ -289,10 +289,13 @@ def body(
 
 
 def _listed(items: Any) -> Sequence[Any]:
-    """A single item as a list of one. Comparisons and steps are named tuples themselves."""
+    """`items` as a list. A single comparison or step becomes a list of one."""
     if isinstance(items, Iterator):  # the steps are needed twice: for the request and for its result
         raise TypeError("Comparisons and steps must be given as a list, not as a generator. Wrap it in list().")
-    return [items] if hasattr(items, "_fields") or not isinstance(items, Iterable) else list(items)
+    is_named_tuple = hasattr(items, "_fields")  # comparisons and steps are, so they are iterable themselves
+    if is_named_tuple or not isinstance(items, Iterable):
+        return [items]
+    return list(items)
 
 
 def _lists(
@@ -360,8 +363,10 @@ def _result(response: dict[str, Any], step: Step) -> StepDone:
     if isinstance(step, Put):
         return PutDone(as_bytes("key", step.key), int(response["version"]))
     if isinstance(step, Get):
-        record = response["record"]
-        return GetDone(as_bytes("key", step.key), None if record is None else record_from_json(record)[1])
+        record = None
+        if response["record"] is not None:
+            _, record = record_from_json(response["record"])
+        return GetDone(as_bytes("key", step.key), record)
     if isinstance(step, (Delete, DeleteRange)):
         return DeleteDone(int(response["deleted"]))
     if isinstance(step, Range):
@@ -372,6 +377,8 @@ def _result(response: dict[str, Any], step: Step) -> StepDone:
         return AppendDone(str(response["id"]))
     if isinstance(step, Acknowledge):
         return AcknowledgeDone(int(response["events"]))
+
+    # What is left is a nested transaction.
     succeeded = bool(response["succeeded"])
     return TxnDone(succeeded, _results(response["results"], step.then if succeeded else step.otherwise))
 
@@ -398,8 +405,10 @@ def _comparison(item: dict[str, Any]) -> Comparison:
     to: Any
     if target == "value":
         to = bytes_field(item, "to")
+    elif target == "exists":
+        to = item.get("to", True)
     else:
-        to = item.get("to", target == "exists")  # by default True for `exists`, and otherwise False, which equals 0
+        to = item.get("to", False)
     if not isinstance(to, (bytes, int)):
         raise ValueError(f"{target} is compared to a whole number")
     return Comparison(target, bytes_field(item, "key"), item.get("relation", "="), to)

@@ -54,7 +54,9 @@ class Parser:
     def __init__(self, bytes_max: int = limits.CLIENT_WATCH_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._rest = b""  # an incomplete line
-        self._after_cr = False
+        self._after_cr = False  # whether the last chunk ended with CR
+
+        # The fields of the event that is being read.
         self._name = ""
         self._data: list[str] = []
         self._id: str | None = None
@@ -81,6 +83,7 @@ class Parser:
         return events
 
     def _line(self, line: bytes) -> Event | None:
+        """Reads one line, and returns the event if the line ends one."""
         if not line:
             return self._ended()
         name, _, text = line.decode().partition(":")
@@ -156,18 +159,22 @@ class AsyncWatch:
         self._timeout_s = timeout_s
         self._reconnect_timeout_s = math.inf if patience_s is None else patience_s
 
-        self._partial: list[WatchEvent] = []  # of a revision whose last change has not arrived (rule 2)
+        self._partial: list[WatchEvent] = []  # the changes of a revision whose last one has not arrived (rule 2)
         self._partial_bytes = 0
-        self._ready: deque[WatchEvent] = deque()  # of whole revisions, not delivered yet
-        self._confirmed = 0  # the node has sent every change up to this revision; 0 once `revision` includes that
+        self._ready: deque[WatchEvent] = deque()  # the changes of whole revisions, not delivered yet
+        # A control event has confirmed that all changes up to this revision were sent (rule 3). It moves into
+        # `revision` once `_ready` is empty, and is then reset to 0.
+        self._confirmed = 0
 
         self._connection = _Connection()
-        self._endpoint = ""  # of the last connection; empty before the first
+        self._endpoint = ""  # where the last connection went; empty before the first
         self._cluster_began: str | None = None  # identifies the cluster (rule 7)
         self._empty_connections = 0  # how many connections have been dropped since the last event
         self._closed = False
-        self._received_at: float | None = None
-        weakref.finalize(self, self._connection.close).atexit = False  # atexit handlers may still read it
+        self._received_at: float | None = None  # see `silent_s`
+
+        finalizer = weakref.finalize(self, self._connection.close)
+        finalizer.atexit = False  # atexit handlers may still read the watch
 
     async def __aenter__(self) -> Self:
         if self._connection.stream is None:
@@ -198,7 +205,7 @@ class AsyncWatch:
         tried to reconnect for `reconnect_timeout_s`.
         """
         while not self._ready:
-            if self._confirmed:  # it may have arrived behind events that were still buffered
+            if self._confirmed:  # all changes before the confirmation have been delivered now
                 self.revision = max(self.revision or 0, self._confirmed)
                 self._confirmed = 0
             if self._closed:
@@ -218,7 +225,7 @@ class AsyncWatch:
     async def _read(self) -> None:
         stream = self._connection.stream
         parser = self._connection.parser
-        if stream is None:
+        if stream is None:  # the watch was closed while it connected
             return
 
         try:
@@ -308,17 +315,19 @@ class AsyncWatch:
             return
 
         start = None if self.revision is None else self._buffered_revision() + 1
-        request = Request(
-            "GET", "/v1/watch", query([*self._parameters, ("from", start)]), _HEADERS, None, write=False, timed=False
-        )
+        parameters = query([*self._parameters, ("from", start)])
+        request = Request("GET", "/v1/watch", parameters, _HEADERS, body=None, write=False, timed=False)
         if self._endpoint == attempt.endpoint:
-            request = request._replace(fresh=True)  # a node that cannot serve would accept it, and end it again
+            # Avoid the connections to the last node: if it cannot serve, it would accept the watch and end it again.
+            request = request._replace(fresh=True)
 
         resuming = bool(self._endpoint)  # then the attempt may have no deadline
         timeout_s = self._timeout_s if resuming else attempt.remaining_s
+        # How long to wait for the response to begin.
         begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
         if len(self._failover.endpoints) == 1:
-            begin_s = min(timeout_s, 2 * begin_s)  # half of it may be spent on finding a node that responds
+            # The only endpoint may stand for several nodes, and half the time may go into finding one that responds.
+            begin_s = min(timeout_s, 2 * begin_s)
         stream = await attempt.open(request, begin_s=begin_s, idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX)
 
         try:
@@ -333,12 +342,12 @@ class AsyncWatch:
         self._endpoint = attempt.endpoint
 
     def _check(self, stream: Stream) -> None:
-        """Raises unless `stream` is a watch of the same cluster (rule 7). The first one may also set `revision`."""
+        """Raises unless `stream` is a watch of the same cluster (rule 7). Sets `revision` if that is still unknown."""
         if "event-stream" not in stream.headers.get("Content-Type", ""):
             raise foreign("not a watch", read=True)
 
         began = stream.headers.get("KV-Began", self._cluster_began)
-        if self._cluster_began not in (None, began):
+        if self._cluster_began is not None and began != self._cluster_began:
             raise Compacted.at(1, "the store was rebuilt, and has none of the history that this watch has followed")
         self._cluster_began = began
 
@@ -370,7 +379,7 @@ class _Connection:
 def _document(event: Event) -> dict[str, Any]:
     try:
         document = json.loads(event.data)
-        if not isinstance(document, dict) or ("revision" in document and type(document["revision"]) is not int):
+        if not isinstance(document, dict) or type(document.get("revision", 0)) is not int:  # it may be absent
             raise ValueError("not an object")
         return document
     except ValueError as error:
@@ -383,7 +392,8 @@ def _parse_change(name: str, document: dict[str, Any]) -> WatchEvent:
         if (previous_json := document.get("previous")) is not None:
             _, previous = record_from_json(previous_json)
         if name == "delete":
-            return WatchEvent("delete", bytes_field(document, "key"), int(document["mod_revision"]), None, previous)
+            key = bytes_field(document, "key")
+            return WatchEvent("delete", key, int(document["mod_revision"]), record=None, previous=previous)
         key, record = record_from_json(document)
         return WatchEvent("put", key, record.mod_revision, record, previous)
     except (KeyError, TypeError, ValueError) as error:

@@ -15,7 +15,7 @@ from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, first_line, read_text
 
 FILE_TABLE: Final = "serve"
-# The same file may have what kvcli.connection.profile reads.
+# The same file may have a table for commands, which `kvcli.connection.profile` reads.
 _CLIENT_TABLE: Final = "client"
 FILE_ENV: Final = "KV_CONFIG"
 # An unknown name that is at least this similar to a known one (`difflib`) counts as a misspelling.
@@ -101,6 +101,7 @@ class ServerConfig:
         """Checks what a single setting cannot know. Raises ConfigError."""
         self._check_timing()
         self._check_peers()
+        self._check_distinct_addresses()
         self._check_advertised()
         self._check_tls()
         self._check_auth()
@@ -134,8 +135,8 @@ class ServerConfig:
     @property
     def open_to_all(self) -> bool:
         """Whether remote clients are admitted without a certificate, although TLS is on."""
-        listeners = [setting for setting, _ in self._reachable() if setting != "listen_peer"]
-        return self.tls and self.tls_client_auth != "required" and bool(listeners)
+        has_remote_clients = any(setting != "listen_peer" for setting, _ in self._reachable())
+        return self.tls and self.tls_client_auth != "required" and has_remote_clients
 
     @property
     def listeners(self) -> dict[str, Address]:
@@ -160,8 +161,9 @@ class ServerConfig:
         if (explicit := self._advertise_settings()[protocol]) is not None:
             return Address(explicit.host, explicit.port or port)
 
-        # The host of `advertise` also serves the listeners that can be reached wherever the HTTP API can.
-        if self.advertise is not None and (listen.is_wildcard or listen.host == self.listen.host):
+        # `advertise` is for the HTTP API, but its host also serves the other listeners on that interface.
+        shares_http_interface = listen.is_wildcard or listen.host == self.listen.host
+        if self.advertise is not None and shares_http_interface:
             return Address(self.advertise.host, port)
 
         # In a cluster, a listener on all interfaces can be reached at the host that the other nodes use.
@@ -208,7 +210,7 @@ class ServerConfig:
         if 0 < len(missing) < len(tls_files):
             raise ConfigError(f"{missing[0]}: is missing; TLS needs all of {', '.join(tls_files)}")
         for setting in ("tls_client_ca", "fence_tokens", "fence_peers"):
-            if missing and getattr(self, setting):
+            if not self.tls and getattr(self, setting):
                 raise ConfigError(f"{setting}: has no effect without {', '.join(tls_files)}")
         if self.tls and self.join.startswith("http://"):
             raise ConfigError(
@@ -243,14 +245,17 @@ class ServerConfig:
                 f"peers: {len(self.peers)} others, but a cluster has at most {limits.MEMBERS_MAX} members"
             )
 
-        own_addresses = (self.listen_peer, self.advertised("peer"))
-        owners = dict.fromkeys(map(str, own_addresses), f"this node ({self.name})") if self.peers else {}
+    def _check_distinct_addresses(self) -> None:
+        owners: dict[str, str] = {}  # by peer address, the node that has it
+        if self.peers:
+            for own_address in (self.listen_peer, self.advertised("peer")):
+                owners[str(own_address)] = f"this node ({self.name})"
         for name, address in self.peers.items():
             if str(address) in owners:
                 raise ConfigError(f"peers: {name} has the peer address {address} of {owners[str(address)]}")
             owners[str(address)] = name
 
-        taken: dict[Address, str] = {}
+        taken: dict[Address, str] = {}  # by address, the listener that has it
         for setting, listener in self._client_listeners():
             if str(listener) in owners:
                 raise ConfigError(f"{setting}: {listener} is the peer address of {owners[str(listener)]}")
@@ -272,18 +277,21 @@ def load(
     """
     _check_variables(env or {})
     values = load_some([setting.name for setting in SETTINGS], flags, env, path)
-    return ServerConfig(**values | _split_own_entry(values))
+    values.update(_split_own_entry(values))
+    return ServerConfig(**values)
 
 
 def _split_own_entry(values: Mapping[str, Any]) -> dict[str, Any]:
-    """`peers` and `advertise_peer`, for a member list that may include this node."""
+    """If `peers` includes this node: `peers` without it, and its entry as `advertise_peer`. Otherwise nothing."""
     others = dict(values["peers"])
     advertised = values["advertise_peer"]
     own_entry = others.pop(values["name"], None)
     if own_entry is None:
         return {}
-    if advertised is not None and own_entry != (advertised.host, advertised.port or values["listen_peer"].port):
-        raise ConfigError(f"advertise_peer: differs from this node's entry in peers, {own_entry}; give one of them")
+    if advertised is not None:
+        port = advertised.port or values["listen_peer"].port
+        if own_entry != Address(advertised.host, port):
+            raise ConfigError(f"advertise_peer: differs from this node's entry in peers, {own_entry}; give one of them")
     return {"peers": MappingProxyType(others), "advertise_peer": None if own_entry.is_wildcard else own_entry}
 
 
@@ -315,9 +323,9 @@ def load_some(
     return values
 
 
-def _token_in(path: str, other: str) -> str:
-    """The token in a file; `other` is a token that was given directly. Errors show neither."""
-    if other:
+def _token_in(path: str, direct_token: str) -> str:
+    """The token in a file, which excludes a `direct_token` from the setting cluster_token. Errors show neither."""
+    if direct_token:
         raise ConfigError("cluster_token_file: cannot be combined with cluster_token; give one of them")
     try:
         with open(path, "rb") as file:
@@ -371,11 +379,13 @@ def read_tables(path: str) -> dict[str, Any]:
         raise ConfigError(f"{path}: not TOML: {error}") from None
 
     known_tables = (FILE_TABLE, _CLIENT_TABLE)
+    setting_names = {setting.name for setting in SETTINGS}
     for name, value in document.items():
+        may_be_table = isinstance(value, dict | list)  # TOML reads an array of tables as a list
         if name in known_tables:
             if not isinstance(value, dict):
                 raise ConfigError(f"{path}: {name} is not a table")
-        elif not isinstance(value, dict | list) or any(name == setting.name for setting in SETTINGS):
+        elif not may_be_table or name in setting_names:
             raise ConfigError(f"{path}: {name} is outside of the table [{FILE_TABLE}], or [{_CLIENT_TABLE}]")
         elif near := difflib.get_close_matches(name.lower(), known_tables, n=1, cutoff=_TABLE_ALIKE):
             raise ConfigError(f"{path}: no such table: [{name}]. Did you mean [{near[0]}]?")

@@ -4,7 +4,7 @@
     20261130 mZ0kq3rG...=
     20250601 0b5QyO7D...=
 
-A line `plain` in the first place instead: new files are written in clear, and the keys are there to read old ones.
+If the first line is `plain`, new files are written in clear, and the keys are there to read old ones.
 No message of this module, and no `repr`, ever has a key in it.
 """
 
@@ -32,8 +32,8 @@ PLAIN: Final = 0
 
 _PLAIN_WORD: Final = b"plain"
 _NUMBER: Final = re.compile(rb"[1-9][0-9]{0,9}")
-_BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
-_KEY_MAX: Final = (1 << 32) - 1
+_BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")  # 32 bytes
+_KEY_NUMBER_MAX: Final = (1 << 32) - 1
 _BYTES_MAX: Final = limits.ENCRYPTION_KEYS_BYTES_MAX
 
 
@@ -85,7 +85,7 @@ class KeySource(NamedTuple):
         except NotText as error:
             raise BadKeys(f"{where} {error}") from None
 
-        lines = [line.split(b"#", 1)[0].split() for line in text.splitlines()]
+        lines = [_words(line) for line in text.splitlines()]
         keys = [
             _key(words, f"{where}, line {number}")
             for number, words in enumerate(lines, 1)
@@ -108,7 +108,7 @@ def _read_file(path: str) -> bytes:
                 raise BadKeys(f"{path} is not a regular file")
             if status.st_mode & _forbidden_mode_bits(status.st_uid, status.st_gid):
                 raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
-            content = file.read(_BYTES_MAX + 1)
+            content = file.read(_BYTES_MAX + 1)  # one more byte reveals a file that is too long
     except OSError as error:
         raise BadKeys(f"the key file {path} cannot be read: {error.strerror or error}") from None
     if len(content) > _BYTES_MAX:
@@ -122,8 +122,11 @@ def _forbidden_mode_bits(owner: int, group: int) -> int:
     A file owned by root may be group-readable, because Kubernetes mounts Secrets that way. The exception is a file of
     root's own group in a process that runs as root.
     """
-    may_be_group_readable = owner == 0 and (os.geteuid() != 0 or group != 0)
-    return 0o037 if may_be_group_readable else 0o077
+    is_root_in_own_group = group == 0 and os.geteuid() == 0
+    forbidden = stat.S_IRWXG | stat.S_IRWXO  # any access by the group, or by others
+    if owner == 0 and not is_root_in_own_group:
+        return forbidden & ~stat.S_IRGRP
+    return forbidden
 
 
 def _run_command(command: str) -> bytes:
@@ -161,6 +164,7 @@ def _run_command(command: str) -> bytes:
 
 
 def _kill(group: int) -> None:
+    """Kills the key command and its children. It has a session of its own, so its pid is their process group."""
     with suppress(ProcessLookupError):
         os.killpg(group, signal.SIGKILL)
 
@@ -175,7 +179,7 @@ def _parse(content: bytes, where: str) -> KeyRing:
         raise BadKeys(f"{where} {error}") from None
 
     for line_number, line in enumerate(lines, 1):
-        words = line.split(b"#", 1)[0].split()
+        words = _words(line)
         if not words:
             continue
         if words == [_PLAIN_WORD]:
@@ -198,10 +202,16 @@ def _parse(content: bytes, where: str) -> KeyRing:
     return KeyRing(active, keys)
 
 
+def _words(line: bytes) -> list[bytes]:
+    """The words of a line, without its comment."""
+    before_comment, _, _ = line.partition(b"#")
+    return before_comment.split()
+
+
 def _key(words: list[bytes], where: str) -> tuple[int, bytes]:
     """The number and the key in the words of one line. `where` names that line in errors."""
-    if len(words) != 2 or not _NUMBER.fullmatch(words[0]) or int(words[0]) > _KEY_MAX:
-        raise BadKeys(f"{where}: not a number from 1 to {_KEY_MAX}, a space, and 32 bytes in base64")
+    if len(words) != 2 or not _NUMBER.fullmatch(words[0]) or int(words[0]) > _KEY_NUMBER_MAX:
+        raise BadKeys(f"{where}: not a number from 1 to {_KEY_NUMBER_MAX}, a space, and 32 bytes in base64")
 
     digits, encoded = words
     key_id = int(digits)
@@ -211,7 +221,8 @@ def _key(words: list[bytes], where: str) -> tuple[int, bytes]:
     try:
         key = base64.b64decode(encoded, validate=True)
     except binascii.Error:
-        key = b""
-    if len(key) != KEY_BYTES or not any(key):
+        key = b""  # refused below
+    is_all_zeros = not any(key)
+    if len(key) != KEY_BYTES or is_all_zeros:
         raise BadKeys(f"{where}: key {key_id} is not 32 random bytes in base64")
     return key_id, key

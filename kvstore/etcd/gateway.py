@@ -1,8 +1,10 @@
 """The JSON gateway: etcd's API over plain HTTP.
 
-Lenient in: names in either spelling, numbers as text or not, enums by name or number; unknown members are ignored, and
-no Content-Type is needed. Strict out, as clients compare texts: names as in the .proto files, 64-bit numbers as text,
-bytes in base64, and what is zero, false or empty is left out. Everything that is answered is a JSON object, errors too.
+Requests are read leniently: names in snake or camel case, numbers as text or not, enums by name or number. Unknown
+members are ignored, and no Content-Type is needed.
+
+Responses have one strict form, because clients compare texts: names as in the .proto files, 64-bit numbers as text,
+bytes in base64, and what is zero, false or empty is left out. Every call's response is a JSON object, an error's too.
 """
 
 import json
@@ -135,7 +137,7 @@ class Reply(NamedTuple):
 
 def refusal(error: EtcdError, status: int | None = None) -> Reply:
     """The response for `error`."""
-    error.__traceback__ = None  # see `of_error`
+    error.__traceback__ = None  # see `kvstore.etcd.errors.of_error`
     document = {"error": error.text, "code": int(error.code), "message": error.text}
     return Reply(_STATUS.get(error.code, 500) if status is None else status, _encode(document))
 
@@ -157,7 +159,7 @@ class Gateway:
         """The response to a GET of one of the paths that take it. Raises EtcdError, Unauthenticated."""
         if path == "/metrics":
             if self._services.gate.metrics_private:
-                self._services.caller(call)
+                self._services.caller(call)  # raises unless the client is authenticated
             body, content_type = await self._metrics.exposition(accept)
             return Reply(200, body, content_type=content_type)
         if path == "/version":
@@ -166,8 +168,9 @@ class Gateway:
         unready_reason = self._services.gate.not_ready()
         if path in probes.CHECKS:
             return Reply(*probes.report(path, query, unready_reason), content_type="text/plain; charset=utf-8")
-        health = {"health": "true" if unready_reason is None else "false", "reason": unready_reason or ""}
-        return Reply(200 if unready_reason is None else 503, _encode(health))
+        if unready_reason is not None:
+            return Reply(503, _encode({"health": "false", "reason": unready_reason}))
+        return Reply(200, _encode({"health": "true", "reason": ""}))
 
     def is_long_lived(self, path: str) -> bool:
         """Whether a POST to `path` has no time limit, and is cancelled when its client disconnects."""
@@ -178,7 +181,9 @@ class Gateway:
         """The answer to a POST to one of the paths that take it."""
         method = ROUTES[_current_path(path)]
         try:
-            requests = [_parse_request(method, document) for document in _documents(body)] or [method.request()]
+            requests = [_parse_request(method, document) for document in _documents(body)]
+            if not requests:  # an empty body is a request without any field
+                requests = [method.request()]
             if method.request is RangeRequest:
                 return await self._range(method, requests[0], call)
             if not method.server_streams:
@@ -189,11 +194,12 @@ class Gateway:
 
         incoming: Any = _as_async(requests) if method.client_streams else requests[0]
         answers = self._services.stream(method, incoming, call)
+        # The first answer is awaited here, so that an early error can still decide the HTTP status.
         try:
             first = await anext(answers, None)
         except EtcdError as error:
             return Reply(_STATUS.get(error.code, 500), _error_line(error))
-        return Reply(200, b"", _lines(first, answers))
+        return Reply(200, body=b"", parts=_lines(first, answers))
 
     async def _range(self, method: Method, request: Message, call: Call) -> Reply:
         """The pages of a large range are charged to the memory budget until they are sent. Raises EtcdError."""
@@ -207,8 +213,9 @@ class Gateway:
             parts = Parts(hold)
             call.parts = parts
             account.evict = parts.evict
-            answer = await _document(await self._services.unary(method, request, call))
-            if account.closed:
+            last_part = await self._services.unary(method, request, call)
+            answer = await _document(last_part)
+            if account.closed:  # the budget has evicted it
                 raise EtcdError(*TOO_MANY_REQUESTS)
 
             if not parts.size:
@@ -216,10 +223,11 @@ class Gateway:
             chunks = _chunked_range(parts, answer, account)
             await anext(chunks)  # from here on, the generator closes the account
             stack.pop_all()
-            return Reply(200, b"", chunks)
+            return Reply(200, body=b"", parts=chunks)
 
 
 def _current_path(path: str) -> str:
+    """`path`, with /v3/ in place of the older /v3beta/."""
     return path.replace(_BETA_PREFIX, "/v3/", 1) if path.startswith(_BETA_PREFIX) else path
 
 
@@ -257,13 +265,17 @@ def _check_enums(descriptor: Any, document: object) -> None:
 
     fields = _enum_and_message_fields(descriptor)
     for name, member in document.items():
-        if (field := fields.get(name)) is None:
+        field = fields.get(name)
+        if field is None:
             continue
-        for value in member if isinstance(member, list) else (member,):
+        values = member if isinstance(member, list) else [member]
+        for value in values:
             if field.message_type is not None:
                 _check_enums(field.message_type, value)
-            elif value is not None and value not in field.enum_type.values_by_name and not _is_int32(value):
-                raise ValueError(f"{value!r:.40} is not a value of {field.name}")
+            elif value is not None:
+                is_known_name = value in field.enum_type.values_by_name
+                if not is_known_name and not _is_int32(value):
+                    raise ValueError(f"{value!r:.40} is not a value of {field.name}")
 
 
 @cache
@@ -273,10 +285,14 @@ def _enum_and_message_fields(descriptor: Any) -> dict[str, Any]:
 
 
 def _is_int32(value: Any) -> bool:
+    """Whether `value` is a whole number of 32 bits, or the text of one."""
+    if isinstance(value, bool):
+        return False
     try:
-        return not isinstance(value, bool) and int(value) == float(value) and -(1 << 31) <= int(value) < 1 << 31
+        is_whole = int(value) == float(value)
     except (ValueError, OverflowError):
         return False
+    return is_whole and -(1 << 31) <= int(value) < 1 << 31
 
 
 def _to_json(message: Message) -> dict[str, Any]:
@@ -292,14 +308,16 @@ async def _document(message: Message) -> dict[str, Any]:
     document: dict[str, Any] = {}
     for field, value in message.ListFields():
         if field.message_type is None:
-            document |= _to_json(type(message)(**{field.name: value}))
+            # Protobuf converts only messages, so a scalar is put into one of its own.
+            only_this_field = type(message)(**{field.name: value})
+            document |= _to_json(only_this_field)
         elif isinstance(value, Message):
             document[field.name] = await _document(value)
-        else:
+        else:  # a list of messages
             elements: list[dict[str, Any]] = []
             document[field.name] = elements
             for element in value:
-                await slices.take(_MESSAGE_ITEMS, 4 * element.ByteSize())  # it is copied about four times
+                await slices.take(_MESSAGE_ITEMS, 4 * element.ByteSize())  # the element is copied about four times
                 elements.append(await _document(element))
     return document
 
@@ -334,7 +352,8 @@ async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) ->
         last_records = _without_brackets(end.pop("kvs", []))
         if last_records:
             last_records = comma + last_records
-        yield last_records + b"]," + _encode(end).removeprefix(b"{")
+        other_fields = _encode(end).removeprefix(b"{")  # they continue the object, and close it
+        yield last_records + b"]," + other_fields
 
 
 def _without_brackets(elements: list[Any]) -> bytes:
@@ -361,15 +380,16 @@ async def _lines(
 
 
 async def _events_line(response: EventsResponse) -> list[bytes]:
-    """The pieces of a line with events."""
+    """The pieces of the line `{"result": {..., "events": [...]}}`, with the fields of the envelope first."""
     first, *others = await response.encoded(_EVENTS)
-    envelope = _encode(_to_json(WatchResponse.FromString(response.envelope))).removesuffix(b"}")
-    return [
-        b'{"result":%b,"events":[' % envelope,
-        first,
-        *(piece for event in others for piece in (b",", event)),
-        b"]}}\n",
-    ]
+    envelope = _to_json(WatchResponse.FromString(response.envelope))
+    open_envelope = _encode(envelope).removesuffix(b"}")
+
+    pieces = [b'{"result":%b,"events":[' % open_envelope, first]
+    for event in others:
+        pieces += (b",", event)
+    pieces.append(b"]}}\n")
+    return pieces
 
 
 def _error_line(error: EtcdError) -> bytes:

@@ -23,7 +23,8 @@ from kvstore.net.http2.stream import Stream, StreamGone
 from kvstore.util import slices
 from kvstore.util.request_context import REQUEST, attach_to_client
 
-GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
+GRPC_MESSAGES_AT_ONCE_MAX: Final = 32
+"""The messages of one stream that are read in one turn of the event loop. Thousands fit into its window."""
 
 PATHS_NEVER_HELD: Final = frozenset(
     {b"/etcdserverpb.Lease/LeaseKeepAlive", b"/etcdserverpb.KV/Range", b"/etcdserverpb.Watch/Watch"}
@@ -43,7 +44,8 @@ OK_TRAILERS: Final = encoded([(b"grpc-status", b"0")])
 
 # The prefix of each message: a compression flag and the length.
 _PREFIX: Final = struct.Struct(">BI")
-_UNPRINTABLE: Final = re.compile(rb"[^ -$&-~]")
+_UNCOMPRESSED: Final = 0
+_UNPRINTABLE: Final = re.compile(rb"[^ -$&-~]")  # the percent sign, and everything that is not printable ASCII
 
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S: Final = {b"H": 3_600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -57,10 +59,10 @@ class Grpc:
     """
 
     def __init__(self, services: Services, ordinary: Serve) -> None:
-        """`ordinary` answers requests that are no calls."""
+        """`ordinary` answers the requests that are not gRPC."""
         self._services = services
         self._ordinary = ordinary
-        self._lasting: set[_CancellableCall] = set()
+        self._lasting: set[_CancellableCall] = set()  # the open streams and blocking calls
 
     async def serve(self, stream: Stream) -> None:
         """Answer one request."""
@@ -97,7 +99,7 @@ class Grpc:
         )
 
     async def _unary(self, stream: Stream, method: Method, call: Call) -> None:
-        request = _parse_request(method, await _read_only_message(stream))
+        request = _parse_request(method, await _read_single_message(stream))
         if method.request is RangeRequest:
             call.parts = Parts(stream.hold)
         last_part = (await self._services.unary(method, request, call)).SerializeToString()
@@ -105,7 +107,8 @@ class Grpc:
             await stream.send(framed(last_part), head=HEAD, trailers=OK_TRAILERS)
             return
 
-        await stream.send(_PREFIX.pack(0, call.parts.size + len(last_part)), head=HEAD)
+        # A large range is one message that is sent in parts.
+        await stream.send(_PREFIX.pack(_UNCOMPRESSED, call.parts.size + len(last_part)), head=HEAD)
         async for part in call.parts.taken():
             await stream.send(part)
         await stream.send(last_part, trailers=OK_TRAILERS)
@@ -115,9 +118,9 @@ class Grpc:
         if method.client_streams:
             incoming = _messages(stream, method)
         else:
-            incoming = _parse_request(method, await _read_only_message(stream))
+            incoming = _parse_request(method, await _read_single_message(stream))
 
-        stream.may_pause = method.request is WatchRequest
+        stream.may_pause = method.request is WatchRequest  # see rule 2 of `kvstore.etcd.watch`
         async with aclosing(self._services.stream(method, incoming, call)) as answers:
             async for answer in answers:
                 if isinstance(answer, EventsResponse):
@@ -135,20 +138,20 @@ class Grpc:
 
 
 class _CancellableCall:
-    """A context manager around a stream or blocking call, which `end` can interrupt. `others` holds all open ones."""
+    """A context manager around a stream or blocking call, which `end` can interrupt. It joins `open_calls`."""
 
-    def __init__(self, others: "set[_CancellableCall]", stream: Stream, deadline: float | None) -> None:
+    def __init__(self, open_calls: "set[_CancellableCall]", stream: Stream, deadline: float | None) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._task = task
-        self._others = others
+        self._open_calls = open_calls
         self._stream = stream
         self._deadline = deadline
         self._timer: asyncio.TimerHandle | None = None
         self._why: EtcdError | None = None
 
     def __enter__(self) -> Self:
-        self._others.add(self)
+        self._open_calls.add(self)
         self._stream.on_cancel = self._task.cancel
         if self._deadline is not None:
             late = EtcdError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
@@ -161,11 +164,11 @@ class _CancellableCall:
         self._task.cancel()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        self._others.discard(self)
+        self._open_calls.discard(self)
         self._stream.on_cancel = None
         if self._timer is not None:
             self._timer.cancel()
-        if kind is asyncio.CancelledError and self._why is not None:
+        if kind is asyncio.CancelledError and self._why is not None:  # `end` has cancelled the task
             self._task.uncancel()
             raise self._why
 
@@ -196,7 +199,8 @@ def seconds(timeout: bytes) -> float:
     match = _TIMEOUT.fullmatch(timeout)
     if match is None:
         raise EtcdError(Code.INTERNAL, f"malformed grpc-timeout: {timeout.decode('latin-1')}")
-    return int(match[1]) * _UNITS_S[match[2]]
+    amount, unit = match.groups()
+    return int(amount) * _UNITS_S[unit]
 
 
 # Messages.
@@ -204,12 +208,12 @@ def seconds(timeout: bytes) -> float:
 
 def framed(message: bytes) -> bytes:
     """`message` with gRPC's length prefix."""
-    return _PREFIX.pack(0, len(message)) + message
+    return _PREFIX.pack(_UNCOMPRESSED, len(message)) + message
 
 
 async def _send_events(stream: Stream, response: EventsResponse) -> None:
     """Send a response with events. Other streams share their encodings, so those are copied a frame at a time."""
-    new_sizes: list[int] = []
+    new_sizes: list[int] = []  # only the encodings that are made for this stream are charged to it
     pieces = [response.envelope, *await response.encoded(PROTOBUF, new_sizes.append)]
     size = sum(map(len, pieces))
     if _PREFIX.size + size <= FRAME_BYTES:
@@ -218,7 +222,7 @@ async def _send_events(stream: Stream, response: EventsResponse) -> None:
         return
 
     stream.hold(sum(new_sizes))
-    async for data in slices.chunks([_PREFIX.pack(0, size), *pieces], FRAME_BYTES):
+    async for data in slices.chunks([_PREFIX.pack(_UNCOMPRESSED, size), *pieces], FRAME_BYTES):
         await stream.send(data)
     stream.hold(-sum(new_sizes))
 
@@ -241,7 +245,7 @@ def _message_size(prefix: bytes) -> int:
     return int(size)
 
 
-async def _read_only_message(stream: Stream) -> bytes:
+async def _read_single_message(stream: Stream) -> bytes:
     """The one message of a request. Raises EtcdError."""
     body = stream.rest()
     if body is None:  # it is still arriving
@@ -271,12 +275,12 @@ async def _read_message(stream: Stream) -> bytes | None:
 
 
 async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
-    with suppress(StreamGone):  # the call itself is ended
+    with suppress(StreamGone):  # `_CancellableCall` ends the call itself
         count = 0
         while (message := await _read_message(stream)) is not None:
             yield _parse_request(method, message)
             count += 1
-            if not count % GRPC_MESSAGES_AT_ONCE_MAX:
+            if count % GRPC_MESSAGES_AT_ONCE_MAX == 0:
                 await asyncio.sleep(0)  # not `slices.take`: the renewal of a lease must not queue behind other work
 
 

@@ -111,7 +111,10 @@ class EtcdServer:
     def url(self) -> str:
         """The URL with the configured host name rather than its current address, because certificates are for names."""
         host, port = self._advertise
-        return f"{'http' if self._tls is None else 'https'}://{Address(host, port or self.address[1])}"
+        if not port:  # the system has chosen one
+            _, port = self.address
+        scheme = "http" if self._tls is None else "https"
+        return f"{scheme}://{Address(host, port)}"
 
     async def start(self, listening: socket.socket | None = None) -> None:
         """Listens, or accepts on a socket that is `listening` already. Raises OSError if the address is unavailable."""
@@ -161,7 +164,7 @@ class EtcdServer:
 
         reply = await self._reply(request, path, query, call, partial(self._post, request, path, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
-        if preflight is not None:
+        if preflight is not None:  # it replaces the gateway's refusal of OPTIONS
             answer = preflight
         elif reply.parts is None:
             answer = Answer(reply.status, content_type(reply.content_type), reply.body)
@@ -179,24 +182,24 @@ class EtcdServer:
 
     def _begin(self, request: Request) -> str:
         """Assign the request its id for logs and traces, and return it."""
-        client_id = request.headers.get(_REQUEST_ID)
-        request_id = (client_id and parse.request_id(client_id)) or self.services.next_id()
+        request_id = parse.request_id(request.headers.get(_REQUEST_ID)) or self.services.next_id()
         REQUEST.set((request_id, request.headers.get("traceparent")))
         return request_id
 
     async def _reply(
         self, request: Request, path: str, query: str, call: Call, post: Callable[[], Awaitable[Reply]]
     ) -> Reply:
-        """The reply of the gateway; `post` carries out what is posted to a path that takes it."""
+        """The reply of the gateway, in either version of HTTP. `post` is called for a POST to a path that takes one."""
         try:
             methods = self.gateway.methods(path)
+            if not methods:
+                return refusal(EtcdError(Code.NOT_FOUND, "Not Found"), 404)
+            main_method = methods[0]  # GET, which also stands for HEAD, or POST
             if request.method not in methods:
-                if not methods:
-                    return refusal(EtcdError(Code.NOT_FOUND, "Not Found"), 404)
-                return refusal(EtcdError(Code.UNIMPLEMENTED, f"Method Not Allowed: this takes {methods[0]}"), 405)
+                return refusal(EtcdError(Code.UNIMPLEMENTED, f"Method Not Allowed: this takes {main_method}"), 405)
 
-            self._cross_origin.check(_ROUTES[methods[0]], request)
-            if methods[0] == "GET":
+            self._cross_origin.check(_ROUTES[main_method], request)
+            if main_method == "GET":
                 return await self.gateway.get(path, query, call, request.headers.get(hdrs.ACCEPT) or "")
             return await post()
         except EtcdError as error:
@@ -213,7 +216,10 @@ class EtcdServer:
             answering = self.gateway.post(path, body, call)
             if not self.gateway.is_long_lived(path):
                 return await answering
-            return await self._waiting.client(request, answering) or refusal(EtcdError(*STOPPED))
+            reply = await self._waiting.client(request, answering)
+            if reply is None:  # the client has disconnected, or the server stops
+                return refusal(EtcdError(*STOPPED))
+            return reply
 
     async def _while_connected(
         self, request: Http1Request, parts: AsyncGenerator[bytes, None]
@@ -226,13 +232,14 @@ class EtcdServer:
             await parts.aclose()
 
     async def serve_http2(self, stream: Stream) -> None:
-        """Answers one request of HTTP/2 that is no call of gRPC."""
+        """Answers one request of HTTP/2 that is not gRPC."""
         request = _Http2Request(stream)
         request_id = self._begin(request)
         path, query = parse.split_target(request.path)
         if self.gateway.is_long_lived(path):
             stream.on_cancel = _current_task().cancel
-        body = await _body(stream)  # first: some clients fail on a response before their request has ended
+        # The body is read first, because some clients fail on a response before their request has ended.
+        body = await _body(stream)
 
         call = _call(request, stream.address, stream.certificate)
         call.disconnected = lambda: stream.finished
@@ -241,12 +248,10 @@ class EtcdServer:
 
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)
-        # An answer has its headers as lines of HTTP/1.
-        lines = (Answer.CACHING + answer.headers + self._cross_origin.shared(request)).splitlines()
-        fields = [(name.lower(), value) for name, _, value in (line.partition(b": ") for line in lines)]
+        fields = _header_fields(Answer.CACHING + answer.headers + self._cross_origin.shared(request))
         head = encoded([(b":status", b"%d" % answer.status), (b"x-request-id", request_id.encode()), *fields])
 
-        # The head goes out with the first piece that is sent.
+        # The head goes out with the first piece that is sent; after that, the stream is `answering`.
         if reply.parts is not None:
             async with aclosing(reply.parts) as parts:
                 async for part in parts:
@@ -300,7 +305,7 @@ class _Http2Request:
 
     @property
     def headers(self) -> "_Http2Request":
-        """Itself."""
+        """The request itself, which has `get` and `in`."""
         return self
 
     def get(self, name: str, /) -> str | None:
@@ -312,6 +317,15 @@ class _Http2Request:
 
     def __contains__(self, name: object, /) -> bool:
         return isinstance(name, str) and self.get(name) is not None
+
+
+def _header_fields(lines: bytes) -> list[tuple[bytes, bytes]]:
+    """The header lines of HTTP/1, which an Answer has, as the names and values of HTTP/2."""
+    fields = []
+    for line in lines.splitlines():
+        name, _, value = line.partition(b": ")
+        fields.append((name.lower(), value))
+    return fields
 
 
 async def _body(stream: Stream) -> bytes | None:
@@ -336,6 +350,7 @@ def _current_task() -> asyncio.Task[Any]:
 
 
 async def _next(parts: AsyncGenerator[bytes, None]) -> bytes:
+    """The next part, or b"" after the last. Unlike `anext` this is a coroutine, which a task can run."""
     return await anext(parts, b"")
 
 
@@ -347,14 +362,14 @@ class _Connections(Connections):
         self._http2 = http2
 
     def hand_over(self, connection: PlainConnection, transport: asyncio.Transport, chunk: bytes) -> None:
-        """Take a connection whose first bytes are not an HTTP/1 request; they may be part of the HTTP/2 preface."""
-        if chunk[: len(PREFACE)] != PREFACE[: len(chunk)]:
-            super().hand_over(connection, transport, chunk)
-        elif len(chunk) < len(PREFACE):
-            transport.set_protocol(_PrefaceDetector(self, connection, transport, chunk))
-        else:
+        """Takes a connection whose input is not a plain request of HTTP/1."""
+        if chunk.startswith(PREFACE):
             self._plain.discard(connection)
             self._http2.take(transport, chunk, partial(self.server.listener.release, transport))
+        elif PREFACE.startswith(chunk):  # too few bytes to tell
+            transport.set_protocol(_PrefaceDetector(self, connection, transport, chunk))
+        else:
+            super().hand_over(connection, transport, chunk)
 
 
 class _PrefaceDetector(asyncio.Protocol):

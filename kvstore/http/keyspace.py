@@ -58,7 +58,7 @@ _PAGE: Final = (parse.CURSOR, parse.READ_LEVEL, parse.TIMEOUT_MS)
 _WRITE_LEVEL: Final = Levels(
     (Level.QUORUM, Level.ALL), "The write level to wait for.", "collections are written at level quorum or all"
 )
-# Table, version, part and offset; the name follows.
+# An encoded cursor: its table, and the version, part and offset within a key. The key's name follows.
 _CURSOR: Final = Struct(">BQII")
 
 
@@ -94,6 +94,7 @@ class KeyPartBody(_KeyBody, omit_defaults=True):
 
 
 def _of_types(*types: KeyType, items: Schema, **bounds: int) -> Schema:
+    """The schema of a part of one of `types`, whose `value` is an array of `items`."""
     return {"properties": {"type": {"enum": [*types]}, "value": {"type": "array", "items": items, **bounds}}}
 
 
@@ -140,15 +141,19 @@ async def get_keys(services: Services, request: Request, raw_key: str, query: st
     params = GET_KEYS.query.parse(query)
     start, end = _range_of(params)
     limit = _KEYS_LIMIT.of(params)
-    limit = limits.RANGE_LIMIT_DEFAULT if limit is None else limit
+    if limit is None:  # 0 is a valid limit
+        limit = limits.RANGE_LIMIT_DEFAULT
     first = _cursor_of(params, start, end).position
     read = keys.listing(start, end, first, limit, skip_protected=_SKIP_PROTECTED.of(params))
 
     level = parse.READ_LEVEL.of(params)
     deadline = _deadline(params)
-    cost_items = 2 if _KEY.name in params else limit + 1
+    keys_max = 1 if _KEY.name in params else limit
+    cost_items = keys_max + 1  # so that a request that only counts is charged, too
     page, next_start, counts = await _view(services, read, cost_items, level, deadline)
-    bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, deadline)]
+    page = await _with_remaining_time(services, page, level, deadline)
+
+    bodies = [KeyInfoBody(**info_json(info)) for info in page]
     cursor = None if next_start is None else Cursor(next_start)
     return _answer(services, request, KeyListBody(*counts, bodies, _encoded(cursor)), level)
 
@@ -178,7 +183,8 @@ async def get_dump(services: Services, request: Request, raw_key: str, query: st
     level = parse.READ_LEVEL.of(params)
     deadline = _deadline(params)
     parts, next_start = await _view(services, read, limit, level, deadline)
-    bodies = [KeyPartBody(**part_json(part)) for part in await _with_remaining_time(services, parts, level, deadline)]
+    parts = await _with_remaining_time(services, parts, level, deadline)
+    bodies = [KeyPartBody(**part_json(part)) for part in parts]
     return _answer(services, request, DumpBody(bodies, _encoded(next_start)), level)
 
 
@@ -217,11 +223,12 @@ async def post_restore(services: Services, request: Request, raw_key: str, query
 
     steps_by_part = [restore.restore_steps(part) for part in parts]
     all_steps = [step for part_steps in steps_by_part for step in part_steps]
-    if pins := restore.pin_steps(parts):
+    pins = restore.pin_steps(parts)  # they protect keys that may be locks from eviction
+    if pins:
         feature_level, _ = await services.store.view(queries.settings(), timeout_s=_left_s(deadline))
-        if feature_level >= EVICTION_BY_USE:
+        if feature_level >= EVICTION_BY_USE:  # a lower level has no such steps, so the keys are restored unpinned
             all_steps += pins
-    op = commands.atomic_batch((), all_steps, idempotency_token)
+    op = commands.atomic_batch(guards=(), steps=all_steps, idempotency_token=idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
 
     # The results are one flat list, in the order of the steps.
@@ -285,12 +292,14 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
 
     level = _WRITE_LEVEL.of(params)
     deadline = _deadline(params)
-    part_bounds = limits.DELETE_PART_KEYS_MAX, keys.DELETE_PART_BYTES_MAX
-    op = commands.DeleteKeys(*_range_of(params), *part_bounds, idempotency_token_of(request))
+    start, end = _range_of(params)
+    op = commands.DeleteKeys(
+        start, end, limits.DELETE_PART_KEYS_MAX, keys.DELETE_PART_BYTES_MAX, idempotency_token_of(request)
+    )
 
     if await services.store.has_feature_level(NAMED_ADMINISTRATION, timeout_s=_left_s(deadline)):
-        result = (await services.store.write(op, level=level, timeout_s=_left_s(deadline))).result
-        body = KeysDeletedBody(result.keys_deleted, int(result.detail))
+        written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
+        body = KeysDeletedBody(deleted=written.result.keys_deleted, left=int(written.result.detail))
     else:
         body = await _list_and_delete(services, op, level, deadline)
     return _answer(services, request, body, level)
@@ -303,7 +312,7 @@ async def _list_and_delete(
     names, left = await _view(services, keys.next_to_delete(op), op.keys_max, level, deadline)
     deleted = 0
     if names:
-        batch = commands.atomic_batch((), [steps.Delete((name,)) for name in names])
+        batch = commands.atomic_batch(guards=(), steps=[steps.Delete((name,)) for name in names])
         written = await services.store.write(batch, level=level, timeout_s=_left_s(deadline))
         deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
     return KeysDeletedBody(deleted, left)
@@ -347,19 +356,25 @@ async def get_usage(services: Services, request: Request, raw_key: str, query: s
     params = GET_USAGE.query.parse(query)
     database = _DATABASE.of(params)
     depth = _DEPTH.of(params)
-    prefix = database_prefix(database or 0) + (_USAGE_PREFIX.of(params) or b"")
+    if depth is None:  # 0 is a valid depth
+        depth = 1
+    prefix = _USAGE_PREFIX.of(params) or b""
+    if database is not None:
+        prefix = database_prefix(database) + prefix
     first = _cursor_of(params, prefix, prefix_end(prefix)).position
-    read = keys.usage(prefix, database, first, 1 if depth is None else depth, _LARGEST.of(params) or 0)
+    largest_count = _LARGEST.of(params) or 0
+    read = keys.usage(prefix, database, first, depth, largest_count)
 
     level = parse.READ_LEVEL.of(params)
     deadline = _deadline(params)
-    usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
-    prefixes, largest, next_start = usage
+    prefixes, largest, next_start = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
+    prefix_bodies = [_prefix_body(name, *totals) for name, totals in prefixes.items()]
+    largest = await _with_remaining_time(services, largest, level, deadline)
 
     body = UsageBody(
-        [_prefix_body(name, *totals) for name, totals in prefixes.items()],
-        [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, largest, level, deadline)],
-        None if next_start is None else _encoded(Cursor(next_start)),
+        prefixes=prefix_bodies,
+        largest=[KeyInfoBody(**info_json(info)) for info in largest],
+        cursor=None if next_start is None else _encoded(Cursor(next_start)),
     )
     return _answer(services, request, body, level)
 
@@ -380,11 +395,15 @@ async def _view(services: Services, read: queries.Query[T], items: int, level: L
 
 
 async def _with_remaining_time(services: Services, page: list[_Timed], level: Level, deadline: float) -> list[_Timed]:
-    """`page`, with the remaining time of each lease, which only the leader knows. Level ONE keeps the upper bound."""
+    """`page`, with the remaining time of each lease as the `ttl_ms` of its keys.
+
+    Only the leader knows that time, so at level ONE the keys keep the upper bound that they came with.
+    """
     leases = list({item.lease for item in page if item.lease})
     if not leases or level is Level.ONE:
         return page
-    left_ms = dict(zip(leases, await services.store.remaining_ms(leases, timeout_s=_left_s(deadline)), strict=True))
+    remaining = await services.store.remaining_ms(leases, timeout_s=_left_s(deadline))
+    left_ms = dict(zip(leases, remaining, strict=True))
     return [item._replace(ttl_ms=max(left_ms[item.lease], 1)) if item.lease else item for item in page]
 
 
@@ -401,7 +420,8 @@ def _encoded(cursor: Cursor | None) -> str | None:
     if cursor is None:
         return None
     (name, table), *position_in_key = cursor
-    return base64.urlsafe_b64encode(_CURSOR.pack(table, *position_in_key) + name).rstrip(b"=").decode()
+    packed = _CURSOR.pack(table, *position_in_key) + name
+    return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
 def _cursor_of(params: Params, start: bytes, end: bytes | None) -> Cursor:
@@ -410,12 +430,14 @@ def _cursor_of(params: Params, start: bytes, end: bytes | None) -> Cursor:
     if raw is None:
         return Cursor(Position(start))
 
+    padding = b"=" * (-len(raw) % 4)  # `_encoded` strips it
     try:
-        packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
+        packed = base64.b64decode(raw + padding, altchars=b"-_", validate=True)
     except ValueError:
-        packed = b""
+        packed = b""  # refused below
     name = packed[_CURSOR.size :]
-    if not name or name < start or (end is not None and name >= end):
+    is_past_end = end is not None and name >= end
+    if not name or name < start or is_past_end:
         raise BadRequest("the cursor is not from an earlier page of this range")
 
     table, *position_in_key = _CURSOR.unpack_from(packed)

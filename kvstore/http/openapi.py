@@ -42,9 +42,9 @@ _DESCRIPTION: Final = (
     "node takes any request. An unknown parameter is refused. docs/reference/http-api.md says what the levels "
     "promise, and what an error's outcome means."
 )
-# Structs that only the schemas of streams name.
+# The structs of streamed responses. Only hand-written schemas refer to them, so `_structs` would not find them.
 _IN_STREAMS: Final = (PutBody, DeletedBody, LineBody)
-# Errors that can occur before the request is parsed, when it is not yet known to be a read.
+# The statuses of errors that can occur before the request is parsed, when it is not yet known to be a read.
 _BEFORE_ROUTING: Final = frozenset(error.status for error in ANY_ERRORS)
 
 
@@ -91,7 +91,7 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "While auth is enabled."}},
             "schemas": schemas_of(_structs(routes)),
-            "responses": {name: result for route in routes for name, result in _problems(route).values()},
+            "responses": {problem.name: problem.response for route in routes for problem in _problems(route).values()},
             "headers": {
                 _header_name(header): {
                     "description": header.description,
@@ -110,15 +110,16 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
 def _operation(route: Route) -> dict[str, Any]:
     operation = route.operation
     is_head = route.method == "HEAD"
-    summary, _, description = (inspect.getdoc(route.handler) or "").replace("\n", " ").partition(". ")
+    docstring = inspect.getdoc(route.handler) or ""
+    summary, _, description = docstring.replace("\n", " ").partition(". ")  # the first sentence, and the rest
 
     parameters = [_parameter(operation.path_parameter, "path")] if operation.path_parameter else []
     parameters += [_parameter(parameter, "query") for parameter in operation.query.parameters]
     parameters += [_request_header(header) for header in (*operation.headers, REQUEST_ID)]
 
     responses = {str(status): _answer(spec, head=is_head) for status, spec in operation.answers.items()}
-    for status, (name, _) in _problems(route).items():
-        responses[str(status)] = {"$ref": f"#/components/responses/{name}"}
+    for status, problem in _problems(route).items():
+        responses[str(status)] = {"$ref": f"#/components/responses/{problem.name}"}
 
     result: dict[str, Any] = {
         "operationId": f"head_{route.handler.__name__}" if is_head else route.handler.__name__,
@@ -127,7 +128,7 @@ def _operation(route: Route) -> dict[str, Any]:
         "parameters": parameters,
         "responses": responses,
         "x-permission": route.permission.description,
-        # While auth is disabled no credentials are needed, so "none" is always an alternative.
+        # While auth is disabled no credentials are needed. In OpenAPI, `{}` is that alternative.
         "security": [] if route.permission.of == "open" else [{"token": []}, {}],
     }
     if description:
@@ -155,6 +156,7 @@ def _request_header(header: Header) -> dict[str, Any]:
 
 
 def _header_name(header: Header) -> str:
+    """The name of a header's component. A header that is required in some responses and optional in others has two."""
     return header.name if header.always else f"{header.name}.if-any"
 
 
@@ -172,7 +174,9 @@ def _response_headers(routes: Iterable[Route]) -> Iterator[Header]:
 
 def _is_body_required(shape: Shape) -> bool:
     """Whether the body is required: an empty one is read as a struct without members."""
-    return not isinstance(shape, dict) and any(field.required for field in msgspec.structs.fields(shape))
+    if isinstance(shape, dict):  # a plain schema, such as that of a raw value
+        return False
+    return any(field.required for field in msgspec.structs.fields(shape))
 
 
 def _content(content: Any) -> dict[str, Any]:
@@ -188,8 +192,15 @@ def _answer(spec: Response, *, head: bool) -> dict[str, Any]:
     return result if head else result | {"content": _content(spec.content)}
 
 
-def _problems(route: Route) -> dict[int, tuple[str, dict[str, Any]]]:
-    """For each error status, a response that lists its codes, and a name that equal responses share."""
+class _Problem(NamedTuple):
+    """An error response, and the name that equal ones share, such as "404.key_not_found.levelled.read"."""
+
+    name: str
+    response: dict[str, Any]
+
+
+def _problems(route: Route) -> dict[int, _Problem]:
+    """For each error status of `route`, a response that lists its codes."""
     codes: dict[int, set[str]] = {}
     auth_errors = CLOSED_ERRORS if route.permission.of != "open" else ()
     for error in (*ANY_ERRORS, *auth_errors, *route.operation.errors):
@@ -197,8 +208,7 @@ def _problems(route: Route) -> dict[int, tuple[str, dict[str, Any]]]:
     return {status: _problem(status, sorted(codes[status]), route) for status in sorted(codes)}
 
 
-def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str, Any]]:
-    """The name and the description of an error response. A name looks like "404.key_not_found.levelled.read"."""
+def _problem(status: int, codes: list[str], route: Route) -> _Problem:
     headers = [REQUEST_ID]
     if route.takes_level:
         headers.append(STAMP)
@@ -206,7 +216,7 @@ def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str
         headers.append(RETRY_AFTER)
     if status == 401:
         headers.append(WWW_AUTHENTICATE)
-    result = {"description": f"{HTTPStatus(status).phrase}: {', '.join(codes)}", "headers": _headers(headers)}
+    response = {"description": f"{HTTPStatus(status).phrase}: {', '.join(codes)}", "headers": _headers(headers)}
 
     is_read = route.read and status not in _BEFORE_ROUTING
     is_head = route.method == "HEAD"
@@ -215,11 +225,11 @@ def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str
         properties: dict[str, Any] = {"status": {"const": status}, "code": {"enum": codes}}
         if is_read:
             properties["outcome"] = {"type": "null"}
-        result["content"] = {PROBLEM: {"schema": ref(ProblemBody), "x-properties": properties}}
+        response["content"] = {PROBLEM: {"schema": ref(ProblemBody), "x-properties": properties}}
 
     traits = {"levelled": route.takes_level, "read": is_read, "head": is_head}
     suffixes = [trait for trait, applies in traits.items() if applies]
-    return ".".join([str(status), *codes, *suffixes]), result
+    return _Problem(".".join([str(status), *codes, *suffixes]), response)
 
 
 # -- schemas
@@ -227,12 +237,13 @@ def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str
 
 def _structs(routes: Iterable[Route]) -> list[type[msgspec.Struct]]:
     """The structs that the routes name, each once."""
-    result: dict[type[msgspec.Struct], None] = dict.fromkeys((ProblemBody, *_IN_STREAMS))
+    structs: list[type[msgspec.Struct]] = [ProblemBody, *_IN_STREAMS]
     for route in routes:
-        operation = route.operation
-        for content in (operation.body or {}, *(spec.content for spec in operation.answers.values())):
-            result |= {shape: None for shape in content.values() if not isinstance(shape, dict)}
-    return list(result)
+        request_content = route.operation.body or {}
+        response_contents = [spec.content for spec in route.operation.answers.values()]
+        for content in (request_content, *response_contents):
+            structs += [shape for shape in content.values() if not isinstance(shape, dict)]
+    return list(dict.fromkeys(structs))
 
 
 # `/docs`: the same document as a page for people. It loads nothing from elsewhere and runs no script.
@@ -273,7 +284,7 @@ def page(document: Mapping[str, Any]) -> str:
     """The page of an OpenAPI `document`."""
     info = document["info"]
     operations = [_tag_html(document, tag) for tag in document["tags"]]
-    schemas = [_shape(name, schema) for name, schema in sorted(document["components"]["schemas"].items())]
+    schemas = [_shape_html(name, schema) for name, schema in sorted(document["components"]["schemas"].items())]
     title = f"{escape(info['title'])} {escape(info['version'])}"
     return (
         f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{title}: HTTP API</title>'
@@ -306,7 +317,7 @@ def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: M
     if "requestBody" in spec:
         bodies = _bodies(spec["requestBody"]).items()
         parts.append(_table(("body", "shape"), [(_code(media), _type(body["schema"])) for media, body in bodies]))
-    answers = [_answer_html(document, status, answer) for status, answer in spec["responses"].items()]
+    answers = [_answer_cells(document, status, answer) for status, answer in spec["responses"].items()]
     parts.append(_table(("answer", "", "body"), answers))
 
     return (
@@ -316,14 +327,15 @@ def _operation_html(document: Mapping[str, Any], path: str, method: str, spec: M
     )
 
 
-def _answer_html(document: Mapping[str, Any], status: str, answer: Mapping[str, Any]) -> tuple[str, str, str]:
+def _answer_cells(document: Mapping[str, Any], status: str, answer: Mapping[str, Any]) -> tuple[str, str, str]:
+    """The row of a response: its status, its description, and its media types, grouped by their shape."""
     if "$ref" in answer:
         _, _, name = answer["$ref"].rpartition("/")
         answer = document["components"]["responses"][name]
     by_shape: dict[str, list[str]] = {}
     for media, body in _bodies(answer).items():
         by_shape.setdefault(_type(body["schema"]), []).append(_code(media))
-    bodies = "<br>".join(f"{', '.join(media)}: {shape}" for shape, media in by_shape.items())
+    bodies = "<br>".join(f"{', '.join(media_types)}: {shape}" for shape, media_types in by_shape.items())
     return _code(status), escape(answer["description"]), bodies
 
 
@@ -336,7 +348,7 @@ def _code(text: object) -> str:
     return f"<code>{escape(str(text))}</code>"
 
 
-def _shape(name: str, schema: Mapping[str, Any]) -> str:
+def _shape_html(name: str, schema: Mapping[str, Any]) -> str:
     parts = [f"<p>{escape(schema.get('description', ''))}</p>"]
     if "properties" in schema:
         required = schema.get("required", ())
@@ -356,7 +368,10 @@ def _shape(name: str, schema: Mapping[str, Any]) -> str:
 def _table(heads: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     """A table of cells that are markup already."""
     head = "".join(f"<th>{title}</th>" for title in heads)
-    body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
+    body = ""
+    for row in rows:
+        cells = "".join(f"<td>{cell}</td>" for cell in row)
+        body += f"<tr>{cells}</tr>"
     return f'<div class="scroll"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
@@ -377,7 +392,8 @@ def _type(schema: Mapping[str, Any]) -> str:
         case {"contentSchema": line_schema}:
             return f"lines, each {_type(line_schema)}"
 
-    words = [_KINDS.get(schema.get("type", ""), escape(schema.get("type", "anything")))]
+    type_name = schema.get("type", "anything")
+    words = [_TYPE_WORDS.get(type_name, escape(type_name))]
     low = schema.get("minimum")
     high = schema.get("maximum")
     if low is not None and high is not None:
@@ -386,11 +402,12 @@ def _type(schema: Mapping[str, Any]) -> str:
         words.append(f"at most {schema['maxLength']:,} characters")
     if schema.get("contentEncoding") == "base64":
         words.append("base64")
-    words += [f"like {_code(example)}" for example in schema.get("examples", ())[:1]]
+    if examples := schema.get("examples"):
+        words.append(f"like {_code(examples[0])}")
     return ", ".join(words) + _default(schema)
 
 
-_KINDS: Final = {
+_TYPE_WORDS: Final = {
     "integer": "a whole number",
     "number": "a number",
     "string": "text",
@@ -414,10 +431,13 @@ _HEAD: Final = "| call | meaning | takes | needs |\n|---|---|---|---|\n"
 
 
 def table() -> str:
-    """A row for each route that is no HEAD."""
-    return _HEAD + "".join(
-        f"| {' | '.join(map(_escaped, _row(route)))} |\n" for route in ROUTES if route.method != "HEAD"
-    )
+    """The table in Markdown, with a row for each route except those of HEAD."""
+    text = _HEAD
+    for route in ROUTES:
+        if route.method != "HEAD":
+            cells = " | ".join(map(_escaped, _row(route)))
+            text += f"| {cells} |\n"
+    return text
 
 
 def with_current_table(page: str) -> str:
@@ -434,25 +454,23 @@ def _row(route: Route) -> tuple[str, str, str, str]:
     return (
         f"`{route.method} {route.path}`",
         description.replace("\n", " ").rstrip("."),
-        ", ".join(_taken(route.operation)),
+        ", ".join(_inputs(route.operation)),
         route.permission.description,
     )
 
 
-def _taken(operation: Operation) -> list[str]:
+def _inputs(operation: Operation) -> list[str]:
     """What a route takes: its query parameters, headers and body."""
     query = [f"`{parameter.name}`" for parameter in operation.query.parameters]
     headers = [f"`{header.name}`" for header in operation.headers]
-    bodies = (body for shape in (operation.body or {}).values() for body in _body(shape))
-    return [*query, *headers, *dict.fromkeys(bodies)]
+    shapes = (operation.body or {}).values()
+    bodies = [_body_members(shape) for shape in shapes if not isinstance(shape, dict)]
+    return [*query, *headers, *dict.fromkeys(bodies)]  # the bodies in JSON and in msgpack are listed once
 
 
-def _body(shape: Shape) -> list[str]:
-    """The members of a structured body; nothing for a raw value."""
-    if isinstance(shape, dict):
-        return []
-    members = ", ".join(field.encode_name for field in msgspec.structs.fields(shape))
-    return [f"body `{{{members}}}`"]
+def _body_members(struct: type[msgspec.Struct]) -> str:
+    members = ", ".join(field.encode_name for field in msgspec.structs.fields(struct))
+    return f"body `{{{members}}}`"
 
 
 def _escaped(text: str) -> str:

@@ -232,14 +232,13 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
 
     executed_steps = then if answer.succeeded else otherwise
-    changed_keys = _changed(executed_steps)
-    # A row of a range is its key, followed by the fields of its record, of which the value is the first.
+    changed_keys = _changed_keys(executed_steps)
     encode_rows = partial(
         encode_elements,
         services.budget,
-        lambda row: _record(row[0], row[1:], text),
+        partial(_row_body, text=text),
         media_type=structured_offer(request),
-        size=lambda row: len(row[0]) + len(row[1]),
+        size=_row_bytes,
         read_only=not changed_keys,
     )
     results = await _results(answer.answers, executed_steps, encode_rows, text)
@@ -267,14 +266,16 @@ async def delete_range(services: Services, request: Request, raw_key: str, query
     idempotency_token = idempotency_token_of(request)
     if options.dry_run:
         key_range = options.start, options.end
+        # Any page has the count of the whole range. A read at level ALL needs a `key` for the voters to compare.
         count_query = queries.key_range(*key_range, limit=1)._replace(key=first_key(key_range))
         level = Level.ALL if options.level is Level.ALL else Level.QUORUM
         page = await services.store.view(count_query, level=level, timeout_s=options.timeout_s)
-        return structured_answer(services, request, 200, RangeDeleteBody(page.count, page.revision, True))
+        return structured_answer(services, request, 200, RangeDeleteBody(page.count, page.revision, dry_run=True))
 
     op = commands.delete_range(options.start, options.end, idempotency_token)
-    result = (await services.store.write(op, level=options.level, timeout_s=options.timeout_s)).result
-    return structured_answer(services, request, 200, RangeDeleteBody(result.keys_deleted, result.revision, False))
+    written = await services.store.write(op, level=options.level, timeout_s=options.timeout_s)
+    body = RangeDeleteBody(written.result.keys_deleted, written.result.revision, dry_run=False)
+    return structured_answer(services, request, 200, body)
 
 
 class RevisionBody(msgspec.Struct):
@@ -313,13 +314,13 @@ async def compact(services: Services, request: Request, raw_key: str, query: str
     return structured_answer(services, request, 200, body)
 
 
-def _changed(steps: tuple[Step, ...]) -> list[bytes]:
-    """The keys that steps change, and the first one of each range."""
+def _changed_keys(steps: tuple[Step, ...]) -> list[bytes]:
+    """The keys that `steps` may change. A range is represented by its start."""
     changed: list[bytes] = []
     for step in steps:
         match step:
             case txn_steps.Nested():
-                changed += _changed((*step.then, *step.otherwise))
+                changed += _changed_keys((*step.then, *step.otherwise))
             case txn_steps.Put() | txn_steps.Delete():
                 changed.append(step.key)
             case txn_steps.DeleteRange():
@@ -337,6 +338,7 @@ def _changed(steps: tuple[Step, ...]) -> list[bytes]:
 
 
 def _lists(body: TxnBody | InnerTxnStep) -> tuple[tuple[Comparison, ...], tuple[Step, ...], tuple[Step, ...]]:
+    """The comparisons of a transaction, and the steps of `then` and of `else`."""
     return (
         tuple(_comparison(comparison) for comparison in body.compare),
         tuple(_step(step) for step in body.then),
@@ -399,6 +401,7 @@ async def _results(
 
 
 async def _result(answer: Any, step: Step, encode_rows: _EncodeRows, text: bool) -> dict[str, Any]:
+    """The result of one step. The shape of the store's `answer` depends on the kind of `step`."""
     if isinstance(step, txn_steps.Put):
         return {"op": "put", "version": answer}
     if isinstance(step, txn_steps.Delete):
@@ -415,11 +418,23 @@ async def _result(answer: Any, step: Step, encode_rows: _EncodeRows, text: bool)
         count, rows, more = answer
         return {"op": "range", "count": count, "more": more, "records": await encode_rows(rows)}
 
-    succeeded, inner = answer
+    succeeded, inner = answer  # a nested transaction
     results = await _results(inner, step.then if succeeded else step.otherwise, encode_rows, text)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 
+def _row_body(row: Any, *, text: bool) -> RecordBody:
+    """The body for a row of a range, which is a key followed by the fields of its record."""
+    key, *record_fields = row
+    return _record(key, record_fields, text)
+
+
+def _row_bytes(row: Any) -> int:
+    key, value = row[:2]
+    return len(key) + len(value)
+
+
 def _record(key: bytes, raw: Any, text: bool) -> RecordBody:
+    """The body for a record that was decoded without types."""
     *fields, stamp = raw
     return RecordBody.of(key, Record._make([*fields, Stamp._make(stamp)]), text=text)

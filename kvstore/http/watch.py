@@ -121,7 +121,8 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
     watch = await services.store.watch(
         options.key, prefix=options.prefix, start=options.start, timeout_s=options.timeout_s
     )
-    services.waiting.on_lost(request, watch.close)  # or it would count against the limit until its next write
+    # Without this, the watch of a client that has left would count against the limit until its next event.
+    services.waiting.on_lost(request, watch.close)
 
     revision_line = b"KV-Revision: %d\r\n" % watch.revision
     headers = _HEADERS + revision_line + stamp_line(services.store.stamp())
@@ -143,8 +144,11 @@ async def _events(
 
     # A node that receives no more entries would report for ever that nothing changes.
     with services.store.on_unavailable(lambda _reason: watch.close()):
-        # Instead of a list, a watch that has ended returns why, and where a new one can start.
-        while isinstance(changes := await watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+        while True:
+            changes = await watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
+            if not isinstance(changes, list):  # the watch has ended, and says why and where a new one can start
+                break
+
             machine = services.gate.store.machine
             if began_ms(machine.settings) != cluster_began_ms:  # the client must reconnect to see the new header
                 yield _ended("closed", sent_revision + 1)
@@ -154,9 +158,12 @@ async def _events(
             if changes:
                 async for part in _encoded(changes, encode_event):
                     yield part
-            elif services.store.ready() is None:  # the node is ready, so it can confirm that nothing has changed
+                continue
+
+            unready_reason = services.store.ready()
+            if unready_reason is None:  # only then can this node confirm that nothing has changed
                 # A watch may start at a revision that the store has not reached.
-                yield _control("progress", min(sent_revision, machine.revision), sent_revision)
+                yield _control("progress", min(sent_revision, machine.revision), last_id=sent_revision)
     yield _ended(changes.why, changes.revision)
 
 
@@ -167,7 +174,8 @@ async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes])
         pieces = []
         for event in part:
             next_index += 1
-            if next_index == len(events) or events[next_index].revision != event.revision:
+            is_last_of_revision = next_index == len(events) or events[next_index].revision != event.revision
+            if is_last_of_revision:
                 pieces.append(b"id: %d\n" % event.revision)
             pieces.append(event.encoded(encode_event))
         async for chunk in slices.chunks(pieces, limits.SEND_CHUNK_BYTES):
@@ -188,15 +196,16 @@ def _event(change: Change, *, with_previous: bool, text: bool) -> bytes:
 
     if record is None:
         return b"event: delete\ndata: %b\n\n" % encode(DeletedBody(*text_or_bytes(key), revision, previous), _JSON)
-    body = PutBody(**msgspec.structs.asdict(RecordBody.of(key, record, text=text)), previous=previous)
+    record_fields = msgspec.structs.asdict(RecordBody.of(key, record, text=text))
+    body = PutBody(**record_fields, previous=previous)
     return b"event: put\ndata: %b\n\n" % encode(body, _JSON)
 
 
 def _ended(why: str, begin: int) -> bytes:
     """A control event that ends the watch; a new one can start at `begin`."""
-    return _control(why, begin, begin - 1)
+    return _control(why, begin, last_id=begin - 1)
 
 
 def _control(name: str, revision: int, last_id: int) -> bytes:
-    """`last_id`: a client that resumes after it misses nothing that is still available."""
+    """A control event. A client that resumes after `last_id` misses nothing that is still available."""
     return b'id: %d\nevent: %b\ndata: {"revision":%d}\n\n' % (last_id, name.encode(), revision)

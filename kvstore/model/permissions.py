@@ -99,7 +99,7 @@ lease: Final = anywhere(LEASE)
 
 def put(key: bytes, lease_id: int) -> Need:
     """Require the permissions for a put. Attaching the key to a lease also needs the verb `lease`."""
-    return all_of(on_key(WRITE, key), lease) if lease_id > 0 else on_key(WRITE, key)
+    return all_of(on_key(WRITE, key), lease) if lease_id > 0 else on_key(WRITE, key)  # else NO_LEASE or KEEP_LEASE
 
 
 def consumer(stream: bytes) -> Need:
@@ -120,7 +120,10 @@ def manage_groups(stream: bytes) -> Need:
 
 
 def watch(key: bytes, *, prefix: bool) -> Need:
-    """Require the permission to watch `key` or, with `prefix`, all keys that start with it."""
+    """Require the permission to watch `key` or, with `prefix`, all keys that start with it.
+
+    That is the verb `consume`, which is part of the verb `watch`.
+    """
     return on_prefix(CONSUME, key) if prefix else on_key(CONSUME, key)
 
 
@@ -167,7 +170,7 @@ def use_session(subject: Subject, session: int) -> Need:
     """Require that the session is the user's own, or is shared."""
 
     def need(_rights: Rights) -> None:
-        if subject.session_owner(session) not in (None, "", subject.user):
+        if subject.session_owner(session) not in (None, "", subject.user):  # unknown, shared, or the user's own
             raise Forbidden(f"the session {session} is not yours")
 
     return need

@@ -40,7 +40,7 @@ class StepProperties(Generic[T]):
     kind: type[T]
 
     well_formed: Callable[[T], bool]
-    """What the types of the fields cannot say. Part of the log format: applying a step that passes never raises."""
+    """The checks beyond the types of the fields. Part of the log format: applying a step that passes never raises."""
 
     permission: Callable[[T], Need]
     """The permission for the step in a batch that restores or deletes keys. Batches of Redis clients are not checked
@@ -80,7 +80,10 @@ def _is_score(score: object) -> bool:
 def _alternates_members_and_scores(step: steps.Score) -> bool:
     members = members_of(step)
     scores = scores_of(step)
-    return len(members) == len(scores) and {*map(type, members)} <= {bytes} and all(map(_is_score, scores))
+    if len(members) != len(scores):
+        return False
+    member_types = set(map(type, members))
+    return member_types.issubset({bytes}) and all(map(_is_score, scores))
 
 
 def _values_fit(values: Iterable[bytes]) -> bool:
@@ -390,7 +393,7 @@ _ROWS: Final = (
 STEPS: Final[dict[type[Step], StepProperties[Any]]] = {row.kind: row for row in _ROWS}
 
 
-# -- the columns, for a whole batch. They are loops, because most batches have one step, and a generator costs more.
+# -- the properties of a whole batch. Most use loops: the usual batch has one step, for which a generator costs more.
 
 
 def is_well_formed(batch: AtomicBatch) -> bool:
