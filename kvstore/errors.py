@@ -101,7 +101,8 @@ class KvError(Exception):
         """True when sending the same request again cannot apply it twice and might succeed."""
         if self.status == 504:
             return self.outcome is None  # only a read: a write that has timed out may have taken effect
-        return self.status in (429, 503, 507) and self.outcome in (None, "not_applied")
+        is_temporary = self.status in (429, 503, 507)  # overloaded, unavailable, or full
+        return is_temporary and self.outcome in (None, "not_applied")
 
     def to_problem(self) -> dict[str, Any]:
         """The body of the response (RFC 9457), with every member present, even if null."""
@@ -558,10 +559,16 @@ def _class_tree(cls: type[KvError]) -> list[type[KvError]]:
     return [cls] + [descendant for subclass in cls.__subclasses__() for descendant in _class_tree(subclass)]
 
 
-# Of classes that share a code and a status, the most general one wins. The two base classes do not count.
-_BY_CODE: dict[tuple[str, int], type[KvError]] = {
-    (cls.code, cls.status): cls for cls in reversed(_class_tree(KvError)) if cls is not Unavailable
-} | {("internal", 500): InternalError}
+def _classes_by_code() -> dict[tuple[str, int], type[KvError]]:
+    """The class for each code and status. Of classes that share both, the most general one wins."""
+    classes: dict[tuple[str, int], type[KvError]] = {}
+    for cls in _class_tree(KvError):
+        if cls not in (KvError, Unavailable):  # these bases yield to InternalError and NoLeader
+            classes.setdefault((cls.code, cls.status), cls)
+    return classes
+
+
+_BY_CODE = _classes_by_code()
 
 
 def is_own_problem(body: dict[str, Any]) -> bool:
@@ -572,8 +579,9 @@ def is_own_problem(body: dict[str, Any]) -> bool:
 def from_problem(body: dict[str, Any]) -> KvError:
     """The inverse of `to_problem`, as the same class; an unknown code becomes an InternalError."""
     status = body.get("status")
-    cls = _BY_CODE.get((str(body.get("code")), status if isinstance(status, int) else 500), InternalError)
-    outcome = body.get("outcome")
+    if not isinstance(status, int):
+        status = InternalError.status
+    cls = _BY_CODE.get((str(body.get("code")), status), InternalError)
     error = cls(
         str(body.get("detail") or body.get("title") or "no detail given"),
         level=body.get("level"),
@@ -585,8 +593,12 @@ def from_problem(body: dict[str, Any]) -> KvError:
         request_id=body.get("request_id"),
     )
 
+    # The outcome is set afterwards, because the constructor would replace None by the default of the class.
+    outcome = body.get("outcome")
     error.outcome = outcome if outcome in ("not_applied", "unknown", "committed") else None
-    if isinstance(error, (Compacted, PreconditionFailed)) and isinstance(revision := body.get("revision"), int):
+
+    revision = body.get("revision")
+    if isinstance(error, (Compacted, PreconditionFailed)) and isinstance(revision, int):
         error.revision = revision
     if isinstance(error, Overloaded):
         error.names_full = body.get("names_full") is True

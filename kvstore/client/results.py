@@ -149,7 +149,7 @@ def parse_session(body: bytes) -> int:
 def parse_range_deleted(body: bytes, *, read: bool = False) -> RangeDeleted:
     """The response to the range DELETE. A dry run is a `read`."""
     document = decode_json(body, read=read)
-    return _read(
+    return _parsed(
         lambda: RangeDeleted(int(document["deleted"]), int(document["revision"]), bool(document["dry_run"])),
         "range delete",
         read=read,
@@ -159,13 +159,13 @@ def parse_range_deleted(body: bytes, *, read: bool = False) -> RangeDeleted:
 def parse_granted(body: bytes) -> tuple[int, float]:
     """The response to the grant of a lease: its id, and its time to live in seconds."""
     document = decode_json(body, read=False)
-    return _read(lambda: (int(document["id"]), float(document["ttl_seconds"])), "lease", read=False)
+    return _parsed(lambda: (int(document["id"]), float(document["ttl_seconds"])), "lease", read=False)
 
 
 def parse_kept_alive(body: bytes) -> KeptAlive:
-    """The response to a keepalive of many."""
+    """The response to a keepalive of many leases."""
     document = decode_json(body, read=True)
-    return _read(
+    return _parsed(
         lambda: KeptAlive(
             {int(lease["id"]): float(lease["ttl_seconds"]) for lease in document["leases"]}, list(document["gone"])
         ),
@@ -176,7 +176,7 @@ def parse_kept_alive(body: bytes) -> KeptAlive:
 def parse_lease(body: bytes) -> LeaseView:
     """The response to GET of a lease."""
     document = decode_json(body, read=True)
-    return _read(
+    return _parsed(
         lambda: LeaseView(
             int(document["id"]),
             float(document["ttl_seconds"]),
@@ -190,24 +190,24 @@ def parse_lease(body: bytes) -> LeaseView:
 def parse_number(body: bytes, name: str, *, read: bool) -> int:
     """The number `name` in a response."""
     document = decode_json(body, read=read)
-    return _read(lambda: int(document[name]), name, read=read)
+    return _parsed(lambda: int(document[name]), name, read=read)
 
 
 def parse_leases(body: bytes) -> list[int]:
     """The response to GET of all leases."""
     document = decode_json(body, read=True)
-    return _read(lambda: [int(lease_id) for lease_id in document["leases"]], "list of leases")
+    return _parsed(lambda: [int(lease_id) for lease_id in document["leases"]], "list of leases")
 
 
 def parse_receipt(body: bytes) -> Receipt:
     """The response to GET of a receipt."""
     document = decode_json(body, read=True)
-    return _read(
+    return _parsed(
         lambda: Receipt(
             str(document["id"]),
             Level(document["level"]),
             document["state"],
-            _optional(document["revision"]),
+            _int_or_none(document["revision"]),
             document.get("reason"),
         ),
         "receipt",
@@ -221,13 +221,14 @@ def receipt_json(receipt: Receipt) -> dict[str, Any]:
 
 def parse_record(body: bytes) -> Record:
     """The response to GET with `Accept: application/json`."""
-    return _read(lambda: record_from_json(decode_json(body, read=True))[1], "record")
+    _, record = _parsed(lambda: record_from_json(decode_json(body, read=True)), "record")
+    return record
 
 
 def parse_range(body: bytes) -> RangePage:
     """The response to the range GET."""
     document = decode_json(body, read=True)
-    return _read(
+    return _parsed(
         lambda: RangePage(
             int(document["revision"]),
             int(document["count"]),
@@ -245,7 +246,7 @@ def _member(item: dict[str, Any]) -> MemberView:
 
 def parse_cluster(document: dict[str, Any]) -> ClusterView:
     """`GET /v1/cluster`."""
-    return _read(
+    return _parsed(
         lambda: ClusterView(
             str(document["cluster_id"]),
             str(document["node"]),
@@ -294,7 +295,10 @@ def key_json(key: Data) -> dict[str, str]:
 
 
 def text_json(name: str, source: Data) -> dict[str, str]:
-    """The member `name` with `source` as text when it is UTF-8, else `name_base64`. Raises TypeError for no Data."""
+    """The member `name` with `source` as text when it is UTF-8, else `name_base64`.
+
+    Raises TypeError unless `source` is text or bytes.
+    """
     data = as_bytes(name, source)
     try:
         return {name: data.decode()}
@@ -330,24 +334,25 @@ def value_field(item: dict[str, Any]) -> bytes:
     return value
 
 
-def _optional(number: Any) -> int | None:
+def _int_or_none(number: Any) -> int | None:
     return None if number is None else int(number)
 
 
-def _stamp(text: Any) -> Stamp:
-    if text is None:
+def _stamp(member: Any) -> Stamp:
+    """The stamp of a record in JSON: text, a list of its four fields, or None if it has none."""
+    if member is None:
         return ZERO_STAMP
-    if isinstance(text, list):
-        ms, counter, node, sequence = text
+    if isinstance(member, list):
+        ms, counter, node, sequence = member
         return Stamp(int(ms), int(counter), str(node), int(sequence))
 
     # MS.COUNTER.NODE.SEQUENCE, where NODE may contain dots.
-    head, sequence = str(text).rsplit(".", 1)
+    head, sequence = str(member).rsplit(".", 1)
     ms, counter, node = head.split(".", 2)
     return Stamp(int(ms), int(counter), node, int(sequence))
 
 
-def _read(parse: Callable[[], T], what: str, *, read: bool = True) -> T:
+def _parsed(parse: Callable[[], T], what: str, *, read: bool = True) -> T:
     """The result of `parse`. If the response has another shape, raises InternalError, which says "not a `what`"."""
     try:
         return parse()
@@ -356,5 +361,5 @@ def _read(parse: Callable[[], T], what: str, *, read: bool = True) -> T:
 
 
 def foreign(problem: str, read: bool) -> InternalError:
-    """The error for a response that no node would send."""
+    """The error for a response that no node would send. `read`: the request was a read, which has no outcome."""
     return InternalError(f"the endpoint's response is not from kvstore: {problem}", read=read)

@@ -61,7 +61,9 @@ class Setting(NamedTuple):
     @property
     def choices(self) -> tuple[str, ...]:
         """The allowed values, if the setting is an enumeration."""
-        return tuple(self.kind.split("|")) if "|" in self.kind and not self.is_switch else ()
+        if self.is_switch or "|" not in self.kind:
+            return ()
+        return tuple(self.kind.split("|"))
 
 
 def _setting(
@@ -75,7 +77,8 @@ def _setting(
     flag: str = "",
     secret: bool = False,
 ) -> Setting:
-    return Setting(name, kind, default, unit, help, parse, flag or "--" + name.replace("_", "-"), secret)
+    usual_flag = "--" + name.replace("_", "-")
+    return Setting(name, kind, default, unit, help, parse, flag or usual_flag, secret)
 
 
 def _ms(name: str, default: int, low: int, high: int, help: str) -> Setting:
@@ -86,7 +89,7 @@ class GrowingDefault(int):
     """A default that a node raises as its store grows. The same number, if it is set explicitly, stays fixed."""
 
 
-def _bytes(name: str, default: int, low: int, help: str) -> Setting:
+def _bytes(name: str, default: int, help: str, *, low: int = 0) -> Setting:
     return _setting(name, "SIZE", default, whole("bytes", low, limits.LOG_BYTES_MAX), help, unit="bytes")
 
 
@@ -417,19 +420,17 @@ SETTINGS: Final[tuple[Setting, ...]] = (
     _bytes(
         "snapshot_log_bytes",
         GrowingDefault(32 << 20),
-        limits.SNAPSHOT_LOG_BYTES_MIN,
         "A snapshot is taken when the log since the last one is longer than this. Unless it is set, it grows to a "
         "third of the last snapshot, as far as the disk has room.",
+        low=limits.SNAPSHOT_LOG_BYTES_MIN,
     ),
     _bytes(
         "log_keep_bytes",
         8 << 20,
-        0,
         "Log that is kept after a snapshot covers it, so that a slightly lagging node needs no snapshot.",
     ),
     _bytes(
         "memory_bytes_max",
-        0,
         0,
         "Memory that the node and its workers may use; close to it, writes that add data are refused. 0 is that of the "
         "machine or control group, which always applies too.",
@@ -437,13 +438,11 @@ SETTINGS: Final[tuple[Setting, ...]] = (
     _bytes(
         "data_bytes_max",
         0,
-        0,
         "Memory that stored data may take; beyond it puts are refused with 507, while reads and deletes still work. "
         "0 is a quarter of `memory_bytes_max`, divided by 1 + `workers`. Use the same value on all nodes.",
     ),
     _bytes(
         "buffer_bytes_max",
-        0,
         0,
         "Memory for the requests and unsent responses of all clients, in each process; values below 64 MiB count as "
         "64 MiB. 0 is an eighth of the process's memory, at most 256 MiB (512 MiB with `listen_etcd`).",

@@ -19,6 +19,7 @@ NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _USER_NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{limits.AUTH_NAME_CHARS_MAX - 1}}}")
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 _SIZE: Final = re.compile(r"(?P<number>\d{1,18})\s*(?P<suffix>|B|KiB|MiB|GiB)", re.IGNORECASE)
+# Sizes that are refused, but recognized for `_size_advice`.
 _OTHER_SIZE: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([KMGT])(?:i|B|iB)?", re.IGNORECASE | re.ASCII)
 _SIZE_UNITS: Final = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30}
 ORIGIN: Final = re.compile(r"([a-z][a-z0-9+.-]*://)([a-z0-9_.:\[\]-]+)/?")
@@ -52,8 +53,9 @@ class Address(NamedTuple):
             ip = ipaddress.ip_address(self.host)
         except ValueError:
             return self.host.lower() == "localhost"
-        mapped = getattr(ip, "ipv4_mapped", None)
-        return bool((mapped or ip).is_loopback)
+        if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:  # such as ::ffff:127.0.0.1
+            return ip.ipv4_mapped.is_loopback
+        return ip.is_loopback
 
 
 def parse_name(written: str) -> str:
@@ -88,7 +90,7 @@ def parse_address(written: str, *, port_min: int = 1) -> Address:
 
 def _is_host(host: str) -> bool:
     labels = host.split(".")
-    if labels[-1].isdigit():
+    if labels[-1].isdigit():  # no top-level domain is a number
         try:
             ipaddress.IPv4Address(host)
         except ValueError:
@@ -138,7 +140,7 @@ def command_or_none(value: Any) -> str:
     try:
         words = shlex.split(text(value))
     except ValueError:
-        words = []
+        words = []  # refused below
     if (value and not words) or "\0" in value:
         raise ValueError("is not a command with its arguments")
     return text(value)
@@ -191,9 +193,10 @@ def url(written: object) -> str:
 
 def token(value: Any) -> str:
     """Printable text of bounded length. It may be secret, so errors never show it."""
-    if len(text(value)) > limits.CLUSTER_TOKEN_CHARS_MAX or not value.isprintable():
+    written = text(value)
+    if len(written) > limits.CLUSTER_TOKEN_CHARS_MAX or not written.isprintable():
         raise ValueError(f"must be at most {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
-    return text(value)
+    return written
 
 
 def _listed(value: Any, *, lower: bool = True) -> list[str]:
@@ -207,7 +210,7 @@ def _listed(value: Any, *, lower: bool = True) -> list[str]:
 
 def master_names(value: Any) -> tuple[str, ...]:
     """At least one name, without spaces."""
-    names = tuple(dict.fromkeys(_listed(value, lower=False)))
+    names = tuple(dict.fromkeys(_listed(value, lower=False)))  # without duplicates
     if not names or any(" " in word or not word.isprintable() for word in names):
         raise ValueError(f"{value!r} is not a list of names without spaces")
     return names
@@ -267,10 +270,11 @@ def peers(value: Any) -> Mapping[str, Address]:
         raise ValueError(f"{value!r} is not a list of NAME=HOST:PORT")
 
     addresses: dict[str, Address] = {}
-    for item in (part for listed in items for part in text(listed).split(",")):
-        peer, equals, host_and_port = item.strip().partition("=")
+    entries = (entry for item in items for entry in text(item).split(","))  # each item may have several
+    for entry in entries:
+        peer, equals, host_and_port = entry.strip().partition("=")
         if not equals:
-            raise ValueError(f"{item!r} is not NAME=HOST:PORT")
+            raise ValueError(f"{entry!r} is not NAME=HOST:PORT")
         if parse_name(peer) in addresses:
             raise ValueError(f"{peer} is named twice")
         addresses[peer] = parse_address(host_and_port)
@@ -279,7 +283,10 @@ def peers(value: Any) -> Mapping[str, Address]:
 
 def former_peers(value: Any) -> tuple[tuple[str, Address], ...]:
     """Like `peers`, but it may be empty, and a name may have had several addresses."""
-    pairs = tuple(dict.fromkeys(pair for item in _listed(value, lower=False) for pair in peers(item).items()))
+    listed: list[tuple[str, Address]] = []
+    for entry in _listed(value, lower=False):
+        listed += peers(entry).items()
+    pairs = tuple(dict.fromkeys(listed))  # without duplicates
     if len(pairs) > limits.PEERS_MAX:
         raise ValueError(f"{len(pairs)} are given, at most {limits.PEERS_MAX} are allowed")
     return pairs
@@ -329,7 +336,8 @@ def _size_advice(written: str) -> str:
         return "; the units are KiB, MiB and GiB"
 
     number, prefix = match.groups()
-    size_kib = round(float(number) * 1024 ** "KMGT".index(prefix.upper()))
+    prefix_kib = {"K": 1, "M": 1 << 10, "G": 1 << 20, "T": 1 << 30}[prefix.upper()]
+    size_kib = round(float(number) * prefix_kib)
     for unit, unit_kib in (("GiB", 1 << 20), ("MiB", 1 << 10)):
         if size_kib % unit_kib == 0:
             return f". Did you mean {size_kib // unit_kib}{unit}?"

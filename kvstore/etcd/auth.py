@@ -5,7 +5,6 @@ as far as etcd can express them, and can be changed only with `kv role`: a clien
 it. etcd's role `root` may do everything, and is created when it is first granted; the user `root` needs no role here.
 """
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from kvstore.auth.authenticator import signing_key
@@ -120,19 +119,22 @@ class AuthService(Service):
 
     async def auth_status(self, request: AuthStatusRequest, call: Call) -> AuthStatusResponse:
         """Whether authentication is enabled."""
-        self.caller(call)
+        self.caller(call)  # refuses invalid credentials
         auth = self.gate.store.auth
         return AuthStatusResponse(header=self.header(), enabled=auth.enabled, authRevision=auth.revision)
 
     async def auth_enable(self, request: AuthEnableRequest, call: Call) -> AuthEnableResponse:
         """Enables authentication. Idempotent."""
-        if not (await self._auth(call)).enabled:
-            await self._change(call, AUTH_ENABLE, signing_key(), b"", refused=ROOT_MISSING)
+        auth = await self._auth(call)
+        if not auth.enabled:
+            no_new_password = b""  # root must have one already
+            await self._change(call, AUTH_ENABLE, signing_key(), no_new_password, refused=ROOT_MISSING)
         return AuthEnableResponse(header=self.header())
 
     async def auth_disable(self, request: AuthDisableRequest, call: Call) -> AuthDisableResponse:
         """Disables authentication. Idempotent."""
-        if (await self._auth(call)).enabled:
+        auth = await self._auth(call)
+        if auth.enabled:
             await self._change(call, AUTH_DISABLE)
         return AuthDisableResponse(header=self.header())
 
@@ -148,9 +150,11 @@ class AuthService(Service):
 
     async def user_get(self, request: AuthUserGetRequest, call: Call) -> AuthUserGetResponse:
         """The roles of a user."""
-        user = (await self._auth(call)).users.get(request.name)
+        auth = await self._auth(call)
+        user = auth.users.get(request.name)
         if user is None:
             raise EtcdError(*USER_NOT_FOUND)
+        # The user root needs no role here, but is shown with the role root, as in etcd.
         roles = {*user.roles, ROOT} if request.name == ROOT else user.roles
         return AuthUserGetResponse(header=self.header(), roles=sorted(roles))
 
@@ -195,8 +199,8 @@ class AuthService(Service):
         """Takes a role from a user."""
         _check_user(request.name)
         _check_role(request.role)
-        known = request.name in (await self._auth(call)).users
-        missing = ROLE_NOT_GRANTED if known else USER_NOT_FOUND
+        auth = await self._auth(call)
+        missing = ROLE_NOT_GRANTED if request.name in auth.users else USER_NOT_FOUND
         await self._change(call, USER_REVOKE, request.name, request.role, missing=missing)
         return AuthUserRevokeRoleResponse(header=self.header())
 
@@ -241,14 +245,16 @@ class AuthService(Service):
         check_range(*key_range)
 
         if request.name == ROOT:
-            verbs_by_range = (await self._auth(call)).roles.get(ROOT, {})
-            if verbs_by_range.get(_EVERY_KEY) == ALL_VERBS:  # it may do everything already
+            auth = await self._auth(call)
+            if auth.roles.get(ROOT, {}).get(_EVERY_KEY) == ALL_VERBS:  # the role may do everything already
                 return AuthRoleGrantPermissionResponse(header=self.header())
 
-        old_verbs = (await self._etcd_verbs(call, request.name)).get(key_range, 0)
+        old_verbs = await self._verbs_on(call, request.name, key_range)
         await self._change(call, ROLE_GRANT, request.name, verbs, *key_range)
-        if old_verbs & ~verbs:
-            await self._change(call, ROLE_REVOKE, request.name, old_verbs & ~verbs, *key_range)
+        # The store's grant only adds verbs, while etcd's replaces them.
+        dropped_verbs = old_verbs & ~verbs
+        if dropped_verbs:
+            await self._change(call, ROLE_REVOKE, request.name, dropped_verbs, *key_range)
         return AuthRoleGrantPermissionResponse(header=self.header())
 
     async def role_revoke_permission(
@@ -256,22 +262,23 @@ class AuthService(Service):
     ) -> AuthRoleRevokePermissionResponse:
         """Revoke a role's permission on exactly this range."""
         key_range = _range(request.key, request.range_end)
-        old_verbs = (await self._etcd_verbs(call, request.role)).get(key_range, 0)
+        old_verbs = await self._verbs_on(call, request.role, key_range)
         if not old_verbs:
             raise EtcdError(*PERMISSION_NOT_GRANTED)
         await self._change(call, ROLE_REVOKE, request.role, old_verbs, *key_range)
         return AuthRoleRevokePermissionResponse(header=self.header())
 
-    async def _etcd_verbs(self, call: Call, role: str) -> Mapping[Span, int]:
-        """The verbs of a role, by range. Raises EtcdError if it has others than etcd's."""
+    async def _verbs_on(self, call: Call, role: str, key_range: Span) -> int:
+        """The verbs of a role on exactly `key_range`; 0 for none. Raises EtcdError if etcd cannot express the role."""
         _check_role(role)
-        verbs_by_range = (await self._auth(call)).roles.get(role)
+        auth = await self._auth(call)
+        verbs_by_range = auth.roles.get(role)
         if verbs_by_range is None:
             raise EtcdError(*ROLE_NOT_FOUND)
         if any(verbs not in _TYPES for verbs in verbs_by_range.values()):
             text = f"etcdserver: {role} has permissions that etcd's API cannot express: change it with kv role"
             raise EtcdError(Code.FAILED_PRECONDITION, text)
-        return verbs_by_range
+        return verbs_by_range.get(key_range, 0)
 
     # -- helpers
 
@@ -288,8 +295,9 @@ class AuthService(Service):
     async def _change(
         self, call: Call, action: int, *arguments: Any, refused: Status | None = None, missing: Status | None = None
     ) -> None:
-        """Apply a change. Raises KvError, or EtcdError: `refused` if it is rejected, `missing` if its
-        target is absent.
+        """Applies a change of users or roles. Raises KvError, EtcdError.
+
+        `refused` and `missing`, if given, are etcd's errors to raise in place of AuthRefused and AuthNotFound.
         """
         try:
             await self.store(call).write_and_catch_up(commands.auth(action, *arguments), timeout_s=call.left_s)
@@ -324,9 +332,9 @@ def _range(key: bytes, range_end: bytes) -> Span:
 def _to_permission(verbs: int, key_range: Span) -> Permission | None:
     """The widest etcd permission that `verbs` cover; None if they cover none."""
     start, end = key_range
-    kinds = (Permission.READWRITE, Permission.READ, Permission.WRITE)
-    kind = next((kind for kind in kinds if _VERBS[kind] & ~verbs == 0), None)
-    if kind is None:
+    widest_first = (Permission.READWRITE, Permission.READ, Permission.WRITE)
+    covered = [kind for kind in widest_first if (verbs & _VERBS[kind]) == _VERBS[kind]]
+    if not covered:
         return None
 
     if end is None:
@@ -335,4 +343,4 @@ def _to_permission(verbs: int, key_range: Span) -> Permission | None:
         range_end = b""  # a single key
     else:
         range_end = end
-    return Permission(permType=kind, key=start or b"\0", range_end=range_end)
+    return Permission(permType=covered[0], key=start or b"\0", range_end=range_end)

@@ -48,13 +48,14 @@ _PLAIN: Final = content_type("text/plain; charset=utf-8")
 _PAGE: Final = content_type("text/html; charset=utf-8")
 
 
-def _object_of(name: str, view: type, **field_types: Any) -> type[msgspec.Struct]:
+def _struct_like(name: str, view: type, **field_types: Any) -> type[msgspec.Struct]:
     """A struct with the fields of the named tuple `view`. `field_types` replace the types of some."""
-    return msgspec.defstruct(name, [*(get_type_hints(view) | field_types).items()])
+    types_by_field = get_type_hints(view) | field_types
+    return msgspec.defstruct(name, list(types_by_field.items()))
 
 
-MemberBody: Final = _object_of("MemberBody", MemberView)
-ClusterBody: Final = _object_of("ClusterBody", ClusterView, members=list[MemberBody])  # type: ignore[valid-type]
+MemberBody: Final = _struct_like("MemberBody", MemberView)
+ClusterBody: Final = _struct_like("ClusterBody", ClusterView, members=list[MemberBody])  # type: ignore[valid-type]
 RemovedBody: Final = msgspec.defstruct("RemovedBody", [("lost_writes", int | None)], bases=(ClusterBody,))
 
 _CLUSTER: Final = {200: Response("The cluster as this node sees it.", structured(ClusterBody))}
@@ -65,13 +66,13 @@ GET_CLUSTER: Final = Operation(parse.NOTHING, _CLUSTER)
 async def get_cluster(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The members, the leader, and the alarms."""
     parse.no_options(query)
-    return _view(request, await services.store.cluster())
+    return _cluster_answer(request, await services.store.cluster())
 
 
 class NewMember(msgspec.Struct, forbid_unknown_fields=True):
     """Body of `POST /v1/cluster/members`."""
 
-    # Validated by the parsers of the settings, for their messages.
+    # These patterns only document. `add_member` validates with the parsers of the settings, for their messages.
     name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$", "maxLength": limits.NAME_CHARS_MAX})]
     peer: Annotated[str, Meta(extra_json_schema={"pattern": "^.+:[0-9]{1,5}$", "examples": ["127.0.0.1:8481"]})]
 
@@ -90,7 +91,7 @@ async def add_member(services: Services, request: Request, raw_key: str, query: 
         parse_address(body.peer)
     except ValueError as error:
         raise BadRequest(str(error)) from error
-    return _view(request, await services.store.add_member(body.name, body.peer, timeout_s=timeout_s))
+    return _cluster_answer(request, await services.store.add_member(body.name, body.peer, timeout_s=timeout_s))
 
 
 REMOVE_MEMBER: Final = Operation(
@@ -106,7 +107,7 @@ async def remove_member(services: Services, request: Request, raw_key: str, quer
     force, timeout_s = parse.removal_options(query)
     name = parse.key_of(raw_key).decode(errors="replace")
     view, lost = await services.store.remove_member(name, force=force, timeout_s=timeout_s)
-    return _view(request, view, lost_writes=lost)
+    return _cluster_answer(request, view, lost_writes=lost)
 
 
 class NewLeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -124,10 +125,10 @@ async def transfer_leader(services: Services, request: Request, raw_key: str, qu
     """Transfer leadership. Body: {"name"}, or {} for the most current voter."""
     timeout_s = parse.timeout_option(query)
     body, _ = await read_body_as(services, request, NewLeader)
-    return _view(request, await services.store.transfer_leader(body.name, timeout_s=timeout_s))
+    return _cluster_answer(request, await services.store.transfer_leader(body.name, timeout_s=timeout_s))
 
 
-def _view(request: Request, view: ClusterView, **extra_fields: int | None) -> Answer:
+def _cluster_answer(request: Request, view: ClusterView, **extra_fields: int | None) -> Answer:
     offer = structured_offer(request)
     return Answer(200, content_type(offer), encode(cluster_body(view) | extra_fields, offer))
 
@@ -140,7 +141,8 @@ LIVEZ: Final = Operation(parse.NOTHING, {200: _OK})
 async def livez(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """200 as long as the event loop runs."""
     parse.no_options(query)
-    return Answer(200, _PLAIN + b"KV-Began: %d\r\n" % began_ms(services.gate.store.machine.settings), b"ok\n")
+    cluster_began_ms = began_ms(services.gate.store.machine.settings)
+    return Answer(200, _PLAIN + b"KV-Began: %d\r\n" % cluster_began_ms, b"ok\n")
 
 
 READYZ: Final = Operation(parse.NOTHING, {200: _OK}, (Unavailable,))
@@ -225,7 +227,9 @@ async def recent_metrics(services: Services, request: Request, raw_key: str, que
         samples = [MetricsSample(*sample) for sample in await services.metrics.recent_samples()]
         return encode(RecentMetrics(samples), offer)
 
-    return Answer(200, content_type(offer), await services.metrics.pages.get((RecentMetrics, offer), render))
+    cache_key = (RecentMetrics, offer)
+    body = await services.metrics.pages.get(cache_key, render)
+    return Answer(200, content_type(offer), body)
 
 
 # Handlers of the replicated settings.
@@ -293,13 +297,13 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
 
 
 async def _settings_answer(services: Services, request: Request, timeout_s: float) -> Answer:
-    level, values = await services.store.view(queries.settings(), timeout_s=timeout_s)
+    feature_level, values = await services.store.view(queries.settings(), timeout_s=timeout_s)
     settings = {
         name: SettingBody(values[name], bounds.least, bounds.most, bounds.unit)
         for name, bounds in ALL_SETTING_BOUNDS.items()
         if name in values
     }
-    return structured_answer(services, request, 200, SettingsBody(level, settings))
+    return structured_answer(services, request, 200, SettingsBody(feature_level, settings))
 
 
 # `GET /v1/snapshot`: a backup of the whole store, as the bytes of one file.
@@ -336,10 +340,12 @@ async def get_snapshot(services: Services, request: Request, raw_key: str, query
         raise Unavailable("this node is stopping", read=True)
 
     headers = _HEADERS + b"KV-Applied-Index: %d\r\n" % backup.index
-    return StreamAnswer(200, headers, _bytes(backup), options.level.value, length=backup.size, close=backup.close)
+    return StreamAnswer(
+        200, headers, _backup_parts(backup), options.level.value, length=backup.size, close=backup.close
+    )
 
 
-async def _bytes(backup: Backup) -> AsyncGenerator[bytes, None]:
+async def _backup_parts(backup: Backup) -> AsyncGenerator[bytes, None]:
     offset = 0
     while part := await backup.read(offset):
         offset += len(part)

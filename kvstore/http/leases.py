@@ -117,7 +117,7 @@ async def grant(services: Services, request: Request, raw_key: str, query: str) 
     body, took_s = await read_body_as(services, request, GrantBody, timeout_s=timeout_s)
     ttl_ms = round(body.ttl_seconds * 1000)
     granted = await services.store.write(commands.grant(ttl_ms, idempotency_token), timeout_s=timeout_s - took_s)
-    return structured_answer(services, request, 201, LeaseBody(granted.result.revision, ttl_ms / 1000))
+    return structured_answer(services, request, 201, LeaseBody(id=granted.result.revision, ttl_seconds=ttl_ms / 1000))
 
 
 _LEASE: Final = Number("id", 1, limits.REVISION_MAX, "The lease.")
@@ -154,7 +154,7 @@ async def get_lease(services: Services, request: Request, raw_key: str, query: s
         lambda key: LeaseKey(*text_or_bytes(key)),
         answer.keys,
         structured_offer(request),
-        len,
+        size=len,
         repeatable=True,
     )
     return structured_answer(
@@ -168,9 +168,8 @@ GET_LEASES: Final = Operation(parse.TIMEOUT, {200: stamped(LeasesBody, "Their id
 async def get_leases(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The ids of all leases."""
     timeout_s = parse.timeout_option(query)
-    return structured_answer(
-        services, request, 200, LeasesBody(await services.store.view(queries.leases(), timeout_s=timeout_s))
-    )
+    ids = await services.store.view(queries.leases(), timeout_s=timeout_s)
+    return structured_answer(services, request, 200, LeasesBody(ids))
 
 
 REVOKE: Final = Operation(
@@ -248,7 +247,8 @@ async def keep_many_alive(services: Services, request: Request, raw_key: str, qu
 async def _kept_alive(services: Services, bodies: list[KeepAliveBody], timeout_s: float) -> list[KeptAliveBody]:
     """Renew the leases of all `bodies` together, and return the answer to each."""
     ids = [lease for body in bodies for lease in body.ids]
-    ttls_ms = dict(zip(ids, await services.store.keep_alive(ids, timeout_s=timeout_s), strict=True))
+    renewed_for_ms = await services.store.keep_alive(ids, timeout_s=timeout_s)  # 0 for a lease that is gone
+    ttls_ms = dict(zip(ids, renewed_for_ms, strict=True))
 
     answers = []
     for body in bodies:
@@ -274,7 +274,7 @@ async def _answers(
                 body = msgspec.json.decode(line, type=KeepAliveBody)
             except (KvError, msgspec.DecodeError, UnicodeDecodeError) as exc:
                 error = exc if isinstance(exc, KvError) else BadRequest(f"a line is malformed: {exc}")
-                yield _refused(error)
+                yield _error_line(error)
                 return
 
             bodies = [body, *lines.take_waiting(_SHARED_LINES_BYTES_MAX - len(line))]
@@ -282,14 +282,14 @@ async def _answers(
                 answers = await _kept_alive(services, bodies, timeout_s)
                 yield b"".join(encode(answer, JSON) + b"\n" for answer in answers)
             except (Unauthenticated, Forbidden) as ended:
-                yield _refused(ended)
+                yield _error_line(ended)
                 return
             except KvError as exc:
-                yield _refused(exc) * len(bodies)
+                yield _error_line(exc) * len(bodies)  # each request line gets its response line
 
 
-def _refused(error: KvError) -> bytes:
-    # The id of the request is in the head.
+def _error_line(error: KvError) -> bytes:
+    """The problem document for `error`. It needs no request id, which is in the head of the response."""
     return problem(error, request_id="", read=False, level=None).body + b"\n"
 
 
@@ -299,17 +299,21 @@ class _Lines:
     def __init__(self, request: Request) -> None:
         self._request = request
         self._content = request.content
-        self._rest = b""
+        self._rest = b""  # what has been read, but not taken yet
 
     def take_waiting(self, bytes_max: int) -> list[KeepAliveBody]:
-        """The complete lines among the next `bytes_max` that were read already. A malformed one is left to `next`."""
-        *complete, _ = self._rest[: max(bytes_max, 0)].split(b"\n")
+        """Takes and decodes the complete lines that have been read already, up to `bytes_max` of them.
+
+        It stops at a malformed line, which is left to `next`.
+        """
+        waiting = self._rest[: max(bytes_max, 0)]
+        *complete, _incomplete = waiting.split(b"\n")
         bodies = []
         taken_bytes = 0
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             for line in complete:
                 bodies.append(msgspec.json.decode(line, type=KeepAliveBody))
-                taken_bytes += len(line) + 1
+                taken_bytes += len(line) + len(b"\n")
 
         self._rest = self._rest[taken_bytes:]
         return bodies
@@ -328,18 +332,22 @@ class _Lines:
 
             if len(line) > limits.LEASES_BODY_BYTES_MAX:
                 raise BadRequest(f"a line is longer than {limits.LEASES_BODY_BYTES_MAX} bytes")
-            try:
-                async with asyncio.timeout(limits.KEEPALIVE_SILENCE_S_MAX):
-                    part = await self._content.readany()
-            except TimeoutError:
-                raise BadRequest(f"no line arrived within {limits.KEEPALIVE_SILENCE_S_MAX:g} s") from None
-            except (web.RequestPayloadError, OSError):
-                return None
-            except RuntimeError:  # see kvstore.http.request.read_body
-                if self._request.transport is not None:
-                    raise
-                return None
+            part = await self._read_part()
             if not part:
                 return None
             account.reserve(len(part))
             self._rest += part
+
+    async def _read_part(self) -> bytes:
+        """More of the body; empty if it has ended or broken off. Raises BadRequest after a long silence."""
+        try:
+            async with asyncio.timeout(limits.KEEPALIVE_SILENCE_S_MAX):
+                return await self._content.readany()
+        except TimeoutError:
+            raise BadRequest(f"no line arrived within {limits.KEEPALIVE_SILENCE_S_MAX:g} s") from None
+        except (web.RequestPayloadError, OSError):
+            return b""
+        except RuntimeError:  # aiohttp raises this for a read after the client has disconnected
+            if self._request.transport is not None:
+                raise
+            return b""

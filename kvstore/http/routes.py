@@ -45,7 +45,9 @@ class Permission(NamedTuple):
     @property
     def precheck(self) -> Need:
         """The part that can be checked from the route alone."""
-        return permissions.anywhere(self.verb) if self.verb is not None and self.of == "any" else permissions.any_user
+        if self.verb is not None and self.of == "any":
+            return permissions.anywhere(self.verb)
+        return permissions.any_user
 
 
 _SCOPE_WORDS: Final = {
@@ -93,7 +95,7 @@ def anywhere(verb: int) -> Permission:
     return Permission(verb, "any")
 
 
-# (services, request, the rest of the path behind its prefix still encoded, the query still encoded)
+# A handler takes the services, the request, the argument in its path, and its query. The last two are percent-encoded.
 Handler = Callable[[Services, Request, str, str], Awaitable[Answer]]
 
 
@@ -226,11 +228,20 @@ class _Template(NamedTuple):
 
 
 def _templates() -> tuple[_Template, ...]:
-    """The templates in the order of the table, except that among equal prefixes the one without a suffix is last."""
-    paths = [path for path in by_path() if "{" in path]
-    templates = [_Template(path[: path.index("{")], path[path.index("}") + 1 :], path) for path in paths]
-    prefixes = [template.prefix for template in templates]
-    return tuple(sorted(templates, key=lambda template: (prefixes.index(template.prefix), not template.suffix)))
+    """The templates in the order in which they are tried: that of the table, grouped by their prefixes."""
+    by_prefix: dict[str, list[_Template]] = {}
+    for path in by_path():
+        prefix, brace, rest = path.partition("{")
+        if brace:
+            _, _, suffix = rest.partition("}")
+            by_prefix.setdefault(prefix, []).append(_Template(prefix, suffix, path))
+
+    templates: list[_Template] = []
+    for group in by_prefix.values():
+        # A template without a suffix matches every path with its prefix, so it goes last.
+        templates += [template for template in group if template.suffix]
+        templates += [template for template in group if not template.suffix]
+    return tuple(templates)
 
 
 _TEMPLATES: Final = _templates()

@@ -98,7 +98,7 @@ def bound_reached(setting: str, status: int = FULL) -> OpResult:
 
     Do not store this result in the replicated state: nodes before 0.11 omit the name, so the replicas would differ.
     """
-    return OpResult(status, 0, 0, setting.encode())
+    return OpResult(status, revision=0, version=0, detail=setting.encode())
 
 
 class Record(NamedTuple):
@@ -239,7 +239,7 @@ class MemberView(NamedTuple):
     peer: str
     match_index: int | None
     applied_index: int | None
-    intents_pending: int
+    intents_pending: int  # its pending hints, under their released name
     digest: dict[str, Any] | None
     refusal: str | None = None
     catch_up: dict[str, int] | None = None
