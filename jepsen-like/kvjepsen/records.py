@@ -26,9 +26,9 @@ Outcome = Literal["ok", "fail", "info"]
 ANY_NODE: Final = "any"
 """The node of a client that moves between nodes. The receipt of a write at ONE replaces it with the write's holder."""
 
-NEMESIS: Final = "nemesis"
-OBSERVER: Final = "observer"
-FINAL: Final = "final"
+NEMESIS: Final = "nemesis"  # the process of the lines that record faults
+OBSERVER: Final = "observer"  # the process of the lines that record the nodes' states
+FINAL: Final = "final"  # the client that reads every key at the end
 
 # Later than every line: the completion time of an operation with unknown outcome.
 NEVER: Final = 1 << 62
@@ -108,7 +108,9 @@ class Operation:
     @property
     def took_effect(self) -> bool:
         """Whether the operation certainly took effect: it was acknowledged, or it is a write with a known revision."""
-        return self.outcome == "ok" or (self.outcome == "info" and self.revision is not None and self.f != "read")
+        if self.outcome == "info":
+            return self.f != "read" and self.revision is not None
+        return self.outcome == "ok"
 
 
 class FaultEvent(NamedTuple):
@@ -184,7 +186,8 @@ class Pairing:
         self._last_i = line.i
         self._last_ns = line.t_ns
 
-        line.level = line.level and line.level.lower()
+        if line.level:
+            line.level = line.level.lower()
         t_ns = line.t_ns if timed else None
         if line.process == NEMESIS:
             self.history.faults.append(FaultEvent(line.i, t_ns, line.f, line.node, line.value))
@@ -219,8 +222,8 @@ class Pairing:
             line.client,
             line.node,
             line.level,
-            line.revision,
-            line.max_staleness_ms,
+            asked_revision=line.revision,
+            max_staleness_ms=line.max_staleness_ms,
         )
         self._open[line.process] = operation
         self.history.operations.append(operation)
@@ -230,12 +233,13 @@ class Pairing:
         if operation is None:
             raise ValueError(f"process {line.process!r} has no operation that {line.type!r} could end")
         outcome = outcome_of(line, operation.level)
-        if operation.answered != NEVER and outcome == "info":
+        was_answered = operation.answered != NEVER
+        if was_answered and outcome == "info":
             raise ValueError(f"{operation.f} (i {operation.i}) is of unknown outcome already")
         if line.f != operation.f or key_of(line) not in (None, operation.key):
             raise ValueError(f"it ends {line.f}, but process {line.process!r} invoked {operation.f} (i {operation.i})")
 
-        if operation.answered == NEVER:
+        if not was_answered:
             operation.answered = line.i
             operation.answered_ns = t_ns
         operation.outcome = outcome
@@ -297,10 +301,16 @@ class Recorder:
         return self._write("info", OBSERVER, "view", value=view, node=node)
 
     def _record_completion(self, event: Event, invoked: Line, **fields: Any) -> Line:
-        inherited = {"key": invoked.key, "client": invoked.client, "level": invoked.level}
+        """Write a line that repeats the fields of its invocation, except for those in `fields`."""
+        inherited: dict[str, Any] = {
+            "key": invoked.key,
+            "client": invoked.client,
+            "level": invoked.level,
+            "node": invoked.node,
+        }
         if invoked.f != "read":
             inherited["value"] = invoked.value
-        return self._write(event, invoked.process, invoked.f, **{**inherited, "node": invoked.node, **fields})
+        return self._write(event, invoked.process, invoked.f, **(inherited | fields))
 
     def _write(self, event: Event, process: int | str, f: str, **fields: Any) -> Line:
         line = Line(self._next_i, self._clock_ns(), process, event, f, **fields)
@@ -312,18 +322,12 @@ class Recorder:
 
 def encode(line: Line) -> bytes:
     """Encode a line as JSON, with null for unset fields. Raises ValueError if it is too long."""
-    key = key_of(line)
-    key_field: dict[str, Any] = {"key": key}
-    if key is not None and not key.isascii():
-        raw = key.encode("utf-8", "surrogateescape")
-        try:
-            raw.decode()
-        except UnicodeDecodeError:
-            key_field = {"key_base64": raw}
-
     fields: dict[str, Any] = {}
     for name in _ENCODED_FIELDS:
-        fields |= key_field if name == "key" else {name: getattr(line, name)}
+        if name == "key":
+            fields |= _key_field(key_of(line))
+        else:
+            fields[name] = getattr(line, name)
     if line.max_staleness_ms is not None:
         fields["max_staleness_ms"] = line.max_staleness_ms
 
@@ -331,6 +335,17 @@ def encode(line: Line) -> bytes:
     if len(data) > limits.HISTORY_LINE_BYTES_MAX:
         raise ValueError(f"a line of {len(data):,} bytes; at most {limits.HISTORY_LINE_BYTES_MAX:,} are allowed")
     return data
+
+
+def _key_field(key: str | None) -> dict[str, Any]:
+    """The field `key`, or `key_base64` for a key that is not UTF-8."""
+    if key is not None and not key.isascii():
+        raw = key.encode("utf-8", "surrogateescape")
+        try:
+            raw.decode()
+        except UnicodeDecodeError:
+            return {"key_base64": raw}  # msgspec encodes bytes as base64
+    return {"key": key}
 
 
 def key_of(line: Line) -> str | None:
@@ -381,7 +396,8 @@ def answered(op: Operation, value: Callable[[Any], str]) -> str:
     """Describe the response that the client received. `value` formats a value."""
     at_revision = "" if op.revision is None else f" at revision {op.revision}"
     if op.outcome == "ok":
-        return (value(op.shown) if op.f == "read" else "ok") + at_revision
+        result = value(op.shown) if op.f == "read" else "ok"
+        return result + at_revision
     if op.outcome == "fail":
         return f"failed: {op.error}" if op.error else "failed"
     return f"unknown: {op.error}" if op.error else "unknown"

@@ -84,19 +84,20 @@ def normalized(op: BatchOp) -> BatchOp:
     """`op` with key and value as bytes, numbers as numbers, and its level in lower case. Raises TypeError for any
     other type.
     """
-    if isinstance(op, (Put, Delete, Get)):
-        op = _with_level_name(op)
+    if not isinstance(op, (Put, Delete, Get)):
+        raise TypeError(f"{op!r} is not an operation of a batch; import Put, Delete and Get from kvstore.client")
+
+    op = _with_level_name(op)
     if isinstance(op, (Put, Delete)) and op.if_revision is not None:
         op = op._replace(if_revision=revision_number("if_revision", op.if_revision))
-    if isinstance(op, Put):
-        if op.ttl is not None:
-            op = op._replace(ttl=seconds("ttl", op.ttl))
-        if type(op.key) is bytes and type(op.value) is bytes:
-            return op
-        return op._replace(key=as_bytes("key", op.key), value=as_bytes("value", op.value))
-    if isinstance(op, (Delete, Get)):
+    if not isinstance(op, Put):
         return op._replace(key=as_bytes("key", op.key))
-    raise TypeError(f"{op!r} is not an operation of a batch; import Put, Delete and Get from kvstore.client")
+
+    if op.ttl is not None:
+        op = op._replace(ttl=seconds("ttl", op.ttl))
+    if type(op.key) is bytes and type(op.value) is bytes:
+        return op  # it needs no copy
+    return op._replace(key=as_bytes("key", op.key), value=as_bytes("value", op.value))
 
 
 def _with_level_name(op: BatchOp) -> BatchOp:
@@ -105,15 +106,18 @@ def _with_level_name(op: BatchOp) -> BatchOp:
 
 def kind_of(op: BatchOp, *, sessions: bool) -> Kind:
     """The kind of request that `op` belongs in."""
+    write = not isinstance(op, Get)
     if isinstance(op, Get):
-        return _kind(False, op.level, Naming.NONE)
-    if op.idempotency_key is not None:
-        return _kind(True, op.level, Naming.GIVEN)
-    return _kind(True, op.level, automatic_naming(op.level, sessions=sessions))
+        naming = Naming.NONE
+    elif op.idempotency_key is not None:
+        naming = Naming.GIVEN
+    else:
+        naming = automatic_naming(op.level, sessions=sessions)
+    return _cached_kind(write, op.level, naming)
 
 
 # There are few kinds, and every operation needs one.
-_kind: Final = functools.cache(Kind)
+_cached_kind: Final = functools.cache(Kind)
 
 
 def size_of(op: BatchOp) -> int:
@@ -188,7 +192,7 @@ def parse_results(body: bytes, ops: Sequence[BatchOp], *, read: bool) -> list[Ba
 
 
 def _result(op: BatchOp, document: dict[str, Any]) -> BatchResult:
-    if "code" in document:
+    if "code" in document:  # only an error has one
         error = from_problem(document)
         return None if isinstance(op, Get) and isinstance(error, NotFound) else error
     if isinstance(op, Get):
@@ -205,7 +209,8 @@ class _Item(Operation):
 
     def __init__(self, op: BatchOp, naming: Naming) -> None:
         is_write_at_one = op.level == "one" and not isinstance(op, Get)
-        super().__init__(naming, as_bytes("key", op.key) if is_write_at_one else b"")
+        hinted_key = as_bytes("key", op.key) if is_write_at_one else b""
+        super().__init__(naming, hinted_key)
         self.op = op
 
     def to_wire(self) -> dict[str, Any]:
@@ -225,8 +230,9 @@ class _BatchCall(Call):
     async def send(self, attempt: Attempt, operations: Sequence[_Item]) -> list[BatchResult]:
         import msgspec
 
-        first = operations[0]
-        # The transport cannot see that a node has refused the last attempt: the response to a batch has status 200.
+        first = operations[0]  # all have the same session and naming
+        # If a node has refused the last attempt, ask for a connection to another. The transport cannot see such a
+        # refusal by itself, because the response to a batch has status 200.
         fresh = isinstance(first.result, KvError) and first.result.status in CANNOT_SERVE
 
         body: dict[str, Any] = {"ops": [item.to_wire() for item in operations]}
@@ -241,13 +247,13 @@ class _BatchCall(Call):
             reply = await attempt.send(request)
         except KvError as error:
             if not self.write:
-                error.outcome = None  # the node takes a batch that fails as a whole for a write
+                error.outcome = None  # reads have none, but the node treats a batch that fails as a whole as a write
             raise
         return parse_results(reply.body, [item.op for item in operations], read=not self.write)
 
 
 class Batches:
-    """Sends batches. `alone` makes a single read, within the given seconds."""
+    """Sends batches. `alone` is a function that sends one read by itself (rule 4), with a timeout in seconds."""
 
     def __init__(
         self,
@@ -260,7 +266,7 @@ class Batches:
         self._failover = failover
         self._sessions = sessions
         self._pacing = pacing
-        self._alone = alone
+        self._read_alone = alone
 
     async def send(self, ops: Sequence[BatchOp], timeout_s: float) -> list[BatchResult]:
         """The result of each of `ops`, in their order."""
@@ -274,16 +280,18 @@ class Batches:
         # Each part becomes one request: a kind, and the positions of its operations.
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
-            responses = await _gather(
-                [self._part(kind, [ops[position] for position in part], timeout_s) for kind, part in parts]
-            )
+            requests = []
+            for kind, part in parts:
+                part_ops = [ops[position] for position in part]
+                requests.append(self._send_part(kind, part_ops, timeout_s))
+            responses = await _gather(requests)
 
         for (_, part), part_results in zip(parts, responses, strict=True):
             for position, result in zip(part, part_results, strict=True):
                 results[position] = result
         return results
 
-    async def _part(self, kind: Kind, ops: list[BatchOp], timeout_s: float) -> list[BatchResult]:
+    async def _send_part(self, kind: Kind, ops: list[BatchOp], timeout_s: float) -> list[BatchResult]:
         deadline = self._pacing.now() + timeout_s
         items = [_Item(op, kind.naming) for op in ops]
         await self._failover.run(_BatchCall(kind), items, timeout_s)
@@ -292,7 +300,7 @@ class Batches:
             # A value that did not fit into the response is read alone (rule 4).
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
-                    item.result = await self._alone(item.op, deadline - self._pacing.now())
+                    item.result = await self._read_alone(item.op, deadline - self._pacing.now())
         return [item.result for item in items]
 
 
@@ -324,8 +332,9 @@ class AutoBatcher:
             # One request for each kind, so that none waits for another.
             kinds: dict[tuple[str, bool], _Calls] = {}
             for op, future in calls:
-                if not future.done():
-                    kinds.setdefault((op.level, isinstance(op, Get)), []).append((op, future))
+                if not future.done():  # otherwise its caller was cancelled
+                    is_read = isinstance(op, Get)
+                    kinds.setdefault((op.level, is_read), []).append((op, future))
             for calls_of_kind in kinds.values():
                 self._begin(calls_of_kind, timeout_s)
 
@@ -345,9 +354,9 @@ class AutoBatcher:
     def _send(self, calls: "_Calls", timeout_s: float) -> None:
         work = self._batches.send([op for op, _ in calls], timeout_s)
         task = self._tasks.start(work, awaited=True)
-        task.add_done_callback(functools.partial(self._ended, calls))
+        task.add_done_callback(functools.partial(self._deliver_results, calls))
 
-    def _ended(self, calls: "_Calls", task: asyncio.Task[list[BatchResult]]) -> None:
+    def _deliver_results(self, calls: "_Calls", task: asyncio.Task[list[BatchResult]]) -> None:
         error = None if task.cancelled() else task.exception()
         for position, (_, future) in enumerate(calls):
             if future.done():
@@ -361,7 +370,7 @@ class AutoBatcher:
 
     async def close(self) -> None:
         """Cancels the calls in progress."""
-        self._flush()
+        self._flush()  # so that the calls which still wait are cancelled with the others
         await self._tasks.stop()
 
 
@@ -380,7 +389,8 @@ def _parts(ops: Sequence[BatchOp], positions: list[int]) -> Iterator[list[int]]:
     size = 0
     for position in positions:
         op_size = size_of(ops[position])
-        if part and (size + op_size > limits.CLIENT_BATCH_BYTES_MAX or len(part) >= limits.CLIENT_BATCH_OPS_MAX):
+        is_full = size + op_size > limits.CLIENT_BATCH_BYTES_MAX or len(part) >= limits.CLIENT_BATCH_OPS_MAX
+        if part and is_full:
             yield part
             part = []
             size = 0

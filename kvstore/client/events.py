@@ -19,7 +19,7 @@ from kvstore.client.transport import DeliveryRequest, Request
 from kvstore.errors import GroupExists
 from kvstore.util.tasks import Tasks
 
-# A frozen node is noticed at the end of a poll, so about as soon as a watch notices it.
+# How long each poll of `follow` waits. A frozen node is noticed at its end, about as soon as a watch would notice it.
 _FOLLOW_S: Final = 10.0
 
 
@@ -57,7 +57,10 @@ def fields_json(fields: Mapping[str, Data]) -> dict[str, Any]:
             plain[text_name] = value.decode()
         except UnicodeDecodeError:
             encoded[text_name] = base64.b64encode(value).decode()
-    return {"fields": plain} | ({"fields_base64": encoded} if encoded else {})
+
+    if encoded:
+        return {"fields": plain, "fields_base64": encoded}
+    return {"fields": plain}
 
 
 def event_from_json(document: dict[str, Any]) -> Event:
@@ -69,12 +72,14 @@ def event_from_json(document: dict[str, Any]) -> Event:
 
 def event_ids(name: str, events: Event | str | Iterable[Event | str]) -> list[str]:
     """The ids of one event or several, each given as an event or as its id."""
+    # An Event and a str are iterable, but each stands for one event.
     if isinstance(events, (Event, str)) or not isinstance(events, Iterable):
         events = [events]
     return [_event_id(name, event, "an event or its id") for event in events]
 
 
 def _event_id(name: str, event: object, expected: str) -> str:
+    """The id of `event`. For error messages, `name` is that of the argument, and `expected` says what it takes."""
     if isinstance(event, Event):
         return event.id
     if not isinstance(event, (str, bytes, int)):
@@ -86,6 +91,7 @@ def _event_id(name: str, event: object, expected: str) -> str:
 
 
 def _position(position: Event | str | datetime | None, name: str = "after") -> str | None:
+    """A position in a stream, as an id. An id begins with a time in milliseconds, so a time can serve as one."""
     if position is None:
         return None
     if isinstance(position, datetime):
@@ -93,13 +99,13 @@ def _position(position: Event | str | datetime | None, name: str = "after") -> s
     return _event_id(name, position, 'an event id, a datetime, or "0" for the beginning')
 
 
-def _order(event_id: str) -> tuple[int, int]:
+def _sort_key(event_id: str) -> tuple[int, int]:
     """The sort key of an id: "5-9" is before "5-10"."""
     ms, _, sequence = event_id.partition("-")
     return int(ms), int(sequence or 0)
 
 
-def _events(body: bytes, *, read: bool) -> list[Event]:
+def _parse_events(body: bytes, *, read: bool) -> list[Event]:
     try:
         return [event_from_json(document) for document in decode_json(body, read=read)["events"]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -164,7 +170,7 @@ class EventCalls(Calls):
         `reverse`: the last ones, newest first, without waiting. For the next page pass the last event as `before`. With
         `reverse` and without `before`, `after` is an older name of `before`: it gives the *earlier* events.
         """
-        # A node takes only the position at which to start, in either direction.
+        # A node takes only the position at which to start, in either direction. `stop` is applied here afterwards.
         start = _position(after)
         stop = _position(before, "before")
         if reverse and stop is not None:
@@ -172,17 +178,18 @@ class EventCalls(Calls):
         parameters = [("after", start), ("limit", limit), ("reverse", "true" if reverse else None)]
 
         def request(wait_s: float) -> Request:
-            encoded = query([*parameters, ("wait_ms", int(wait_s * 1_000) or None), ("level", level)])
-            return Request("GET", _path(stream), encoded, JSON, None, write=False, waits_s=wait_s)
+            wait_ms = int(wait_s * 1_000) or None  # None leaves the parameter out
+            encoded = query([*parameters, ("wait_ms", wait_ms), ("level", level)])
+            return Request("GET", _path(stream), encoded, JSON, body=None, write=False, waits_s=wait_s)
 
-        events = _events(await self._poll(request, wait_s, timeout_s), read=True)
+        events = _parse_events(await self._poll(request, wait_s, timeout_s), read=True)
         if stop is None:
             return events
         if reverse:
-            return [event for event in events if _order(event.id) > _order(stop)]
-        return [event for event in events if _order(event.id) < _order(stop)]
+            return [event for event in events if _sort_key(event.id) > _sort_key(stop)]
+        return [event for event in events if _sort_key(event.id) < _sort_key(stop)]
 
-    @flattened
+    @flattened  # callers get the events one by one, not the lists that this yields
     async def follow(
         self, stream: Data, *, after: Event | str | datetime | None = None, timeout_s: Duration | None = None
     ) -> AsyncIterator[Sequence[Event]]:
@@ -196,7 +203,7 @@ class EventCalls(Calls):
         while polls is self._polls:  # until the client is closed
             poll = polls.start(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s), awaited=True)
             try:
-                await asyncio.wait([poll])
+                await asyncio.wait([poll])  # unlike `await poll`, this does not raise if the poll is cancelled
             finally:
                 poll.cancel()
             if poll.cancelled():
@@ -260,9 +267,9 @@ class EventCalls(Calls):
     async def delete_group(self, stream: Data, group: str, *, timeout_s: Duration | None = None) -> bool:
         """Deletes a group and its list of pending events. Returns whether it existed."""
         parameters = query([("group", group)])
-        request = Request("DELETE", _path(stream, "/groups"), parameters, JSON, None, write=True)
+        request = Request("DELETE", _path(stream, "/groups"), parameters, JSON, body=None, write=True)
         with naming_stream(stream):
-            reply = await self._write(request, "quorum", None, timeout_s)
+            reply = await self._write(request, "quorum", idempotency_key=None, timeout_s=timeout_s)
         return parse_number(reply.body, "events", read=False) > 0
 
     async def consume(
@@ -302,8 +309,9 @@ class EventCalls(Calls):
             if options["ids"]:
                 # A claim never waits. It is sent as a named write, because a late copy would undo an acknowledgement.
                 claim = Request("POST", path, "", JSON_BODY, json.dumps(options).encode(), write=True)
-                return _events((await self._administer(claim, timeout_s)).body, read=False)
-            return _events(await self._poll(request, wait_s, timeout_s), read=False)
+                reply = await self._administer(claim, timeout_s)
+                return _parse_events(reply.body, read=False)
+            return _parse_events(await self._poll(request, wait_s, timeout_s), read=False)
 
     async def acknowledge(
         self,
@@ -319,17 +327,18 @@ class EventCalls(Calls):
         body = json.dumps({"group": _text("group", group), "ids": event_ids("events", events)}).encode()
         request = Request("POST", _path(stream, "/acknowledge"), "", JSON_BODY, body, write=True)
         with naming_stream(stream, group):
-            return parse_number((await self._write(request, "quorum", None, timeout_s)).body, "events", read=False)
+            reply = await self._write(request, "quorum", idempotency_key=None, timeout_s=timeout_s)
+            return parse_number(reply.body, "events", read=False)
 
     async def streams(self, prefix: Data = "", *, timeout_s: Duration | None = None) -> list[dict[str, Any]]:
         """The streams whose names begin with `prefix`: `stream`, `events` and `bytes` of each."""
         parameters = query([("prefix", as_bytes("prefix", prefix))])
-        request = Request("GET", "/v1/streams", parameters, JSON, None, write=False)
+        request = Request("GET", "/v1/streams", parameters, JSON, body=None, write=False)
         return list(decode_json((await self._send(request, timeout_s)).body, read=True)["streams"])
 
     async def stream(self, stream: Data, *, timeout_s: Duration | None = None) -> dict[str, Any]:
         """The size, bounds and groups of a stream, as `GET /v1/streams/{stream}/info`. Raises StreamNotFound."""
-        request = Request("GET", _path(stream, "/info"), "", JSON, None, write=False)
+        request = Request("GET", _path(stream, "/info"), "", JSON, body=None, write=False)
         with naming_stream(stream):
             return decode_json((await self._send(request, timeout_s)).body, read=True)
 
@@ -354,7 +363,7 @@ class EventCalls(Calls):
         self, stream: Data, *, idempotency_key: str | None = None, timeout_s: Duration | None = None
     ) -> int:
         """Deletes a stream with its groups. Returns the number of its events. Raises StreamNotFound."""
-        request = Request("DELETE", _path(stream), "", JSON, None, write=True)
+        request = Request("DELETE", _path(stream), "", JSON, body=None, write=True)
         with naming_stream(stream):
             reply = await self._write(request, "quorum", idempotency_key, timeout_s)
         return parse_number(reply.body, "events", read=False)

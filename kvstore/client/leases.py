@@ -72,10 +72,11 @@ class KeepAliveBatch:
 
         self._callers += 1
         try:
-            return lease_id in await asyncio.shield(self._task)
+            gone_ids = await asyncio.shield(self._task)  # one cancelled caller must not cancel the others' request
+            return lease_id in gone_ids
         finally:
             self._callers -= 1
-            if not self._callers:
+            if not self._callers:  # nobody waits for the request any more
                 self.open = False
                 self._task.cancel()
 
@@ -109,7 +110,7 @@ class LeaseGroup:
 
     async def is_gone(self, client: _Leases, lease_id: int, timeout_s: float) -> bool:
         """Renews the lease, and returns whether it no longer exists."""
-        if len(self.kept_alive) == 1:
+        if len(self.kept_alive) == 1:  # a single lease need not wait for others to share its request
             return lease_id in (await client.keep_alive([lease_id], timeout_s=timeout_s)).gone
         if self._batch is None or not self._batch.open:
             self._batch = KeepAliveBatch(client)
@@ -135,7 +136,7 @@ class AsyncLease:
         self._expires_at = math.inf
         self._lost = asyncio.Event()
         self._reason = ""  # why it was lost
-        self._revoked = False  # a keepalive has found it gone
+        self._found_gone = False  # by a keepalive
         self._revoked_by_client = False  # with the client's `revoke`, rather than by `end` (rule 4)
         self._keeping: asyncio.Task[None] | None = None  # keeps it alive, between `begin` and `end`
         self._has_key: Callable[[float], Awaitable[bool]] | None = None  # set by a lock; takes a timeout (rule 5)
@@ -187,7 +188,7 @@ class AsyncLease:
     def check(self) -> None:
         """Raises LeaseLost unless it is held."""
         if self.lost:
-            raise LeaseLost(self._reason or self._expired())
+            raise LeaseLost(self._reason or self._expiry_reason())
         if self._keeping is None:
             raise LeaseLost("the lease is not held")
 
@@ -213,7 +214,7 @@ class AsyncLease:
         self._lost.clear()
         self._reason = ""
         self._pid = os.getpid()
-        self._revoked = False
+        self._found_gone = False
         self._revoked_by_client = False
 
         self._keeping = self._group.tasks.start(self._run())
@@ -229,15 +230,16 @@ class AsyncLease:
         granted_at = self._pacing.now()
         expires_at = started + self.ttl_seconds
 
-        # A login, a new session or a failover may have used up the time before the leader even began to count.
-        # Nothing relies on the lease yet, so it can still be renewed.
+        # The client counts from `started`, so a slow grant (a login, a new session, a failover) may have used up most
+        # of the time. Nothing relies on the lease yet, so it is renewed at once instead of counting as lost.
         third_s = self.ttl_seconds / 3
         timeout_s = min(third_s, started + self._timeout_s - granted_at)
         expires_soon = expires_at - granted_at < third_s
         client_was_closed = self._group.closings != closings
         if expires_soon and timeout_s > 0 and not client_was_closed:
             with suppress(KvError, LocalError):
-                if lease_id not in (await self._client.keep_alive([lease_id], timeout_s=timeout_s)).gone:
+                renewal = await self._client.keep_alive([lease_id], timeout_s=timeout_s)
+                if lease_id not in renewal.gone:
                     expires_at = granted_at + self.ttl_seconds
         return lease_id, expires_at
 
@@ -245,11 +247,11 @@ class AsyncLease:
         """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""
         await self._end(f"Lease {self._id} was not revoked")
 
-    async def _end(self, failure: str, *, strict: bool = False, has_key: bool = False) -> None:
+    async def _end(self, failure_prefix: str, *, strict: bool = False, has_key: bool = False) -> None:
         """Stops the keepalives, and revokes the lease (rule 4).
 
-        `failure`: how the message begins if that fails. If `strict`, a missing permission raises Forbidden. With
-        `has_key`, the lease counts as lost unless a key is still attached to it.
+        If that fails, the message begins with `failure_prefix`. If `strict`, a missing permission raises Forbidden.
+        With `has_key`, the lease is a lock's, and counts as lost unless a key is still attached to it.
         """
         keeping = self._keeping
         self._keeping = None
@@ -258,31 +260,33 @@ class AsyncLease:
 
         # Settle now whether it was lost: after its end, a lease does not expire any more.
         if self.lost:
-            self._lose(self._expired())
+            self._lose(self._expiry_reason())
         self._expires_at = math.inf
         keeping.cancel()
-        await self._group.revocations.run(self._revoke(self._id, keeping, failure, strict=strict, has_key=has_key))
+        await self._group.revocations.run(
+            self._revoke(self._id, keeping, failure_prefix, strict=strict, has_key=has_key)
+        )
 
     async def _revoke(
-        self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool, has_key: bool
+        self, lease_id: int, keeping: asyncio.Task[None], failure_prefix: str, *, strict: bool, has_key: bool
     ) -> None:
         """The part of `_end` that goes on if its caller is cancelled. `keeping`: the cancelled task of keepalives."""
         was_lost = self.lost
         # For a lock, even a revocation by its own client is a loss, which the request below finds (rule 4).
-        is_revoked = self._revoked or (self._revoked_by_client and not has_key)
+        is_revoked = self._found_gone or (self._revoked_by_client and not has_key)
         await asyncio.wait([keeping])
         if is_revoked:
             return
 
         loss_reason = ""
         try:
-            deleted = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
-            if has_key and not deleted:
-                loss_reason = _key_deleted(lease_id)
+            deleted_keys = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
+            if has_key and not deleted_keys:
+                loss_reason = _key_deleted_reason(lease_id)
         except LeaseNotFound:
-            loss_reason = _gone(lease_id)
+            loss_reason = _gone_reason(lease_id)
         except (KvError, LocalError) as error:
-            message = f"{failure}, and expires within {self.ttl_seconds:g} s: {error}"
+            message = f"{failure_prefix}, and expires within {self.ttl_seconds:g} s: {error}"
             if isinstance(error, Forbidden):
                 message += ". The user needs the permissions 'lease', and 'delete' on those keys."
                 if strict:
@@ -300,21 +304,24 @@ class AsyncLease:
             self._lose(f"lease {self._id} is no longer kept alive: its client was closed")
 
     async def _run(self) -> None:
-        UNTRACED.set(True)
+        UNTRACED.set(True)  # keeps this task's requests out of the trace that took the lease
         await asyncio.gather(self._keep_alive(), self._expire())
 
     async def _keep_alive(self) -> None:
         """Sends a keepalive after each third of the time to live, until the lease is lost (rule 1)."""
         third_s = self.ttl_seconds / 3
-        await sleep_until(self._expires_at - 2 * third_s, self._pacing)
+        first_due_at = self._expires_at - 2 * third_s
+        await sleep_until(first_due_at, self._pacing)
+
         while not self.lost:
             sent_at = self._pacing.now()
             next_due_at = sent_at + third_s
             try:
                 timeout_s = max(min(third_s, self._expires_at - sent_at), 0.001)
-                if await self._group.is_gone(self._client, self._id, timeout_s):
-                    self._revoked = True
-                    self._lose(_gone(self._id))
+                is_gone = await self._group.is_gone(self._client, self._id, timeout_s)  # this sends the keepalive
+                if is_gone:
+                    self._found_gone = True
+                    self._lose(_gone_reason(self._id))
                 elif not self.lost:
                     self._expires_at = sent_at + self.ttl_seconds
                     await self._check_key(next_due_at)
@@ -324,30 +331,31 @@ class AsyncLease:
 
     async def _check_key(self, keepalive_due: float) -> None:
         """Loses the lease if its lock's key is gone (rule 5). Skipped if it could delay the next keepalive."""
-        timeout_s = self.ttl_seconds / 6
+        timeout_s = self.ttl_seconds / 6  # half of the time between two keepalives
         if self._has_key is None or self._pacing.now() + timeout_s > keepalive_due:
             return
         with suppress(KvError, LocalError):
             if not await self._has_key(timeout_s):
-                self._lose(_key_deleted(self._id))
+                self._lose(_key_deleted_reason(self._id))
 
     async def _expire(self) -> None:
         """Loses the lease when its time is over (rule 2), even while a keepalive waits for its response."""
         while not self.lost:
             await sleep_until(self._expires_at, self._pacing)
-        self._lose(self._expired())
+        self._lose(self._expiry_reason())
 
-    def _expired(self) -> str:
+    def _expiry_reason(self) -> str:
         return f"lease {self._id} could not be kept alive for {self.ttl_seconds:g} s"
 
     def _lose(self, reason: str) -> None:
+        """Marks the lease as lost. The first reason stays."""
         self._reason = self._reason or reason
         self._lost.set()
 
 
-def _gone(lease_id: int) -> str:
+def _gone_reason(lease_id: int) -> str:
     return f"the cluster has no lease {lease_id} any more: it expired or was revoked"
 
 
-def _key_deleted(lease_id: int) -> str:
+def _key_deleted_reason(lease_id: int) -> str:
     return f"the key of lease {lease_id} was deleted while it was held"

@@ -29,7 +29,7 @@ import resource
 import runpy
 import signal
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvcluster import processes
 from kvcluster.supervisor import PROGRAM as KV
@@ -61,11 +61,13 @@ def send_command(cluster: Cluster, name: str, **command: Any) -> None:
     number = time.monotonic_ns()
     write_atomically(home / _COMMAND_FILE, json.dumps({"number": number, **command}))
     process = cluster.process(name)
-    if process is None or not processes.send(process, signal.SIGUSR1):
+    was_signalled = process is not None and processes.send(process, signal.SIGUSR1)
+    if not was_signalled:
         raise NotReady(f"{name} does not run")
 
     deadline = time.monotonic() + _CONFIRMATION_S_MAX
-    while not (home / _CONFIRMATION_FILE).exists() or json.loads((home / _CONFIRMATION_FILE).read_text()) != number:
+    confirmation = home / _CONFIRMATION_FILE
+    while not confirmation.exists() or json.loads(confirmation.read_text()) != number:
         if time.monotonic() >= deadline:
             raise NotReady(f"{name} did not confirm the command {command}. Its log ends:\n{cluster.log_tail(name)}")
         time.sleep(_POLL_S)
@@ -81,8 +83,16 @@ def set_boot_clocks(cluster: Cluster, name: str, wall_offset_ms: float, uptime_s
     write_atomically(cluster.topology.home(name) / _BOOT_CLOCKS, json.dumps(offsets))
 
 
+class _WallClockError(NamedTuple):
+    """The wall clock is off by `offset_ms`, and has run at `rate` times the true speed `since` that monotonic time."""
+
+    offset_ms: float
+    rate: float
+    since: float
+
+
 class _ActiveFaults:
-    """The faults active in this process. `nodes` has the one node that the process has started."""
+    """The faults active in this process. `nodes` and `pools` get its one node and its workers when they start."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
@@ -93,7 +103,7 @@ class _ActiveFaults:
         self.full = False
         self.memory_low = False
         self.entries: tuple[list[str], int | None] | None = None
-        self._clock = (0.0, 1.0, time.monotonic())  # the wall clock's offset in ms, its rate, and since when
+        self._clock = _WallClockError(offset_ms=0.0, rate=1.0, since=time.monotonic())
 
         # The original limits, which are restored when their fault ends.
         self._data_bytes_max: int | None = None  # None until the first "data_room"
@@ -111,7 +121,8 @@ class _ActiveFaults:
         if "slow_sync_ms" in command:
             self.slow_sync_ms = tuple(command["slow_sync_ms"])
         if "clock" in command:
-            self._clock = (*command["clock"], time.monotonic())
+            offset_ms, rate = command["clock"]
+            self._clock = _WallClockError(offset_ms, rate, since=time.monotonic())
         if "full" in command:
             self.full = command["full"]
         if "descriptors" in command:
@@ -137,7 +148,8 @@ class _ActiveFaults:
 
         def time_ns() -> int:
             offset_ms, rate, since = self._clock
-            return real_time_ns() + round(offset_ms * 1e6 + (rate - 1) * (time.monotonic() - since) * 1e9)
+            drift_s = (rate - 1) * (time.monotonic() - since)
+            return real_time_ns() + round(offset_ms * 1e6 + drift_s * 1e9)
 
         time.time_ns = time_ns
         time.time = lambda: time_ns() / 1e9
@@ -148,7 +160,7 @@ class _ActiveFaults:
             wall_offset_ms, monotonic_offset_s = json.load(file)
         # The wall clock's offset holds for this start only.
         write_atomically(_BOOT_CLOCKS, json.dumps([0, monotonic_offset_s]), durable=False)
-        self._clock = (wall_offset_ms, 1.0, time.monotonic())
+        self._clock = _WallClockError(wall_offset_ms, rate=1.0, since=time.monotonic())
 
         def monotonic() -> float:
             return real_monotonic() + float(monotonic_offset_s)
@@ -168,11 +180,14 @@ class _ActiveFaults:
 
         allowed_peers, index_max = self.entries
         log = leadership._context.journal.log
-        unsent = log[progress.next - log[0].index :]
+        first_index = log[0].index
+        unsent = log[progress.next - first_index :]
         entries = [(term, command) for command, index, term in unsent if index_max is None or index <= index_max]
         if peer not in allowed_peers or not entries:
             return False
-        leadership._send_append(peer, progress, entries, sum(len(command) for _, command in entries))
+
+        size_bytes = sum(len(command) for _, command in entries)
+        leadership._send_append(peer, progress, entries, size_bytes)
         return True
 
     def _limit_descriptors(self, spare: int | None) -> None:
@@ -222,7 +237,14 @@ def main() -> None:
     held_disk.install_if_enabled()
     faults = _ActiveFaults()
     faults.install_clocks()
+    _install_hooks(faults)
 
+    signal.signal(signal.SIGUSR1, faults.handle_command)
+    runpy.run_module(KV, run_name="__main__")
+
+
+def _install_hooks(faults: _ActiveFaults) -> None:
+    """Replace methods of the store with ones that obey `faults`."""
     real_start = Node.start
     real_sync = OsFile.sync
     real_allocate = OsFile.allocate
@@ -233,7 +255,8 @@ def main() -> None:
     def current_limits(guard: MemoryGuard) -> list[MemoryLimit]:
         limits = real_limits(guard)
         if faults.memory_low:
-            return [*limits, MemoryLimit("the harness", guard.resident_bytes() // 2, 0)]
+            used_up = MemoryLimit("the harness", total_bytes=guard.resident_bytes() // 2, available_bytes=0)
+            return [*limits, used_up]
         return limits
 
     def start_pool(pool: Pool) -> None:
@@ -269,9 +292,6 @@ def main() -> None:
         (OsDisk, "free_bytes", free_bytes),
     ):
         setattr(owner, name, replacement)
-
-    signal.signal(signal.SIGUSR1, faults.handle_command)
-    runpy.run_module(KV, run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -43,6 +43,10 @@ _NOT_APPLIED_REASONS: Final = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADE
 
 _StoredRecord = tuple[bytes, int, int, int]
 """value, create_revision, mod_revision, version"""
+_ABSENT_RECORD: Final[_StoredRecord] = (b"", 0, 0, 0)
+
+_ChangeResult = tuple[str, int, int]
+"""The outcome ("done", "unmet" or "absent"), the revision and the version. Both numbers are 0 unless it is "done"."""
 
 
 class Peer(TCPNode):
@@ -66,12 +70,13 @@ class Store(SyncObj):
         # Attributes set after the library's constructor are replicated state.
         self.data: dict[bytes, _StoredRecord] = {}
         self.revision = 0
-        self.results: dict[str, tuple[str, int, int]] = {}
+        self.results: dict[str, _ChangeResult] = {}  # by the name of the write
 
     @replicated
-    def change(self, key: bytes, value: bytes | None, condition: int | None, name: str | None) -> tuple[str, int, int]:
+    def change(self, key: bytes, value: bytes | None, condition: int | None, name: str | None) -> _ChangeResult:
         """Put `key`, or delete it if `value` is None, and return the outcome, the revision and the version.
 
+        `condition` is the mod_revision that the key must have, or 0 if it must be absent.
         `name` is the idempotency key: a repeated call with the same name returns the first call's result.
         """
         if name in self.results:
@@ -81,8 +86,8 @@ class Store(SyncObj):
             self.results[name] = answer
         return answer
 
-    def _change(self, key: bytes, value: bytes | None, condition: int | None) -> tuple[str, int, int]:
-        _, create_revision, mod_revision, version = self.data.get(key, (b"", 0, 0, 0))
+    def _change(self, key: bytes, value: bytes | None, condition: int | None) -> _ChangeResult:
+        _, create_revision, mod_revision, version = self.data.get(key, _ABSENT_RECORD)
         if condition is not None and condition != mod_revision:
             return "unmet", 0, 0
         if value is None and key not in self.data:
@@ -102,9 +107,13 @@ class Store(SyncObj):
 
     def lookup_locally(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, _StoredRecord]]]:
         """Like `lookup`, from this node's applied state."""
+        revision = self.revision
         if not prefix:
-            return self.revision, [(key, self.data[key])] if key in self.data else []
-        return self.revision, sorted(item for item in list(self.data.items()) if item[0].startswith(key))
+            items = [(key, self.data[key])] if key in self.data else []
+            return revision, items
+
+        all_items = list(self.data.items())  # a copy, because the library's thread may change the data
+        return revision, sorted((name, record) for name, record in all_items if name.startswith(key))
 
 
 class HttpApi:
@@ -153,8 +162,8 @@ class HttpApi:
 
         members = []
         for address, name in self._names.items():
-            own = name == self._own_name
-            role = _ROLES[status["state"]] if own else "follower"
+            is_this_node = name == self._own_name
+            role = _ROLES[status["state"]] if is_this_node else "follower"
             members.append(
                 {
                     "name": name,
@@ -164,9 +173,9 @@ class HttpApi:
                     "http": None,
                     "peer": address,
                     "match_index": None,
-                    "applied_index": index if own else None,
+                    "applied_index": index if is_this_node else None,
                     "intents_pending": 0,
-                    "digest": own_digest if own else None,
+                    "digest": own_digest if is_this_node else None,
                 }
             )
 
@@ -213,15 +222,21 @@ class HttpApi:
     async def change(self, request: web.Request) -> web.Response:
         """Handle a PUT or DELETE request by proposing the write to the replicated log."""
         key = _key(request)
-        name = request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
-        if name is not None and "KV-Session" in request.headers:
-            name = name.rpartition("/")[0]  # strip the header's last field, which may change between retries
+        name: str | None
+        if "KV-Session" in request.headers:
+            # The header's last field is left out, because it may change between retries.
+            name, _, _ = request.headers["KV-Session"].rpartition("/")
+        else:
+            name = request.headers.get("Idempotency-Key")
 
         if request.query.get("level") == "one":
             raise BadRequest("the published library has no level ONE")
-        condition = 0 if "If-None-Match" in request.headers else None
+
+        condition = None
         if "If-Match" in request.headers:
             condition = int(request.headers["If-Match"].strip('"'))
+        elif "If-None-Match" in request.headers:
+            condition = 0  # the key must be absent
         value = await request.read() if request.method == "PUT" else None
 
         outcome, revision, version = await self._propose(
@@ -234,7 +249,9 @@ class HttpApi:
 
         level = Level(request.query.get("level", "quorum"))
         majority = len(self._names) // 2 + 1
-        result = WriteResult(key, revision, version, level, majority, majority, "committed", None)
+        result = WriteResult(
+            key, revision, version, level, required=majority, acked=majority, outcome="committed", receipt=None
+        )
         return web.json_response(result.to_json())
 
     async def _propose(self, request: web.Request, propose: Callable[[Callable[..., None]], None]) -> Any:
@@ -255,6 +272,7 @@ class HttpApi:
             result, reason = await asyncio.wait_for(answer, _timeout_s(request))
         except TimeoutError:
             raise DeadlineExceeded("the library has not answered", read=read) from None
+
         if reason in _NOT_APPLIED_REASONS:
             raise NoLeader(f"the library refuses: {reason}", read=read)
         if reason != FAIL_REASON.SUCCESS:
@@ -286,7 +304,7 @@ def _timeout_s(request: web.Request) -> float:
 
 def _record(item: tuple[bytes, _StoredRecord]) -> tuple[bytes, Record]:
     key, (value, created, modified, version) = item
-    return key, Record(value, created, modified, version, 0, ZERO_STAMP)
+    return key, Record(value, created, modified, version, lease=0, stamp=ZERO_STAMP)
 
 
 def main() -> int:
@@ -296,6 +314,7 @@ def main() -> int:
     for option in ("--name", "--data-dir", "--listen", "--listen-peer"):
         parser.add_argument(option, required=True)
     args, _ = parser.parse_known_args()
+
     for address in (args.listen, args.listen_peer):
         if address.rpartition(":")[0] != HOST:
             print(f"{address}: the published library runs what it is sent; it listens on {HOST} only", file=sys.stderr)
@@ -304,9 +323,10 @@ def main() -> int:
     topology = Topology.load(Path.cwd().parent)
     peers = [node for node in topology.nodes if node.name != args.name]
     others = [Peer(node.peer, topology.dial_address(args.name, node.name)) for node in peers]
-    data = Path(args.data_dir)
-    data.mkdir(parents=True, exist_ok=True)
-    store = Store(args.listen_peer, others, data / "journal.bin")
+    data_dir = Path(args.data_dir)
+    data_dir.mkdir(parents=True, exist_ok=True)
+    store = Store(args.listen_peer, others, data_dir / "journal.bin")
+
     api = HttpApi(store, args.name, {node.peer: node.name for node in topology.nodes})
     web.run_app(api.app(), host=HOST, port=int(args.listen.rpartition(":")[2]), print=None)
     store.destroy()

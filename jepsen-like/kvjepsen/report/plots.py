@@ -1,4 +1,7 @@
-"""Plots of latency and throughput over a run, with the faults shaded in the background."""
+"""Plots of latency and throughput over a run, with the faults shaded in the background.
+
+They are SVG. Coordinates and their small offsets are pixels; y grows downwards.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +19,8 @@ from kvstore.util.plurals import plural
 WIDTH: Final = 1080.0
 PLOT_LEFT_X: Final = 64.0
 PLOT_RIGHT_X: Final = 1068.0
+_PHASES_OFFSET: Final = 22  # from the bottom of a plot to the ruler of phases, which is below the time labels
+_FOOTER_HEIGHT: Final = 44  # for the time labels and that ruler
 _TICKS_MAX: Final = 12
 _TIME_AXIS_STEPS_S: Final = (
     0.1,
@@ -59,7 +64,8 @@ class TimeAxis(NamedTuple):
     def draw(self, top: float, bottom: float) -> Html:
         """Draw grid lines from `top` to `bottom`, with time labels below."""
         whole_s = (self.end_ns - self.start_ns) / 1e9
-        step = next((step for step in _TIME_AXIS_STEPS_S if whole_s / step <= _TICKS_MAX), whole_s / _TICKS_MAX)
+        fitting_steps = [step for step in _TIME_AXIS_STEPS_S if whole_s / step <= _TICKS_MAX]
+        step = min(fitting_steps, default=whole_s / _TICKS_MAX)
 
         shapes = []
         for count in range(int(whole_s / step) + 1):
@@ -102,7 +108,8 @@ def round_up(value: float) -> float:
     if value <= 1:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))
-    return next(step * power for step in (1, 2, 5, 10) if value <= step * power * 1.000001)
+    tolerance = 1.000001  # so that a rounding error does not push a round value to the next step
+    return next(step * power for step in (1, 2, 5, 10) if value <= step * power * tolerance)
 
 
 def svg_figure(name: str, height: float, *drawn: Html | None, timed: TimeAxis | None = None) -> Html:
@@ -132,6 +139,7 @@ _LANES_MAX: Final = 6
 LANE_HEIGHT: Final = 18.0
 _CHAR_WIDTH: Final = 6.4
 _BAR_WIDTH_MIN: Final = 2.0
+_LABEL_GAP: Final = 4
 
 
 def shade_faults(run: Run, x: Callable[[int], float], top: float, bottom: float) -> Html:
@@ -146,35 +154,23 @@ def draw_fault_strip(
     run: Run, x: Callable[[int], float], top: float, faults: Iterable[FaultRecord]
 ) -> tuple[Html, float]:
     """Draw a labelled bar for each fault, stacking those that overlap. Return the markup and its bottom y."""
-    lane_ends: list[float] = []
+    lane_ends: list[float] = []  # the x up to which each lane is occupied
     shapes: list[Html] = []
     hidden = 0
     for fault in sorted(faults, key=lambda fault: fault.from_ns):
         left, right = _fault_x_range(run, fault, x)
         label = _fault_label(fault)
-        label_width = _CHAR_WIDTH * len(label) + 8
-        if right - left >= label_width:
-            placement = "inside"
-            begins = left
-            ends = right
-        elif right + label_width < PLOT_RIGHT_X:
-            placement = "behind"
-            begins = left
-            ends = right + label_width
-        else:
-            placement = "before"
-            begins = left - label_width
-            ends = right
+        placement, occupied_left, occupied_right = _place_label(label, left, right)
 
-        # Use the first lane that is free by then, or add one.
-        lane = next((lane for lane, until in enumerate(lane_ends) if until + 4 <= begins), len(lane_ends))
+        free_lanes = [lane for lane, lane_end in enumerate(lane_ends) if lane_end + _LABEL_GAP <= occupied_left]
+        lane = free_lanes[0] if free_lanes else len(lane_ends)
         if lane >= _LANES_MAX or len(shapes) >= limits.REPORT_ROWS_MAX:
             hidden += 1
             continue
         if lane < len(lane_ends):
-            lane_ends[lane] = ends
+            lane_ends[lane] = occupied_right
         else:
-            lane_ends.append(ends)
+            lane_ends.append(occupied_right)
         shapes.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
 
     bottom = top + LANE_HEIGHT * len(lane_ends)
@@ -183,6 +179,16 @@ def draw_fault_strip(
         shapes.append(tag("text", text, x=PLOT_RIGHT_X, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
     return join(*shapes), bottom
+
+
+def _place_label(label: str, left: float, right: float) -> tuple[str, float, float]:
+    """Put a label inside its bar, else behind it, else before it. Also return the x range that both occupy."""
+    label_width = _CHAR_WIDTH * len(label) + 2 * _LABEL_GAP
+    if right - left >= label_width:
+        return "inside", left, right
+    if right + label_width < PLOT_RIGHT_X:
+        return "behind", left, right + label_width
+    return "before", left - label_width, right
 
 
 def draw_phases(run: Run, x: Callable[[int], float], top: float) -> Html:
@@ -223,7 +229,7 @@ def _fault_label(fault: FaultRecord) -> str:
 def _fault_bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
     left, right = extent
     effects = "; ".join(fault.effects) or "no observed effect"
-    label_x = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
+    label_x = {"inside": (left + right) / 2, "behind": right + _LABEL_GAP, "before": left - _LABEL_GAP}[placement]
     return tag(
         "g",
         tag("title", f"{fault.title or fault.fault} {', '.join(fault.nodes)}: {effects}"),
@@ -264,7 +270,7 @@ def draw_latency(run: Run) -> Html:
         return markup.note("No operation was answered, so there is no latency to draw.")
 
     axis = TimeAxis.for_run(run)
-    faults, top = draw_fault_strip(run, axis.x, _LATENCY_TOP, run.results.faults)
+    fault_strip, top = draw_fault_strip(run, axis.x, _LATENCY_TOP, run.results.faults)
     top += 8
     scale = _latency_axis([latency for _, latency in answered], top)
 
@@ -273,17 +279,16 @@ def draw_latency(run: Run) -> Html:
         marks[op.outcome].append(Point(axis.x(op.t_ns or 0), scale.y(latency)))
     sampled_marks, mark_count = _downsample(marks)
 
+    ticks = [(ms, markup.format_milliseconds(ms)) for ms in _LATENCY_AXIS_TICKS_MS if scale.low <= ms <= scale.high]
     svg = svg_figure(
         "Latency of each operation over time, logarithmic",
-        scale.bottom + 44,
+        scale.bottom + _FOOTER_HEIGHT,
         shade_faults(run, axis.x, _LATENCY_TOP, scale.bottom),
-        faults,
-        scale.draw(
-            [(ms, markup.format_milliseconds(ms)) for ms in _LATENCY_AXIS_TICKS_MS if scale.low <= ms <= scale.high]
-        ),
+        fault_strip,
+        scale.draw(ticks),
         axis.draw(top, scale.bottom),
         *(_outcome_marks(outcome, points) for outcome, points in sampled_marks.items()),
-        draw_phases(run, axis.x, scale.bottom + 22),
+        draw_phases(run, axis.x, scale.bottom + _PHASES_OFFSET),
         timed=axis,
     )
 
@@ -310,6 +315,7 @@ def _legend_entry(outcome: Outcome, meaning: str) -> Html:
 
 
 def _latency_axis(latencies: Sequence[float], top: float) -> ValueAxis:
+    """Return a logarithmic axis between the two ticks that enclose `latencies`. It spans at least a factor of ten."""
     ticks = _LATENCY_AXIS_TICKS_MS
     low = max((ms for ms in ticks if ms <= min(latencies)), default=ticks[0])
     high = min((ms for ms in ticks if ms >= max(latencies)), default=ticks[-1])
@@ -328,15 +334,18 @@ def _downsample(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[P
     for outcome in rarest_first:
         points = distinct[outcome]
         outcomes_left = len(distinct) - len(sampled)
-        step = math.ceil(len(points) / max(1, room // outcomes_left))
-        sampled[outcome] = points[:: max(1, step)]
+        fair_share = max(1, room // outcomes_left)
+        step = max(1, math.ceil(len(points) / fair_share))
+        sampled[outcome] = points[::step]
         room -= len(sampled[outcome])
 
     # Frequent outcomes are drawn first, so that they do not cover the rare ones.
-    return {outcome: sampled[outcome] for outcome in OUTCOMES}, sum(map(len, sampled.values()))
+    in_drawing_order = {outcome: sampled[outcome] for outcome in OUTCOMES}
+    return in_drawing_order, sum(len(points) for points in sampled.values())
 
 
 def _merge_overlapping(points: Iterable[Point]) -> list[Point]:
+    """Keep one point in each square whose side is `_MERGE_DISTANCE`."""
     cells = {(round(point.x / _MERGE_DISTANCE), round(point.y / _MERGE_DISTANCE)): point for point in points}
     return list(cells.values())
 
@@ -350,16 +359,18 @@ def _latency_caption(shown: int, answered: int, final_reads: int, unanswered: in
     operations_text = plural(answered, "answered operation")
     if final_reads:
         operations_text += f" ({final_reads:,} of them final reads)"
-    drawn_text = (
-        f"All {operations_text} are drawn."
-        if shown == answered
-        else f"{shown:,} marks stand for {operations_text}: those that would cover each "
-        "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
-        "picture has the true shares."
-    )
-    unanswered_text = (
-        f" {plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
-    )
+
+    if shown == answered:
+        drawn_text = f"All {operations_text} are drawn."
+    else:
+        drawn_text = (
+            f"{shown:,} marks stand for {operations_text}: those that would cover each other are one, and of the most "
+            "frequent outcomes only every n-th is drawn where too many are left. The next picture has the true shares."
+        )
+
+    unanswered_text = ""
+    if unanswered:
+        unanswered_text = f" {plural(unanswered, 'operation')} got no answer at all and cannot be drawn."
     return markup.note(drawn_text, unanswered_text, " Grey: at least one fault was active.")
 
 
@@ -388,12 +399,12 @@ def draw_throughput(run: Run) -> Html:
 
     svg = svg_figure(
         "Operations answered in each second, stacked by outcome",
-        _THROUGHPUT_BOTTOM + 44,
+        _THROUGHPUT_BOTTOM + _FOOTER_HEIGHT,
         shade_faults(run, axis.x, _THROUGHPUT_TOP, _THROUGHPUT_BOTTOM),
         scale.draw([(share * high, f"{share * high:,.6g}/s") for share in (0, 0.5, 1)]),
         axis.draw(_THROUGHPUT_TOP, _THROUGHPUT_BOTTOM),
         *layers,
-        draw_phases(run, axis.x, _THROUGHPUT_BOTTOM + 22),
+        draw_phases(run, axis.x, _THROUGHPUT_BOTTOM + _PHASES_OFFSET),
         timed=axis,
     )
     mean = "" if width_s == 1 else f" Each step is the mean of {width_s} s."
@@ -401,7 +412,9 @@ def draw_throughput(run: Run) -> Html:
 
 
 def _bucket_s(whole_s: float) -> int:
-    return max(1, math.ceil(int(whole_s + 1) / limits.REPORT_BUCKETS_MAX))
+    """Return the fewest whole seconds per bucket with which the run fits into REPORT_BUCKETS_MAX buckets."""
+    seconds_begun = int(whole_s + 1)
+    return max(1, math.ceil(seconds_begun / limits.REPORT_BUCKETS_MAX))
 
 
 def _count_per_bucket(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, list[int]]:
@@ -409,7 +422,8 @@ def _count_per_bucket(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, l
     buckets: dict[Outcome, list[int]] = {outcome: [0] * size for outcome in OUTCOMES}
     for op in run.history.operations:
         if op.answered_ns is not None:
-            buckets[op.outcome][int((op.answered_ns - axis.start_ns) / 1e9 / width_s)] += 1
+            bucket = int((op.answered_ns - axis.start_ns) / 1e9 / width_s)
+            buckets[op.outcome][bucket] += 1
     return buckets
 
 
@@ -417,7 +431,7 @@ def _stacked_area(
     axis: TimeAxis, scale: ValueAxis, width_s: int, below: Sequence[float], above: Sequence[float], outcome: Outcome
 ) -> Html | None:
     if list(below) == list(above):
-        return None
+        return None  # no operation had this outcome
 
     # The outline runs along the top of the buckets from left to right, and back along their bottom.
     edges = [axis.x(axis.start_ns + round(bucket * width_s * 1e9)) for bucket in range(len(above) + 1)]

@@ -32,7 +32,7 @@ P = ParamSpec("P")
 
 Kind = Literal["lost", "stale", "altered", "invented", "repeated revision", "revision went back", "unreadable"]
 
-ABSENT: Final = b""
+ABSENT: Final = b""  # in place of a SHA-256, for a key that is deleted or missing
 
 
 class Finding(NamedTuple):
@@ -77,7 +77,7 @@ class Ledger:
         self.refused = 0
         self.findings: list[Finding] = []
         self._entries: dict[bytes, _Entry] = {}
-        self._revisions: dict[int, bytes] = {}
+        self._revisions: dict[int, bytes] = {}  # the key that each acknowledged revision wrote
 
     @property
     def unknown(self) -> int:
@@ -125,21 +125,27 @@ class Ledger:
         if entry is None:
             return None if record is None else Finding("invented", key, where, "this key was never written")
 
-        sha256 = digest(record.value) if record is not None else ABSENT
         acknowledged = entry.acknowledged
-        unresolved_values = [attempt.sha256 for attempt in entry.unresolved]
+        unresolved_hashes = [attempt.sha256 for attempt in entry.unresolved]
         if record is None:
-            if acknowledged is None or acknowledged.sha256 == ABSENT or ABSENT in unresolved_values:
+            if acknowledged is None:
+                return None
+            may_be_deleted = acknowledged.sha256 == ABSENT or ABSENT in unresolved_hashes
+            if may_be_deleted:
                 return None
             return Finding("lost", key, where, f"absent; {_describe(acknowledged)}")
 
         if acknowledged is not None and record.mod_revision < acknowledged.revision:
             return Finding("stale", key, where, f"mod_revision {record.mod_revision}; {_describe(acknowledged)}")
+
+        sha256 = digest(record.value)
         # The record must be from the acknowledged write, or from a later one whose outcome is unknown.
         if acknowledged is not None and record.mod_revision == acknowledged.revision and sha256 == acknowledged.sha256:
             return None
-        if (acknowledged is None or record.mod_revision > acknowledged.revision) and sha256 in unresolved_values:
+        is_later = acknowledged is None or record.mod_revision > acknowledged.revision
+        if is_later and sha256 in unresolved_hashes:
             return None
+
         expected = "nothing acknowledged" if acknowledged is None else _describe(acknowledged)
         return Finding("altered", key, where, f"sha256 {sha256.hex()}, mod_revision {record.mod_revision}; {expected}")
 
@@ -149,9 +155,9 @@ def digest(value: bytes | None) -> bytes:
     return ABSENT if value is None else hashlib.sha256(value).digest()
 
 
-def _describe(known: Acknowledged) -> str:
-    what = "a delete" if known.sha256 == ABSENT else f"sha256 {known.sha256.hex()}"
-    return f"acknowledged at {known.level.upper()}: {what} at revision {known.revision}"
+def _describe(write: Acknowledged) -> str:
+    what = "a delete" if write.sha256 == ABSENT else f"sha256 {write.sha256.hex()}"
+    return f"acknowledged at {write.level.upper()}: {what} at revision {write.revision}"
 
 
 # Audits a cluster against a ledger: reads every key through every node at the given levels.
@@ -175,11 +181,14 @@ async def audit_by_range(
 
     The prefixes must cover the ledger's keys; any other key under them is a finding. `nodes` maps names to endpoints.
     """
-    covering = list(prefixes)
-    parts = await asyncio.gather(*(_read_ranges(ledger, *node, covering, levels) for node in nodes.items()))
-    return Audit(
-        sum(part.reads for part in parts), ledger.findings + [finding for part in parts for finding in part.findings]
+    prefix_list = list(prefixes)
+    node_audits = await asyncio.gather(
+        *(_read_ranges(ledger, name, endpoint, prefix_list, levels) for name, endpoint in nodes.items())
     )
+
+    reads = sum(audit.reads for audit in node_audits)
+    read_findings = [finding for audit in node_audits for finding in audit.findings]
+    return Audit(reads, ledger.findings + read_findings)
 
 
 async def _read_ranges(
@@ -202,7 +211,7 @@ async def _read_ranges(
 
             for key in missing:
                 reads += 1
-                findings += _findings_for(ledger, key, None, where)
+                findings += _findings_for(ledger, key, record=None, where=where)
     return Audit(reads, findings)
 
 
@@ -229,10 +238,11 @@ def _with_ledger(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callab
         call = signature.bind(*arguments, **keywords)
         call.apply_defaults()
         client = cast(RecordingClient, call.arguments["self"])
+        key = as_bytes("key", call.arguments["key"])
         value = call.arguments.get("value")
-        attempt = client.ledger.attempt(
-            as_bytes("key", call.arguments["key"]), None if value is None else as_bytes("value", value)
-        )
+        if value is not None:
+            value = as_bytes("value", value)
+        attempt = client.ledger.attempt(key, value)
 
         begun_s = time.monotonic()
         try:
@@ -286,11 +296,10 @@ class RecordingClient(AsyncClient):
         return self.ledger.attempt(key, value)
 
     def record_outcome(self, attempt: Attempt, result: WriteResult | KvError | LocalError, begun_s: float) -> None:
-        """Record the outcome of a write in the ledger."""
+        """Record the outcome of a write in the ledger. One that may still take effect stays unresolved."""
         if isinstance(result, WriteResult):
             assert result.revision is not None, "a write at QUORUM or ALL has a revision"
             self.ledger.acknowledge(attempt, result.revision, result.level.value)
             self.on_acknowledged(begun_s)
         elif isinstance(result, CannotConnect) or (isinstance(result, KvError) and result.outcome == "not_applied"):
-            # Anything but a plain "not applied" leaves the attempt open: it may still take effect.
             self.ledger.refuse(attempt)

@@ -43,6 +43,7 @@ class DiskRollback(NamedTuple):
 class RecordedOperation:
     """One operation in the history of a simulated run.
 
+    - `began_s`, `at_s`: when it was invoked, and when its outcome was recorded.
     - `floor`: the highest revision that any client had observed when it was invoked.
     - `floor_all`: the highest revision that had been acknowledged at level ALL by then.
     - `all_began_s`: the latest invocation time among the writes acknowledged at level ALL by then.
@@ -143,25 +144,34 @@ class History:
         self.astray: Collection[str] = ()
         self.has_lost_log = False
 
-        self._all_began_s = float("-inf")
-        self._floors: list[tuple[float, int]] = [(float("-inf"), 0)]  # the time and the new value of each rise
+        self._all_began_s = -math.inf  # see `RecordedOperation.all_began_s`
+        self._floors: list[tuple[float, int]] = [(-math.inf, 0)]  # the time and the new value of each rise of `floor`
         self._last_read_revision: dict[tuple[str, int], int] = {}  # by node and incarnation
         self._level_one_writes: defaultdict[tuple[str, bytes], list[RecordedOperation]] = defaultdict(list)
         self._archived: list[RecordedOperation] = []  # the operations from before a loss of entries
 
     def invoke(self, kind: str, key: bytes, value: bytes, node: str, level: str, now_s: float) -> RecordedOperation:
         """Record the invocation of an operation."""
-        self.operations.append(
-            RecordedOperation(
-                kind, key, value, node, level, now_s, now_s, self.floor, self.floor_all, self._all_began_s
-            )
+        operation = RecordedOperation(
+            kind,
+            key,
+            value,
+            node,
+            level,
+            began_s=now_s,
+            at_s=now_s,
+            floor=self.floor,
+            floor_all=self.floor_all,
+            all_began_s=self._all_began_s,
         )
-        return self.operations[-1]
+        self.operations.append(operation)
+        return operation
 
     def record_attempt(self, operation: RecordedOperation, node: str, incarnation: int) -> None:
-        """Record that `operation` is sent to `node`."""
+        """Record that `operation` is sent to `node`. `incarnation` counts the starts of that node."""
         operation.sent.append(node)
-        operation.shown_revision = min(operation.shown_revision, self._last_read_revision.get((node, incarnation), 0))
+        last_shown = self._last_read_revision.get((node, incarnation), 0)
+        operation.shown_revision = min(operation.shown_revision, last_shown)
         if operation.is_write and operation.level == "one":
             self._level_one_writes[node, operation.key].append(operation)
 
@@ -175,8 +185,8 @@ class History:
         self.operations = []
         self.floor = revision
         self.floor_all = 0
-        self._all_began_s = float("-inf")
-        self._floors = [(float("-inf"), 0)]
+        self._all_began_s = -math.inf
+        self._floors = [(-math.inf, 0)]
         self._last_read_revision = {}
 
     def record_write(self, operation: RecordedOperation, revision: int, now_s: float) -> None:
@@ -185,7 +195,7 @@ class History:
         operation.revision = revision
         operation.at_s = now_s
         if Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
-            return
+            return  # its revision may belong to the lost entries
 
         if revision <= operation.floor:
             raise Violation(f"a write took a revision that was known before it began: {operation}")
@@ -226,7 +236,9 @@ class History:
         operation.revision = revision
         operation.at_s = now_s
         operation.shown = shown
-        operation.astray = Excuse.DIVERGED_READ.covers(operation.level == "one" and operation.node in self.astray)
+
+        may_show_lost_entries = operation.level == "one" and operation.node in self.astray
+        operation.astray = Excuse.DIVERGED_READ.covers(may_show_lost_entries)
         if operation.astray or Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
             return
 
@@ -257,7 +269,7 @@ class History:
         return [op for op in self.operations if op.outcome == "ok" and not op.astray]
 
     def acknowledged_at_level_one(self) -> list[RecordedOperation]:
-        """The writes that got a receipt, in that order."""
+        """The writes that got a receipt, in the order in which they got it."""
         return sorted((op for op in self.operations if op.receipt), key=lambda op: op.at_s)
 
     def all_writes(self) -> list[RecordedOperation]:

@@ -6,7 +6,6 @@ Any write may be sent twice under one idempotency key. However often it is sent,
 
 import asyncio
 from collections.abc import Callable, Mapping
-from operator import methodcaller
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
@@ -23,6 +22,7 @@ from kvstore.testing.cluster import SimNode
 
 CALL_GRACE_S: Final = 0.5
 ATTEMPTS_MAX: Final = 4
+_CALM_SPEEDUP: Final = 20
 
 
 class _Session:
@@ -84,14 +84,17 @@ class Clients(SimWorkload):
         for position, operation in enumerate(operations):
             # Idle time without a fault costs heartbeats, and tests nothing.
             is_calm = self._cluster.time.now > self._plan.calm_from_s and self._cluster.leader() is not None
-            pause_s = operation.pause_s / 20 if is_calm else operation.pause_s
+            pause_s = operation.pause_s / _CALM_SPEEDUP if is_calm else operation.pause_s
             await asyncio.sleep(pause_s)
 
-            value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
+            value = f"{number}.{position}.".encode().ljust(operation.size, b"x")  # unique in the run
             if operation.kind in STREAM_OPERATIONS:
-                self._on_complete(await self.events.operate(operation, value, b"%d" % number))
+                call = await self.events.operate(operation, value, consumer=b"%d" % number)
+                self._on_complete(call)
                 continue
-            if session is None and number < self._plan.sessions:
+
+            uses_session = number < self._plan.sessions
+            if uses_session and session is None:
                 session = await self._open_session(operation.node)
             await self.operate(operation, value, session)
 
@@ -108,8 +111,9 @@ class Clients(SimWorkload):
         key = operation.key.encode()
         recorded = self.history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
+            # Level ALL covers only the voters, so this node need not have any earlier write at that level.
             recorded.floor_all = 0
-            recorded.all_began_s = float("-inf")  # level ALL covers only the voters
+            recorded.all_began_s = float("-inf")
 
         write_name: IdempotencyToken | None = None
         # A write is named by an idempotency key (bytes), or by its number in a session (a tuple).
@@ -145,9 +149,11 @@ class Clients(SimWorkload):
             is_in_session = isinstance(write_name, tuple)
             if not is_in_session or outcome != "unknown":
                 break
-            host = hosts[(hosts.index(host) + attempt + 1) % len(hosts)] if host in hosts else hosts[0]
-        else:
-            outcome = "unknown"
+
+            if host in hosts:  # move on by one node, then by two, and so on
+                host = hosts[(hosts.index(host) + attempt + 1) % len(hosts)]
+            else:
+                host = hosts[0]
 
         if outcome != "ok":
             # An earlier attempt may have been applied even though the last one was rejected.
@@ -159,20 +165,24 @@ class Clients(SimWorkload):
         """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
         assert operation.repeat_at is not None
         outcome, response, incarnation = await self._attempt(operation, operation.repeat_at, recorded, write_name)
-        if outcome == "ok":
-            if recorded.outcome == "ok":
-                # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
-                differs = response.revision not in (None, recorded.revision)
-                if differs and not Excuse.ROLLBACK.covers(recorded.before_log_loss, recorded):
-                    raise Violation(f"revision {response.revision} for a repetition of {recorded}")
-                return
-            if operation.level == "one":
-                if recorded.outcome == "unknown":
-                    return  # the first attempt may be pending elsewhere, under a receipt that no client received
-                recorded.node = operation.repeat_at
-            self._record_response(operation, recorded, response, incarnation)
-        elif recorded.outcome == "not_applied" and outcome in ("unknown", "committed"):
-            self.history.record_failure(recorded, outcome, self._cluster.time.now)
+        if outcome != "ok":
+            if recorded.outcome == "not_applied" and outcome in ("unknown", "committed"):
+                self.history.record_failure(recorded, outcome, self._cluster.time.now)
+            return
+
+        if recorded.outcome == "ok":
+            # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
+            differs = response.revision not in (None, recorded.revision)
+            if differs and not Excuse.ROLLBACK.covers(recorded.before_log_loss, recorded):
+                raise Violation(f"revision {response.revision} for a repetition of {recorded}")
+            return
+
+        # Only the repetition has succeeded, so its response becomes that of the operation.
+        if operation.level == "one":
+            if recorded.outcome == "unknown":
+                return  # the first attempt may be pending elsewhere, under a receipt that no client received
+            recorded.node = operation.repeat_at
+        self._record_response(operation, recorded, response, incarnation)
 
     async def _attempt(
         self, operation: Operation, host: str, recorded: RecordedOperation, write_name: IdempotencyToken | None
@@ -195,7 +205,7 @@ class Clients(SimWorkload):
         try:
             response = await asyncio.wait_for(cluster.request(host, request), operation.timeout_s + CALL_GRACE_S)
         except KvError as error:
-            outcome = error.outcome or "none"
+            outcome = error.outcome or "none"  # the error of a read has no outcome
             recorded.error = error.code
         except CannotConnect:
             outcome = "not_applied"
@@ -241,6 +251,7 @@ class Clients(SimWorkload):
         if operation.kind == GET:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)
+        # A range over all the keys k0, k1 and so on.
         return lambda node: node.range(
             b"k", b"l", level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
         )
@@ -264,6 +275,7 @@ class Clients(SimWorkload):
             records = {key: response.record}
             self._known_revisions[key] = response.record.mod_revision if response.record else MUST_BE_ABSENT
         else:
+            # A key that the range does not list is recorded as absent.
             records = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
             records.update(response.records)
         self.history.record_read(recorded, records, response.revision, incarnation, now_s, operation.staleness_s)
@@ -271,17 +283,17 @@ class Clients(SimWorkload):
     async def query_receipts(self, voters: tuple[str, ...]) -> None:
         """Query the outcome of every write at level ONE, from each voter in turn."""
         for number, write in enumerate(self.history.acknowledged_at_level_one()):
-            query = methodcaller("receipt", write.receipt or "", timeout_s=5.0)
-            while True:
-                try:
-                    receipt = await self._cluster.request(voters[number % len(voters)], query)
-                    break
-                except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
-                    await asyncio.sleep(0.05)
-
+            receipt = await self._query_receipt(voters[number % len(voters)], write.receipt or "")
             has_expired = receipt.reason == "expired" and self._is_result_displaced(write, voters)
             if not Excuse.EXPIRED_RECEIPT.covers(has_expired):
                 self.history.receipts[write] = receipt
+
+    async def _query_receipt(self, name: str, receipt_id: str) -> Any:
+        while True:
+            try:
+                return await self._cluster.request(name, lambda node: node.receipt(receipt_id, timeout_s=5.0))
+            except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
+                await asyncio.sleep(0.05)
 
     def _is_result_displaced(self, write: RecordedOperation, voters: tuple[str, ...]) -> bool:
         """Whether the state lacks the result of `write`, and later writes or starts of its node can explain that."""
@@ -294,6 +306,7 @@ class Clients(SimWorkload):
         if machine.hint_result(holder, epoch, sequence) is not None:
             return False
 
+        # Only a run that has lowered these limits can displace a result.
         knobs = self._plan.knobs
         last_epoch, last_sequence = machine.hint_progress(holder)
         if epoch != last_epoch:
@@ -303,6 +316,8 @@ class Clients(SimWorkload):
     async def read_final_values(self, name: str) -> None:
         """Read every written key at node `name`, so that the loss of its last write shows."""
         for key in sorted({write.key.decode() for write in self.history.all_writes()}):
-            read = Operation(0.0, GET, key, name, "quorum", condition=None, size=0, timeout_s=5.0)
-            while (await self.operate(read, b"")).outcome != "ok":
+            read = Operation(
+                pause_s=0.0, kind=GET, key=key, node=name, level="quorum", condition=None, size=0, timeout_s=5.0
+            )
+            while (await self.operate(read, value=b"")).outcome != "ok":
                 await asyncio.sleep(0.05)

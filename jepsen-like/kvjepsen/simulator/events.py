@@ -37,6 +37,10 @@ STREAM: Final = b"events"
 GROUP: Final = b"group"
 _EVENTS_MAX: Final = 100_000
 _GRACE_S: Final = 0.5
+_POLL_WAIT_S: Final = 0.2
+_FINAL_TIMEOUT_S: Final = 5.0
+_FINAL_CONSUMER: Final = b"last"
+_FINAL_TURNS_MAX: Final = 100
 
 
 class StreamCall:
@@ -69,7 +73,7 @@ class StreamWorkload:
         self._cluster = cluster
         self._nodes = nodes
         self._floor: EventId = FIRST_ID  # the highest id that any client has seen
-        self._losses = 0  # how often the log has lost entries; a call with a lower count began before the last loss
+        self._losses = 0  # how often the log has lost entries
         self._appended: list[StreamCall] = []
         self._reads: list[tuple[StreamCall, list[bytes]]] = []  # each with the values that it showed
         self._first_deliveries: Counter[bytes] = Counter()  # how often each value was delivered as new
@@ -83,6 +87,10 @@ class StreamWorkload:
         self._appended.clear()
         self._reads.clear()
         self._first_deliveries.clear()
+
+    def _predates_loss(self, call: StreamCall) -> bool:
+        """Whether the log has lost entries since `call` began."""
+        return call.losses != self._losses
 
     async def operate(self, operation: Operation, value: bytes, consumer: bytes) -> StreamCall:
         """Run one operation and return its record."""
@@ -99,8 +107,8 @@ class StreamWorkload:
     async def _append(self, operation: Operation, call: StreamCall) -> None:
         op = stream(
             STREAM,
-            stream_actions.Add(b"", pack_fields([b"v", call.value]), trim=None, must_exist=0),
-            idempotency_token=call.value[:16],
+            stream_actions.Add(id=b"", event=pack_fields([b"v", call.value]), trim=None, must_exist=0),
+            idempotency_token=call.value[:16],  # a value's start is unique
         )
         level = Level(operation.level)
 
@@ -114,18 +122,19 @@ class StreamWorkload:
                 operation.timeout_s,
             )
             if outcome == "ok":
+                event_id = result.detail
                 # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
-                differs = call.outcome == "ok" and call.event != result.detail
-                if differs and not Excuse.ROLLBACK.covers(call.losses != self._losses):
-                    raise Violation(f"the id {show_id(result.detail)} for a repetition of {call}")
+                differs = call.outcome == "ok" and call.event != event_id
+                if differs and not Excuse.ROLLBACK.covers(self._predates_loss(call)):
+                    raise Violation(f"the id {show_id(event_id)} for a repetition of {call}")
                 call.outcome = "ok"
-                call.event = result.detail
-                self._observe_id(call, result.detail)
+                call.event = event_id
+                self._observe_id(call, event_id)
             may_be_applied = may_be_applied or outcome != "not_applied"
 
         if call.outcome != "ok":
             call.outcome = "unknown" if may_be_applied else "not_applied"
-        elif call.losses == self._losses:
+        elif not self._predates_loss(call):
             self.acknowledged += 1
             if call.event <= call.floor:
                 raise Violation(f"an id that is not above what was known: {call}")
@@ -133,10 +142,10 @@ class StreamWorkload:
     async def _consume(self, operation: Operation, call: StreamCall, consumer: bytes) -> None:
         def poll(node: SimNode) -> Any:
             return deliver_next_events(
-                node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s
+                node, [STREAM], GROUP, consumer, count=3, wait_s=_POLL_WAIT_S, timeout_s=operation.timeout_s
             )
 
-        call.outcome, delivered = await self._send(operation.node, poll, operation.timeout_s + 0.2)
+        call.outcome, delivered = await self._send(operation.node, poll, operation.timeout_s + _POLL_WAIT_S)
         if call.outcome != "ok" or not delivered:
             return
 
@@ -144,15 +153,17 @@ class StreamWorkload:
         call.event = events[-1].id
         for value in self._values(events):
             self._seen.add(value)
-            if call.losses == self._losses:
+            if not self._predates_loss(call):
                 self._first_deliveries[value] += 1
                 if self._first_deliveries[value] > 1:
                     raise Violation(f"an event was delivered as new twice: {value!r}, {call}")
 
-        if operation.condition is None:  # otherwise this consumer never acknowledges them
+        leaves_pending = operation.condition is not None  # the plan's way to mark a consumer that never acknowledges
+        if not leaves_pending:
             await self._acknowledge(operation.node, events, operation.timeout_s)
 
     async def _acknowledge(self, name: str, events: Iterable[Any], timeout_s: float) -> None:
+        """Acknowledge `events`, each an Event or only its id, at the node `name`."""
         ids = tuple(event.id if isinstance(event, Event) else event for event in events)
         op = stream(STREAM, stream_actions.Ack(GROUP, ids))
         await self._send(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=timeout_s), timeout_s)
@@ -163,7 +174,7 @@ class StreamWorkload:
             lambda node: node.view(queries.stream(STREAM, _all_events), timeout_s=operation.timeout_s),
             operation.timeout_s,
         )
-        if call.outcome == "ok" and call.losses == self._losses:
+        if call.outcome == "ok" and not self._predates_loss(call):
             self._reads.append((call, self._values(events)))
             if events:
                 call.event = events[-1].id
@@ -172,6 +183,7 @@ class StreamWorkload:
                 raise Violation(f"a stale read of the stream: {call}")
 
     async def _send(self, name: str, request: Callable[[SimNode], Any], timeout_s: float) -> tuple[str, Any]:
+        """Return the outcome of `request`, and its result or None. Creates the stream and group if they are missing."""
         try:
             return "ok", await asyncio.wait_for(self._cluster.request(name, request), timeout_s + _GRACE_S)
         except StreamNotFound:
@@ -190,10 +202,10 @@ class StreamWorkload:
             call = self._cluster.request(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=1.0))
             await asyncio.wait_for(call, 1.0 + _GRACE_S)
         except (KvError, CannotConnect, ConnectionLost, TimeoutError):
-            return
+            return  # the next request that misses the group tries again
 
     def _observe_id(self, call: StreamCall, event: EventId) -> None:
-        if call.losses == self._losses:
+        if not self._predates_loss(call):
             self._floor = max(self._floor, event)
 
     @staticmethod
@@ -212,33 +224,36 @@ class StreamWorkload:
             name = voters[turn % len(voters)]
             turn += 1
 
-            claim_pending = consume(
-                STREAM,
-                stream_actions.ClaimIdle(
-                    GROUP, b"last", idle_ms=0, start=FIRST_ID, count=100, ids_only=0, bytes_max=100_000
-                ),
-            )
-            outcome, result = await self._send(name, partial(_write_at_quorum, op=claim_pending), 5.0)
-            remaining = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
-
-            outcome, delivered = await self._send(
-                name,
-                lambda node: deliver_next_events(node, [STREAM], GROUP, b"last", count=100, wait_s=None, timeout_s=5.0),
-                5.0,
-            )
-            if outcome == "ok" and delivered:
-                remaining += delivered[STREAM].events
-
+            outcome, remaining = await self._take_remaining(name)
             self._seen.update(self._values(event for event in remaining if isinstance(event, Event)))
             if remaining:
-                await self._acknowledge(name, remaining, 5.0)
+                await self._acknowledge(name, remaining, _FINAL_TIMEOUT_S)
             elif outcome == "ok":
-                outcome, final = await self._send(name, _read_finally, 5.0)
-                if outcome == "ok":
-                    self._check(*final)
+                read_outcome, final_state = await self._send(name, _read_finally, _FINAL_TIMEOUT_S)
+                if read_outcome == "ok":
+                    events, has_pending = final_state
+                    self._check(events, has_pending)
                     return
-            elif turn > 100:
+            elif turn > _FINAL_TURNS_MAX:
                 raise Violation(f"the stream cannot be read to its end: {outcome}")
+
+    async def _take_remaining(self, name: str) -> tuple[str, list[Any]]:
+        """Claim pending events, and then poll for undelivered ones. Return the poll's outcome, and all the events."""
+        claim = stream_actions.ClaimIdle(
+            GROUP, _FINAL_CONSUMER, idle_ms=0, start=FIRST_ID, count=100, ids_only=0, bytes_max=100_000
+        )
+        outcome, result = await self._send(name, partial(_write_at_quorum, op=consume(STREAM, claim)), _FINAL_TIMEOUT_S)
+        events = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
+
+        def poll(node: SimNode) -> Any:
+            return deliver_next_events(
+                node, [STREAM], GROUP, _FINAL_CONSUMER, count=100, wait_s=None, timeout_s=_FINAL_TIMEOUT_S
+            )
+
+        outcome, delivered = await self._send(name, poll, _FINAL_TIMEOUT_S)
+        if outcome == "ok" and delivered:
+            events += delivered[STREAM].events
+        return outcome, events
 
     def _check(self, events: list[Event], has_pending: bool) -> None:
         """Check all operations against a last read of the stream."""
@@ -247,7 +262,7 @@ class StreamWorkload:
             raise Violation("an event is in the stream twice")
 
         for call in self._appended:
-            if call.losses != self._losses:
+            if self._predates_loss(call):
                 continue
             if call.outcome == "ok" and ids_by_value.get(call.value) != call.event:
                 raise Violation(f"an acknowledged event was lost: {call}")
@@ -266,14 +281,15 @@ class StreamWorkload:
 
 
 def _write_at_quorum(node: SimNode, op: Op) -> Any:
-    return _write(node, op, level=Level.QUORUM, timeout_s=5.0)
+    return _write(node, op, level=Level.QUORUM, timeout_s=_FINAL_TIMEOUT_S)
 
 
 def _read_finally(node: SimNode) -> Any:
     def read(state: Any) -> tuple[list[Event], bool]:
-        return _all_events(state), state is not None and any(group.pending for group in state.groups.values())
+        has_pending = state is not None and any(group.pending for group in state.groups.values())
+        return _all_events(state), has_pending
 
-    return node.view(queries.stream(STREAM, read), timeout_s=5.0)
+    return node.view(queries.stream(STREAM, read), timeout_s=_FINAL_TIMEOUT_S)
 
 
 def _all_events(stream_state: Any) -> list[Event]:

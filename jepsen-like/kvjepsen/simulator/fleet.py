@@ -164,7 +164,7 @@ class Hosts:
 
     def register(self, host: str, service: str, port: int) -> str:
         """Registers an instance that is healthy at once, and returns its id."""
-        instance = ServiceInstance(f"{service}-{port}", service, "127.0.0.1", port, 0, check=Check())
+        instance = ServiceInstance(f"{service}-{port}", service, "127.0.0.1", port, created_at_ms=0, check=Check())
         self.run_on(host, lambda agent: agent.register(instance))
         return instance.id
 

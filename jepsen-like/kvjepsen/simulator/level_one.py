@@ -12,6 +12,8 @@ that key's value. A delete counts even if it finds nothing.
 
 The rules are applied to `Evidence`, which has only what clients saw. Where that leaves a doubt, the store passes.
 `kvjepsen.simulator.invariants.log` then applies the same rules to the exact facts.
+
+A write that is retried at other nodes has several *copies*, each with its own stamp. All but the earliest are *late*.
 """
 
 import math
@@ -55,7 +57,11 @@ class Write(NamedTuple):
 
 
 class Evidence:
-    """What is known about the writes of a run. `outcomes` has None for a write that was lost."""
+    """What is known about the writes of a run. `outcomes` has None for a write that was lost.
+
+    Among the bounds of revisions, `after` and `before` are exclusive, and `since` and `until` inclusive. The `may_have`
+    methods answer roughly here, often without their arguments; `LogInvariants` overrides them with the log's facts.
+    """
 
     def __init__(self, history: History, faults: InjectedFaults) -> None:
         self.history = history
@@ -65,6 +71,7 @@ class Evidence:
 
     def writes_between(self, key: bytes, after: float, until: float) -> list[Write]:
         """The writes of `key` that may follow the revision `after`, and precede the one after `until`."""
+        # `< until + 1` includes a delete that found nothing, which lies half a revision after `until`.
         return [write for write in self.writes[key] if write.revision is None or after < write.revision < until + 1]
 
     def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
@@ -73,7 +80,7 @@ class Evidence:
 
     def may_have_applied_late_copy(self, key: bytes, after: float, before: float) -> bool:
         """Whether a write of `key` between these revisions may have taken effect through a later one of its copies."""
-        requests = (write.request for write in self.writes_between(key, after, before - 1))
+        requests = (write.request for write in self.writes_between(key, after, until=before - 1))
         return any(request is not None and request.level == "one" and len(request.sent) > 1 for request in requests)
 
     def may_have_backdated_too_far(self, key: bytes, after: float, before: float) -> bool:
@@ -110,18 +117,32 @@ def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
         if receipt.state == "unknown":
             evidence.outcomes[write] = None
         else:
-            # A request at level ALL waits for earlier writes at level ONE. A restored disk voids that promise.
-            decided_by = receipt.revision or (math.inf if faults.rollbacks else next_revision_at_all(history, write))
-            evidence.outcomes[write] = Outcome(receipt.revision, decided_by, write.shown_revision, len(write.sent) > 1)
+            decided_by = receipt.revision or _decided_at_latest(history, faults, write)
+            evidence.outcomes[write] = Outcome(
+                receipt.revision, decided_by, write.shown_revision, by_copy=len(write.sent) > 1
+            )
 
     for write in history.all_writes():
         if (outcome := evidence.outcomes.get(write)) is not None:
             if outcome.revision is not None:
                 evidence.writes[write.key].append(Write(outcome.revision, write))
         elif write.outcome != "not_applied" or _may_have_deleted_nothing(write):
-            is_placed = write.revision and not write.before_log_loss
-            evidence.writes[write.key].append(Write(write.revision if is_placed else None, write))
+            has_known_revision = write.revision and not write.before_log_loss
+            evidence.writes[write.key].append(Write(write.revision if has_known_revision else None, write))
     return evidence
+
+
+def _decided_at_latest(history: History, faults: InjectedFaults, write: RecordedOperation) -> float:
+    """The revision by which a superseded write must have been decided."""
+    # A request at level ALL waits for earlier writes at level ONE. A restored disk voids that promise.
+    return math.inf if faults.rollbacks else next_revision_at_all(history, write)
+
+
+def _is_applied_by(outcome: Outcome | None, revision: int) -> bool:
+    """Whether the write with this outcome took effect at `revision` or earlier."""
+    if outcome is None or not outcome.revision:
+        return False
+    return outcome.revision <= revision
 
 
 def _may_have_deleted_nothing(write: RecordedOperation) -> bool:
@@ -150,7 +171,7 @@ def check_level_one(evidence: Evidence) -> None:
         for key, record in read.shown.items():
             if read.level == "all":
                 _check_read_at_all(evidence, read)
-            elif record is not None and not record.mod_revision:
+            elif record is not None and not record.mod_revision:  # a pending value has no revision yet
                 _check_pending_value(evidence, read, key, record.value)
             elif read.level == "one":
                 _check_last_local_write(evidence, read, key)
@@ -165,12 +186,14 @@ def _must_precede(first: RecordedOperation | None, second: RecordedOperation | N
 
 def _gap_s(first: RecordedOperation, second: RecordedOperation) -> float:
     # At level ONE, each copy that a client sends gets a stamp of its own.
-    return second.began_s - (first.last_attempt_ended_s if first.level == "one" else first.at_s)
+    first_ended_s = first.last_attempt_ended_s if first.level == "one" else first.at_s
+    return second.began_s - first_ended_s
 
 
 def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: RecordedOperation, revision: float) -> bool:
     """Whether an excuse lets `first` count as later than `second` at `revision`."""
-    if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s, first):
+    clock_error_s = CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s
+    if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= clock_error_s, first):
         return True
 
     # An abandoned copy may come first only if a fault holds up the node with the acknowledged copy.
@@ -182,11 +205,12 @@ def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: Recor
 
 def _excuse_by_undone_write(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> bool:
     """Whether `write` may have lost to a later write that has no revision, because a late copy superseded it."""
-    if not evidence.may_have_applied_late_copy(write.key, outcome.node_revision, outcome.decided_by + 1):
+    if not evidence.may_have_applied_late_copy(write.key, after=outcome.node_revision, before=outcome.decided_by + 1):
         return False
 
     for other in evidence.history.all_writes():
-        if other is write or (other.key, other.level) != (write.key, "one") or _must_precede(other, write):
+        is_rival = other is not write and other.key == write.key and other.level == "one"
+        if not is_rival or _must_precede(other, write):
             continue
         # A node hands off in order, so only a write at another node can have arrived first.
         was_elsewhere = other.node != write.node or len(other.sent) > 1
@@ -196,15 +220,16 @@ def _excuse_by_undone_write(evidence: Evidence, write: RecordedOperation, outcom
 
 
 def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> None:
-    """Rule 2."""
-    window = write.key, outcome.node_revision, outcome.decided_by
-    rivals = [other.request for other in evidence.writes_between(*window)]
+    """Rule 2: a write that may be later must explain why `write` was superseded."""
+    after = outcome.node_revision
+    until = outcome.decided_by
+    rivals = [other.request for other in evidence.writes_between(write.key, after, until)]
     if not all(_must_precede(rival, write) for rival in rivals):
         return  # one of them may be the later write
 
     if any(_excuse_reversal(evidence, rival, write, outcome.decided_by) for rival in rivals if rival is not None):
         return
-    if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
+    if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(write.key, after, until), write):
         return
     if _excuse_by_undone_write(evidence, write, outcome):
         return
@@ -215,8 +240,8 @@ def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Out
 
 
 def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) -> None:
-    """Rule 3."""
-    for undone_at, undone in evidence.writes_between(write.key, 0, revision - 1):
+    """Rule 3: by taking effect at `revision`, `write` has undone no write that is certainly later."""
+    for undone_at, undone in evidence.writes_between(write.key, after=0, until=revision - 1):
         if undone_at is None or undone is None or not _must_precede(write, undone):
             continue
         if Excuse.NO_TOMBSTONE.covers(evidence.may_have_dropped_tombstone(write.key, undone_at, revision), write):
@@ -228,10 +253,11 @@ def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) 
 
 
 def _check_read_at_all(evidence: Evidence, read: RecordedOperation) -> None:
-    """Rule 4."""
+    """Rule 4: no write that was acknowledged before `read` takes effect after it."""
     for write, outcome in evidence.outcomes.items():
-        was_earlier = write.at_s < read.began_s
-        is_missed = was_earlier and outcome is not None and (outcome.revision or 0) > read.revision
+        if outcome is None or outcome.revision is None:
+            continue  # it never took effect
+        is_missed = write.at_s < read.began_s and outcome.revision > read.revision
         if is_missed and not evidence.faults.excuse_loss(write):
             raise Violation(f"a read at level all without an earlier write at level one: {read} / {write}")
 
@@ -250,39 +276,44 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
         return  # the state that was read includes it
     if read.shown[key] is None and any(_may_hide(evidence, other, write, read) for other in local_writes):
         return  # the read may have shown a pending delete
-
-    # Otherwise the read must have shown another write of the key, which the node took for the later one.
-    window = key, outcome.node_revision, read.revision
-    if evidence.writes_between(*window) or Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
-        if outcome.revision is None or outcome.by_copy:
-            return
-        # It was losing when it was read, and has won nevertheless.
-        if Excuse.WRONG_CLOCKS.covers(evidence.may_have_stepped(read.revision, outcome.revision), write):
-            return
-        was_hidden = evidence.may_have_applied_late_copy(key, outcome.node_revision, read.revision + 1)
-        if Excuse.LATE_COPY.covers(was_hidden, write):
-            return
-        dropped = evidence.may_have_dropped_tombstone(key, outcome.node_revision, outcome.revision)
-        if Excuse.NO_TOMBSTONE.covers(dropped, write):
-            return
+    if _may_have_shown_rival(evidence, read, key, write, outcome):
+        return
 
     # A lost disk is no excuse: the write was handed off, and a successor catches up before it serves this level.
     if not evidence.faults.excuse_rollback(write):
         raise Violation(f"a read at level one without a write of its own node: {read} / {write}")
 
 
+def _may_have_shown_rival(
+    evidence: Evidence, read: RecordedOperation, key: bytes, write: RecordedOperation, outcome: Outcome
+) -> bool:
+    """Whether `read` may have shown another write of `key`, which its node took for later than `write`."""
+    after = outcome.node_revision
+    if not evidence.writes_between(key, after, until=read.revision):
+        met_old_rule = evidence.may_have_met_old_rule(key, after, until=read.revision)
+        if not Excuse.HELD_LEVEL.covers(met_old_rule, write):
+            return False
+    if outcome.revision is None or outcome.by_copy:
+        return True
+
+    # The write was losing when it was read, and has won nevertheless. That needs an excuse.
+    if Excuse.WRONG_CLOCKS.covers(evidence.may_have_stepped(read.revision, outcome.revision), write):
+        return True
+    if Excuse.LATE_COPY.covers(evidence.may_have_applied_late_copy(key, after, before=read.revision + 1), write):
+        return True
+    return Excuse.NO_TOMBSTONE.covers(evidence.may_have_dropped_tombstone(key, after, outcome.revision), write)
+
+
 def _may_hide(evidence: Evidence, delete: RecordedOperation, write: RecordedOperation, read: RecordedOperation) -> bool:
     """Whether `delete` is a delete that may be no older than `write`, and may have been pending during `read`."""
-    outcome = evidence.outcomes.get(delete)
-    is_applied = outcome is not None and (outcome.revision or math.inf) <= read.revision
-    if delete.kind != "delete" or is_applied:
+    if delete.kind != "delete" or _is_applied_by(evidence.outcomes.get(delete), read.revision):
         return False
     may_be_later = delete.unanswered > 0 or write.began_s <= delete.last_attempt_ended_s
     return delete.began_s <= read.at_s and may_be_later
 
 
 def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes, value: bytes) -> None:
-    """Rule 6."""
+    """Rule 6, for a read that shows `value` as pending."""
     write = next((sent for sent in evidence.history.sent_at_level_one(read.node, key) if sent.value == value), None)
     if write is None or write.outcome == "not_applied" or read.level != "one":
         raise Violation(f"a read showed {value!r} as pending, which its node had not accepted: {read}")
@@ -291,14 +322,14 @@ def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes
     if outcome is None or write.node != read.node:
         return
     precedes_write_at_all = write.at_s < read.all_began_s
-    is_applied = (outcome.revision or math.inf) <= read.revision
-    if precedes_write_at_all or is_applied:
+    if precedes_write_at_all or _is_applied_by(outcome, read.revision):
         raise Violation(f"a read showed a write as pending after its handoff: {read} / {write}")
 
-    window = key, read.revision, outcome.decided_by
-    if outcome.revision is not None or outcome.by_copy or evidence.writes_between(*window):
+    after = read.revision
+    until = outcome.decided_by
+    if outcome.revision is not None or outcome.by_copy or evidence.writes_between(key, after, until):
         return  # it has won, or may have lost only after the read
     if _excuse_by_undone_write(evidence, write, outcome):
         return
-    if not Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
+    if not Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(key, after, until), write):
         raise Violation(f"a read at level one returned a superseded write: {read} / {write}")

@@ -42,6 +42,7 @@ _HARMLESS_TO_HANDOFF: Final = (*WRONG_CLOCKS, BulkWrites.name, Transfer.name)
 _REQUESTS_PER_KEY: Final = 6
 _PARTS: Final = 3  # the keys that are written at ONE before a marker
 _SHARE_OF_MARKERS: Final = 0.3  # of all sequences; see `_check_order_across_keys`
+# How often each (function, level) is drawn.
 _WEIGHTS: Final = {
     ("write", "one"): 6,
     ("delete", "one"): 2,
@@ -82,8 +83,8 @@ class RequestSequence:
         """Whether the request `number` has an excuse for missing `write`."""
         if write is None or write.i not in self.excuses:
             return False
-        first, excuse = self.excuses[write.i]
-        return excuse.covers(first <= number)
+        first_excused, excuse = self.excuses[write.i]
+        return excuse.covers(first_excused <= number)
 
 
 class OrderClient(SimWorkload):
@@ -94,10 +95,11 @@ class OrderClient(SimWorkload):
         self._cluster = cluster
         self._plan = schedule
         self._moving = moving
-        self._name = "client-moving" if moving else "client-staying"  # below the range that other clients list
+        # The name is the prefix of its keys, which so lie outside the range that other clients list.
+        self._name = "client-moving" if moving else "client-staying"
         self._rng = random.Random(f"{schedule.seed} {self._name}")
-        self._numbers = count()
-        self._highest = ZERO_STAMP  # of all responses so far
+        self._numbers = count()  # for keys and requests; a write's number is also its value
+        self._highest_stamp = ZERO_STAMP  # among all responses so far
 
         self.sequences: dict[str, RequestSequence] = {}  # by key
         self.receipts: dict[int, str] = {}  # by the number of the write
@@ -116,8 +118,9 @@ class OrderClient(SimWorkload):
                 continue
 
             kinds = self._rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY)
+            requests = [(key, function, level) for function, level in kinds]
             # At one node, the order of one key needs no stamps.
-            sequence = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
+            sequence = await self._send(requests, names_pending=self._moving)
             self.sequences[key] = sequence
 
             self._check_responses(sequence)
@@ -132,7 +135,7 @@ class OrderClient(SimWorkload):
             return
 
         # Only the last write counts: it wins even if earlier ones are handed off after it.
-        number = max(findings[0].ops)
+        number = max(findings[0].ops)  # the request with the wrong response
         write = sequence.last_write(before=number)
         if not sequence.excuse_missing(write, number) and not self.excuse_by_clocks(sequence, write):
             self._report(findings[0].problem, sequence, write)
@@ -151,13 +154,14 @@ class OrderClient(SimWorkload):
         sequence = await self._send(requests, names_pending=True)
         operations = sequence.answered
         if len(operations) < len(requests):
-            return
+            return  # a request has failed
+        marker_write = operations[-1]
 
         start = marker.encode()
         end = successor(parts[-1].encode())
         page = await try_request(
             self._cluster,
-            str(operations[-1].node),
+            str(marker_write.node),
             lambda node: node.range(start, end, level=Level.QUORUM, limit=len(requests), timeout_s=_TIMEOUT_S),
         )
         if page is None:
@@ -167,8 +171,9 @@ class OrderClient(SimWorkload):
         self.checked += 1
         problem = f"{marker} has overtaken its client's writes of other keys: {revisions}"
         for write in operations:
+            # A missing key counts as out of order, be it a part or the marker.
             is_ordered = revisions.get(str(write.key), math.inf) <= revisions.get(marker, 0)
-            if not is_ordered and not sequence.excuse_missing(write, operations[-1].i):
+            if not is_ordered and not sequence.excuse_missing(write, marker_write.i):
                 lost_write = None if write.key in revisions else write
                 self._report(problem, sequence, lost_write)
 
@@ -180,7 +185,7 @@ class OrderClient(SimWorkload):
         cluster = self._cluster
         rng = self._rng
         nodes = self._plan.nodes
-        sequence = RequestSequence(cluster.time.now, min(self._terms(), default=0))
+        sequence = RequestSequence(began_s=cluster.time.now, first_term=min(self._terms(), default=0))
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
 
@@ -188,8 +193,10 @@ class OrderClient(SimWorkload):
             name = rng.choice(nodes) if self._moving else home
             number = next(self._numbers)
             began_s = cluster.time.now
-            value = {"write": number, "cas": [None, number]}.get(function)
-            op = Operation(number, None, self._name, function, key, value, node=name, level=level)
+            value = {"write": number, "cas": [None, number]}.get(function)  # a cas is [old, new]; the rest have none
+            op = Operation(
+                number, t_ns=None, process=self._name, f=function, key=key, value=value, node=name, level=level
+            )
 
             try:
                 request = cluster.request(name, partial(self._serve, op, list(pending.values())))
@@ -199,19 +206,20 @@ class OrderClient(SimWorkload):
                 break
 
             cluster.note(f"{function} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
-            self._highest = max(self._highest, stamp)
+            self._highest_stamp = max(self._highest_stamp, stamp)
             if level != "one":
                 for write in sequence.writes_at_one:
                     if excuse := self._excuse_for(op, write, sequence, began_s):
                         sequence.excuses.setdefault(write.i, (number, excuse))
-            if stamp.hint_number and names_pending:
+            is_pending_write = bool(stamp.hint_number)
+            if is_pending_write and names_pending:
                 pending[name] = stamp
             sequence.answered.append(op)
         return sequence
 
     async def _serve(self, op: Operation, pending: list[Stamp], node: SimNode) -> Stamp:
         """Handle the stamps as the HTTP server does, and execute `op`. Returns the stamp of the response."""
-        node.observe_stamp(self._highest)
+        node.observe_stamp(self._highest_stamp)
         if op.level == "quorum" and pending:
             await node.wait_for_stamps(pending, timeout_s=_TIMEOUT_S)
         try:
@@ -226,7 +234,7 @@ class OrderClient(SimWorkload):
         return acknowledgement_stamp(node.stamp(), receipt)
 
     async def _execute(self, op: Operation, node: SimNode) -> str | None:
-        """Returns the receipt of a write at ONE."""
+        """Execute `op`, and store the result of a read in it. Returns the receipt of a write at ONE, or else None."""
         key = str(op.key).encode()
         level = Level(str(op.level))
         if op.f == "delete":
@@ -249,14 +257,16 @@ class OrderClient(SimWorkload):
         if self.has_lost_disk(sequence, write):
             return Excuse.LOST_DISK
 
+        # A node waits for the holder of a pending write only for so long.
         holder = str(write.node)
         has_waited = holder != op.node and self._cluster.time.now - began_s >= GIVES_UP_S_MIN
         if has_waited and (self._was_impaired(holder, began_s) or self._was_cut_off(holder, op, sequence, began_s)):
             return Excuse.UNREACHABLE_HOLDER
 
-        full = {name for fault in self._recent_faults(began_s, FULL_DISKS) for name in fault.nodes}
-        voters = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
-        return Excuse.FULL_DISKS if full and 2 * len(full) >= voters else None
+        full_nodes = {name for fault in self._recent_faults(began_s, FULL_DISKS) for name in fault.nodes}
+        voter_count = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
+        no_majority_has_room = bool(full_nodes) and 2 * len(full_nodes) >= voter_count
+        return Excuse.FULL_DISKS if no_majority_has_room else None
 
     def has_lost_disk(self, sequence: RequestSequence, write: Operation) -> bool:
         """Whether the node that acknowledged `write` has been wiped since `sequence` began."""
@@ -266,8 +276,9 @@ class OrderClient(SimWorkload):
         """Whether only stamps have ordered `write` after an earlier write of its key, and clocks were wrong."""
         if write is None or sequence.last_write(before=write.i) is None:
             return False
-        has_overtaken = any(number <= write.i for number, _ in sequence.excuses.values())
-        return Excuse.WRONG_CLOCKS.covers((write.level == "one" or has_overtaken) and self._have_clocks_been_wrong())
+        may_have_overtaken = any(first_excused <= write.i for first_excused, _ in sequence.excuses.values())
+        is_ordered_by_stamps = write.level == "one" or may_have_overtaken
+        return Excuse.WRONG_CLOCKS.covers(is_ordered_by_stamps and self._have_clocks_been_wrong())
 
     def _have_clocks_been_wrong(self) -> bool:
         """Whether the jumps so far may have set clocks further apart than the allowed drift."""
@@ -276,7 +287,7 @@ class OrderClient(SimWorkload):
 
     def _was_impaired(self, name: str, since_s: float) -> bool:
         """Whether a fault has hit the node `name` or its links since `since_s`. One without targets hits all links."""
-        for fault in self._recent_faults(since_s, None):
+        for fault in self._recent_faults(since_s, kinds=None):
             if fault.kind in (*_HARMLESS_TO_HANDOFF, *PARTITIONS_OF_ALL):
                 continue
             if fault.kind == Hold.name and self._cluster.time.now < fault.until_s:
@@ -288,17 +299,17 @@ class OrderClient(SimWorkload):
     def _was_cut_off(self, holder: str, op: Operation, sequence: RequestSequence, since_s: float) -> bool:
         """Whether a partition or packet loss has cut `holder` off from the node of `op`, a leader, or its followers."""
         partitions = self._recent_faults(since_s, PARTITIONS_OF_ALL)
-        links = (
+        cut_links = (
             link for fault in partitions for link in PARTITIONS_OF_ALL[fault.kind].links(fault, self._cluster.names)
         )
         lossy = {name for fault in self._recent_faults(since_s, [PacketLoss.name]) for name in fault.nodes}
-        lost = lost_peers(holder, links) | lossy
+        unreachable = lost_peers(holder, cut_links) | lossy
 
         terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
         leaders = set(map(self._cluster.invariants.leader_of, terms))
         if holder in leaders:
-            return bool(lost)
-        return bool(lost & {op.node, *leaders})
+            return bool(unreachable)
+        return bool(unreachable & {op.node, *leaders})
 
     def _terms(self) -> list[int]:
         nodes = map(self._cluster.node, self._cluster.processes)

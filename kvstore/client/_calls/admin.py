@@ -42,7 +42,7 @@ class AuthCalls(Calls):
 
     async def disable_auth(self, *, timeout_s: Duration | None = None) -> int:
         """Stops requiring authentication. Users and roles are kept."""
-        return await self._change_auth("POST", "/v1/auth/disable", None, timeout_s)
+        return await self._change_auth("POST", "/v1/auth/disable", body=None, timeout_s=timeout_s)
 
     async def rotate_keys(self, *, forget: bool = False, timeout_s: Duration | None = None) -> int:
         """Signs tokens with a new key. `forget`: earlier tokens become invalid at once."""
@@ -69,7 +69,9 @@ class AuthCalls(Calls):
 
     async def delete_user(self, name: str, *, timeout_s: Duration | None = None) -> int:
         """Deletes a user."""
-        return await self._change_auth("DELETE", f"/v1/auth/users/{quote(name, safe='')}", None, timeout_s)
+        return await self._change_auth(
+            "DELETE", f"/v1/auth/users/{quote(name, safe='')}", body=None, timeout_s=timeout_s
+        )
 
     async def set_password(
         self, name: str, password: str | None, *, keep_old: Duration | None = None, timeout_s: Duration | None = None
@@ -90,9 +92,8 @@ class AuthCalls(Calls):
 
     async def revoke_role(self, user: str, role: str, *, timeout_s: Duration | None = None) -> int:
         """Revokes a role from a user."""
-        return await self._change_auth(
-            "POST", f"/v1/auth/users/{quote(user, safe='')}/revoke", {"role": role}, timeout_s
-        )
+        path = f"/v1/auth/users/{quote(user, safe='')}/revoke"
+        return await self._change_auth("POST", path, {"role": role}, timeout_s)
 
     async def roles(self, *, timeout_s: Duration | None = None) -> list[dict[str, Any]]:
         """All roles: `name`, and `permissions` with their `verbs` from `start` up to `end` (exclusive; each may be
@@ -110,7 +111,9 @@ class AuthCalls(Calls):
 
     async def delete_role(self, name: str, *, timeout_s: Duration | None = None) -> int:
         """Deletes a role, and revokes it from all users."""
-        return await self._change_auth("DELETE", f"/v1/auth/roles/{quote(name, safe='')}", None, timeout_s)
+        return await self._change_auth(
+            "DELETE", f"/v1/auth/roles/{quote(name, safe='')}", body=None, timeout_s=timeout_s
+        )
 
     async def grant_permission(
         self,
@@ -145,7 +148,7 @@ class AuthCalls(Calls):
         return await self._change_auth("POST", f"/v1/auth/roles/{quote(role, safe='')}/revoke", body, timeout_s)
 
     async def _query(self, path: str, timeout_s: Duration | None, *, timed: bool = True) -> dict[str, Any]:
-        request = Request("GET", path, "", JSON, None, write=False, timed=timed)
+        request = Request("GET", path, "", JSON, body=None, write=False, timed=timed)
         return decode_json((await self._send(request, timeout_s)).body, read=True)
 
     async def _change_auth(
@@ -153,7 +156,8 @@ class AuthCalls(Calls):
     ) -> int:
         data = None if body is None else json.dumps(body).encode()
         request = Request(method, path, "", JSON, data, write=True)
-        return int(decode_json((await self._administer(request, timeout_s)).body, read=False)["auth_revision"])
+        reply = await self._administer(request, timeout_s)
+        return int(decode_json(reply.body, read=False)["auth_revision"])
 
 
 def _permission(verbs: Sequence[str], **keys: Data | None) -> dict[str, Any]:
@@ -176,14 +180,14 @@ class ClusterCalls(Calls):
 
     async def cluster_document(self, *, timeout_s: Duration | None = None) -> dict[str, Any]:
         """The cluster as JSON, including fields that this version of the client does not know."""
-        request = Request("GET", "/v1/cluster", "", JSON, None, write=False, timed=False)
+        request = Request("GET", "/v1/cluster", "", JSON, body=None, write=False, timed=False)
         return decode_json((await self._send(request, timeout_s)).body, read=True)
 
     async def metrics(self, *, timeout_s: Duration | None = None) -> str:
         """The metrics of the responding node, in the text format of Prometheus; use a single endpoint to choose the
         node. Raises BadRequest for a response that is too long or not text.
         """
-        request = Request("GET", "/metrics", "", {"Accept": "text/plain"}, None, write=False, timed=False)
+        request = Request("GET", "/metrics", "", {"Accept": "text/plain"}, body=None, write=False, timed=False)
         body = (await self._send(request, timeout_s)).body
         if len(body) > limits.METRICS_BYTES_MAX:
             raise BadRequest(
@@ -203,26 +207,28 @@ class ClusterCalls(Calls):
         if that is unknown. Raises MembershipRefused; without `force` also if such writes might be lost.
         """
         path = f"/v1/cluster/members/{quote(name, safe='')}"
-        document = await self._change_document("DELETE", path, None, timeout_s, "force=true" if force else "")
+        parameters = "force=true" if force else ""
+        document = await self._change_document("DELETE", path, body=None, timeout_s=timeout_s, parameters=parameters)
         lost = document.get("lost_writes", 0)
         return lost if isinstance(lost, int) else None
 
     async def transfer_leader(self, name: str | None = None, *, timeout_s: Duration | None = None) -> ClusterView:
         """Makes `name` the leader, by default the most up-to-date member. Raises MembershipRefused."""
-        return await self._change("POST", "/v1/cluster/leader", {} if name is None else {"name": name}, timeout_s)
+        body = {} if name is None else {"name": name}
+        return await self._change("POST", "/v1/cluster/leader", body, timeout_s)
 
     async def settings(self, *, timeout_s: Duration | None = None) -> dict[str, Any]:
         """The replicated settings that can be changed: `feature_level`, and under `settings` the value, the bounds and
         the unit of each.
         """
-        request = Request("GET", "/v1/settings", "", JSON, None, write=False)
+        request = Request("GET", "/v1/settings", "", JSON, body=None, write=False)
         return decode_json((await self._send(request, timeout_s)).body, read=True)
 
     async def job_queues(self, database: int | None = None, *, timeout_s: Duration | None = None) -> JobQueues:
         """The queues of job libraries in one Redis database or in all, as `GET /v1/jobs`. The result is a list of
         dicts; its attribute `truncated` is true if some may be missing.
         """
-        request = Request("GET", "/v1/jobs", query([("database", database)]), JSON, None, write=False)
+        request = Request("GET", "/v1/jobs", query([("database", database)]), JSON, body=None, write=False)
         document = decode_json((await self._send(request, timeout_s)).body, read=True)
 
         queues = JobQueues(document["queues"])
@@ -246,6 +252,7 @@ class ClusterCalls(Calls):
     async def _change_document(
         self, method: str, path: str, body: dict[str, str] | None, timeout_s: Duration | None, parameters: str = ""
     ) -> dict[str, Any]:
+        """Sends a change of the members or the leader, and returns the response as JSON."""
         data = None if body is None else json.dumps(body).encode()
         request = Request(method, path, parameters, JSON, data, write=True)
         return decode_json((await self._send(request, timeout_s)).body, read=False)
@@ -281,7 +288,7 @@ class SnapshotCalls(Calls):
 
         self._reopen_if_forked()
         begin_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
-        request = Request("GET", "/v1/snapshot", query([("level", level)]), _BACKUP_HEADERS, None, write=False)
+        request = Request("GET", "/v1/snapshot", query([("level", level)]), _BACKUP_HEADERS, body=None, write=False)
 
         async def download(attempt: Attempt) -> int:
             resume_index = 0
@@ -291,7 +298,7 @@ class SnapshotCalls(Calls):
                 with closing(stream):
                     if stream.status == 200:
                         return await _save(stream, file)
-                    # 202: the node is still writing its snapshot.
+                    # 202: the node is still writing its snapshot. The next request resumes the wait for that one.
                     resume_index = _number_header(stream.headers, "KV-Applied-Index", "how to resume it")
 
         with span(request.method, request.path):
@@ -315,6 +322,7 @@ async def _save(stream: Stream, file: Target) -> int:
 
 
 def _number_header(headers: Mapping[str, str], name: str, meaning: str) -> int:
+    """The number in the header `name` of a backup. `meaning` completes the error message if there is none."""
     try:
         return int(headers[name])
     except (KeyError, ValueError):

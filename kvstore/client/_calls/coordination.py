@@ -45,7 +45,7 @@ class TransactionCalls(Calls):
     """Transactions, range deletes, the history and watches."""
 
     def _open(self) -> None:
-        self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
+        self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()  # closing the client ends these
         super()._open()
 
     async def txn(
@@ -92,16 +92,21 @@ class TransactionCalls(Calls):
             raise InvalidArgument("give 'prefix', or 'start' and 'end'; an empty prefix deletes all keys")
 
         parameters = query([*range_bounds, ("dry_run", "true" if dry_run else None), ("level", level)])
-        request = Request("DELETE", "/v1/kv", parameters, JSON, None, write=not dry_run)
+        request = Request("DELETE", "/v1/kv", parameters, JSON, body=None, write=not dry_run)
         if dry_run:
-            return parse_range_deleted((await self._send(request, timeout_s)).body, read=True)
-        return parse_range_deleted((await self._write(request, level, idempotency_key, timeout_s)).body)
+            reply = await self._send(request, timeout_s)
+            return parse_range_deleted(reply.body, read=True)
+
+        reply = await self._write(request, level, idempotency_key, timeout_s)
+        return parse_range_deleted(reply.body)
 
     async def revision_at(self, at: datetime, *, timeout_s: Duration | None = None) -> int:
         """The revision that the store had at that time, for `get` or `scan`. Raises Compacted if the history does not
         reach back that far.
         """
-        request = Request("GET", "/v1/revision", query([("at_ms", milliseconds("at", at))]), JSON, None, write=False)
+        request = Request(
+            "GET", "/v1/revision", query([("at_ms", milliseconds("at", at))]), JSON, body=None, write=False
+        )
         return parse_number((await self._send(request, timeout_s)).body, "revision", read=True)
 
     async def compact(self, revision: int, *, timeout_s: Duration | None = None) -> int:
@@ -139,6 +144,7 @@ class TransactionCalls(Calls):
         prefix = maybe_bytes("prefix", prefix)
         if key == b"":
             raise InvalidArgument("the key is empty; an empty prefix watches all keys", read=True)
+
         start = revision_number("start", start)
         if start is not None and not 0 < start <= limits.REVISION_MAX:
             raise InvalidArgument(f"'start' must be a revision above 0, not {start}", read=True)
@@ -176,15 +182,15 @@ class LeaseCalls(Calls):
         """
         body = json.dumps({"ttl_seconds": lifetime(ttl, ttl_seconds)}).encode()
         request = Request("POST", "/v1/leases", "", JSON_BODY, body, write=True)
-        reply = await self._write(request, "quorum", None, timeout_s)
+        reply = await self._write(request, "quorum", idempotency_key=None, timeout_s=timeout_s)
         lease_id, _ = parse_granted(reply.body)
         return lease_id
 
     async def revoke(self, lease_id: int | HasId, *, timeout_s: Duration | None = None) -> int:
         """Ends a lease now. Returns the number of keys deleted with it. Raises LeaseNotFound."""
         number = lease_number("lease_id", lease_id)
-        request = Request("DELETE", f"/v1/leases/{number}", "", JSON, None, write=True)
-        reply = await self._write(request, "quorum", None, timeout_s)
+        request = Request("DELETE", f"/v1/leases/{number}", "", JSON, body=None, write=True)
+        reply = await self._write(request, "quorum", idempotency_key=None, timeout_s=timeout_s)
         self._leases.on_revoked(number)
         return parse_number(reply.body, "deleted", read=False)
 
@@ -200,12 +206,12 @@ class LeaseCalls(Calls):
 
     async def lease_status(self, lease_id: int | HasId, *, timeout_s: Duration | None = None) -> LeaseView:
         """The remaining time and the keys of a lease. Raises LeaseNotFound."""
-        request = Request("GET", f"/v1/leases/{lease_number('lease_id', lease_id)}", "", JSON, None, write=False)
+        request = Request("GET", f"/v1/leases/{lease_number('lease_id', lease_id)}", "", JSON, body=None, write=False)
         return parse_lease((await self._send(request, timeout_s)).body)
 
     async def leases(self, *, timeout_s: Duration | None = None) -> list[int]:
         """The ids of all leases."""
-        request = Request("GET", "/v1/leases", "", JSON, None, write=False)
+        request = Request("GET", "/v1/leases", "", JSON, body=None, write=False)
         return parse_leases((await self._send(request, timeout_s)).body)
 
     def lease(
@@ -245,6 +251,8 @@ class LeaseCalls(Calls):
         """
         if once in ("", b""):
             raise InvalidArgument("'once' must not be empty: it labels the run")
+
+        label = once.isoformat() if isinstance(once, date) else once
         return AsyncLock(
             cast(LockClient, self),
             as_bytes("name", name),
@@ -252,7 +260,7 @@ class LeaseCalls(Calls):
             lifetime(ttl, ttl_seconds),
             self._timeout(timeout_s),
             wait_s=optional_seconds("wait_s", wait_s),
-            once=maybe_bytes("label 'once'", once.isoformat() if isinstance(once, date) else once),
+            once=maybe_bytes("label 'once'", label),
         )
 
     def elect(

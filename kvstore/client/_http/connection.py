@@ -21,7 +21,7 @@ from kvstore.tls.reasons import is_rejection
 
 # A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.
 _REQUEST_ID: Final = re.compile(r"([0-9a-f]{12})-[0-9a-f]+")
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, for 0 seconds: closing then resets the connection
 
 
 class Contact:
@@ -84,7 +84,7 @@ class Connection(asyncio.Protocol):
         self.endpoint = endpoint
         self.context = context
 
-        # What the dialer and the pool record about it.
+        # What the dialer and the pool record about this connection.
         self.contact = Contact()
         self.address = ""  # the address, among those of its host name, that accepted it
         self.has_expired_address = False  # whether that address had expired by then (resolver.py)
@@ -106,20 +106,20 @@ class Connection(asyncio.Protocol):
         self.status = 0
         self.headers = _Headers()
         self._parts: deque[bytes] = deque()  # the body received so far, and not read yet
-        self._size = 0  # of `_parts`, in bytes
+        self._size = 0  # the bytes in `_parts`
         self._whole = True  # False for a stream
         self._head_received = False
         self._done = True  # whether it is complete, so that no more input is expected
         self._keep_alive = True
 
-        # The wait for it.
+        # The wait for the response. All times are loop times.
         self._waiter: asyncio.Future[None] | None = None
-        self._ends = 0.0  # its deadline, in loop time
-        self._idle_s = 0.0  # the longest silence that it allows
-        self.silent_since = 0.0
+        self._deadline = 0.0
+        self._idle_s = 0.0  # the longest silence that is allowed
+        self.silent_since = 0.0  # when the wait began, or data last arrived
         self._check_at = math.inf  # when a timeout, a probe or a copy may be due
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf  # before `_check_at` if the timer was set for an earlier request
+        self._timer_at = math.inf  # when the timer fires: before `_check_at` if it was set for an earlier request
 
     @property
     def reusable(self) -> bool:
@@ -184,10 +184,11 @@ class Connection(asyncio.Protocol):
             idle_s = math.inf  # it gets copies instead of timing out
 
         assert self._transport is not None
-        if request.body is None or len(request.body) > limits.CLIENT_JOINED_BYTES_MAX:
+        if request.body is None:
             self._transport.write(head)
-            if request.body is not None:
-                self._transport.write(request.body)
+        elif len(request.body) > limits.CLIENT_JOINED_BYTES_MAX:  # too large to copy
+            self._transport.write(head)
+            self._transport.write(request.body)
         else:
             self._transport.write(head + request.body)
 
@@ -201,12 +202,12 @@ class Connection(asyncio.Protocol):
     async def read(self, idle_s: float) -> bytes:
         """The body received since the last call, b"" at its end. Raises AttemptFailed."""
         if not self._parts and not self._done:
-            await self._wait(float("inf"), idle_s)
+            await self._wait(deadline=math.inf, idle_s=idle_s)
 
         data = b"".join(self._parts)
         self._parts.clear()
         if self._size >= limits.CLIENT_STREAM_BYTES_MAX and self._transport is not None:
-            self._transport.resume_reading()
+            self._transport.resume_reading()  # `on_body` has paused it
         self._size = 0
         return data
 
@@ -220,7 +221,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def send_copy_if_overdue(self) -> None:
-        """See Hedge."""
+        """Lets the request's hedge send a copy of it, if the request `is_overdue`."""
         if self.hedge is not None and self._waiter is not None and self.is_overdue:
             self.hedge.send_copy(self._waiter)
 
@@ -229,11 +230,11 @@ class Connection(asyncio.Protocol):
         if self.movable:
             self._wake(Frozen("no response, not even to a probe"))
 
-    async def _wait(self, ends: float, idle_s: float) -> None:
+    async def _wait(self, deadline: float, idle_s: float) -> None:
         if self._failure is not None:
             raise self._failure
 
-        self._ends = ends
+        self._deadline = deadline
         self._idle_s = idle_s
         self.silent_since = self.loop.time()
         self._waiter = self.loop.create_future()
@@ -252,10 +253,11 @@ class Connection(asyncio.Protocol):
             if now < overdue_at:
                 check_at = overdue_at
                 if not self.movable:
-                    probe_at = math.inf  # nothing is due before then, and thousands of long polls may be waiting
+                    # No probe is due before the request is overdue, and thousands of long polls may be waiting.
+                    probe_at = math.inf
             elif not self.hedge.may_copy():
                 check_at = now + limits.CLIENT_PROBE_S_MIN  # the budget may allow a copy long before the next probe
-        self._check_at = min(self._ends, check_at, probe_at)
+        self._check_at = min(self._deadline, check_at, probe_at)
 
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
         if self._check_at < self._timer_at:
@@ -273,16 +275,16 @@ class Connection(asyncio.Protocol):
         self._timer_at = math.inf
 
     def _on_timer(self) -> None:
-        of_earlier_request = self._timer_at < self._check_at
+        was_set_for_earlier_request = self._timer_at < self._check_at
         self._timer = None
         self._timer_at = math.inf
         if self._waiter is None:
             return
 
         now = self.loop.time()
-        if of_earlier_request:
+        if was_set_for_earlier_request:
             self._start_timer()
-        elif now >= min(self._ends, self.silent_since + self._idle_s):
+        elif now >= min(self._deadline, self.silent_since + self._idle_s):
             self._wake(TimedOut("no response in time"))
         else:
             if self._on_silence is not None:
@@ -297,6 +299,7 @@ class Connection(asyncio.Protocol):
                 self._waiter.set_exception(failure)
 
     def _end(self, failure: AttemptFailed) -> None:
+        """Notes why the connection has ended, and wakes the waiter. A response that is complete still succeeds."""
         self._stop_timer()
         if self._failure is None:
             self._failure = failure
@@ -305,7 +308,7 @@ class Connection(asyncio.Protocol):
     # -- called by the loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # that of uvloop is no instance of it
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass, but acts like one
 
     def data_received(self, data: bytes | memoryview) -> None:
         self.silent_since = self.loop.time()
@@ -319,7 +322,8 @@ class Connection(asyncio.Protocol):
             self.abort(f"the response is not HTTP ({error})")
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._head_received and not self._done and error is None and self._until_end():
+        is_in_body = self._head_received and not self._done
+        if is_in_body and error is None and self._body_ends_with_connection():
             self._done = True
 
         if isinstance(error, ssl.SSLError) and is_rejection(error):
@@ -332,7 +336,7 @@ class Connection(asyncio.Protocol):
         else:
             self._end(Broken("the other side closed the connection"))
 
-    def _until_end(self) -> bool:
+    def _body_ends_with_connection(self) -> bool:
         """Whether the body of this response ends with the connection, as in HTTP/1.0."""
         return "content-length" not in self.headers and "transfer-encoding" not in self.headers
 
@@ -349,11 +353,14 @@ class Connection(asyncio.Protocol):
             return
         raw = self.headers.raw
         name = name.lower()
-        raw[name] = raw[name] + b", " + value if name in raw else value
+        if name in raw:  # the values of a repeated header are joined
+            raw[name] += b", " + value
+        else:
+            raw[name] = value
 
     def on_headers_complete(self) -> None:
         if self._done or self._parser.get_status_code() < 200:
-            return  # an interim response; the final one follows
+            return  # an unsolicited response, or an interim one that the final one follows
         self.status = self._parser.get_status_code()
         self._head_received = True
         if not self._whole:
@@ -391,7 +398,9 @@ class PlainConnection(Connection, asyncio.BufferedProtocol):
 
 
 def _reset_on_close(transport: asyncio.Transport) -> None:
-    """After an ordinary close, the kernel goes on sending. An abandoned write could then arrive at the end of a network
+    """Makes closing the connection discard its unsent data.
+
+    After an ordinary close, the kernel goes on sending. An abandoned write could then arrive at the end of a network
     outage, and replace a newer one.
     """
     sock = None if transport.is_closing() else transport.get_extra_info("socket")

@@ -117,21 +117,29 @@ class Attempt:
     async def _best(self, hedge: HedgedRequest, original: Reply | Exception) -> Reply:
         """Returns or raises the best result of a request and its copies."""
         best = await hedge.best(original)
-        self.overtaken |= best is not original
-        if hedge.request.write and hedge.request.path not in (LOGIN_PATH, SESSIONS_PATH):  # these only precede a write
-            self.in_doubt |= not hedge.others_had_no_effect(best)
+        if best is not original:
+            self.overtaken = True
+
+        # A login or the opening of a session only precedes the caller's write.
+        is_callers_write = hedge.request.write and hedge.request.path not in (LOGIN_PATH, SESSIONS_PATH)
+        if is_callers_write and not hedge.others_had_no_effect(best):
+            self.in_doubt = True
+
         if isinstance(best, BaseException):
             raise best
         return best
 
     def _hedge(self, request: Request) -> HedgedRequest | None:
         """What sends copies of `request` when it is overdue; None if it gets none."""
-        if self._budget is None or request.waits_s or (request.write and not request.repeatable):
+        is_unnamed_write = request.write and not request.repeatable
+        if self._budget is None or request.waits_s or is_unnamed_write:
             return None
         if isinstance(request, DeliveryRequest):
             return None  # at a node that is only slow, both copies would take events
+
         if len(self._endpoints) == 1:
-            return HedgedRequest(request, limits.CLIENT_PROBE_S_MIN + _upload_s(request), self._copy, self._budget)
+            delay_s = limits.CLIENT_PROBE_S_MIN + _upload_s(request)
+            return HedgedRequest(request, delay_s, self._copy, self._budget)
         if self._can_move and self._rounds == 0:
             return HedgedRequest(request, self._limit_s(request), self._copy, self._budget)
         return None
@@ -141,8 +149,11 @@ class Attempt:
 
         With several endpoints, copies visit them one at a time, as retries do.
         """
-        if self.remaining_s < limits.RETRY_REMAINING_S_MIN or (self._can_move and hedge.running):
+        if self.remaining_s < limits.RETRY_REMAINING_S_MIN:
             return None
+        if self._can_move and hedge.running:
+            return None  # the previous copy is still under way
+
         request = hedge.request._replace(is_copy=True)
         endpoints = self._endpoints
         if not self._can_move:
@@ -151,16 +162,27 @@ class Attempt:
         # The first copy goes to the endpoint after this one, the second to the next, and so on in a circle.
         rounds, offset = divmod(hedge.copies + 1, len(endpoints))
         endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
-        retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
+        retry = Attempt(
+            self.transport,
+            credentials=None,  # the request has its token already
+            endpoint=endpoint,
+            now=self._now,
+            deadline=self.deadline,
+            rounds=rounds,
+            endpoints=endpoints,
+        )
         if request.write:
-            retry.avoid = self.avoid or frozenset()  # a copy at a frozen node would put a refusal in doubt
-        return retry._exchange_copy(request, None)
+            # Even an empty set makes the copy probe its node first. A copy at a frozen node would leave the outcome
+            # unknown, even if the original is refused.
+            retry.avoid = self.avoid or frozenset()
+        return retry._exchange_copy(request, hedge=None)
 
     async def _exchange_copy(self, request: Request, hedge: Hedge | None) -> Reply:
         try:
             return await self._exchange(request, hedge)
         except (Unauthenticated, Forbidden):
-            if request.write and request.path.startswith(_AUTH_PREFIX) and request.path != LOGIN_PATH:
+            changes_auth = request.write and request.path.startswith(_AUTH_PREFIX) and request.path != LOGIN_PATH
+            if changes_auth:
                 # The original may have revoked this client's access. Then only its response can report the success.
                 await asyncio.sleep(self.remaining_s / 2)
             raise
@@ -169,29 +191,29 @@ class Attempt:
         """Sends `request` once, with the timeouts and probes that suit its kind."""
         total_s = self.remaining_s
         # How long the client waits in silence, and the timeout that the node gets. Neither counts a long poll's wait.
-        response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)
-        node_s = response_s
+        silence_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)
+        node_timeout_s = silence_s
         movable = False
         probe_s = 0.0
 
         if hedge is None and request.write and not request.repeatable:
-            # It is never retried, so it must not go to a frozen node (rule 3).
+            # An unnamed write. It is never retried, so it must not go to a frozen node (rule 3).
             probe_s = self._probe_s() if self._can_move else 0.0
         elif request.waits_s:
             # A long poll. Silence is normal during it, so the node is probed beforehand.
             probe_s = self._probe_s()
-            # A node that freezes during the wait is noticed only after it. The next one needs some time, too.
-            response_s = min(response_s / 2, self._limit_s(request))
+            # A node that freezes during the wait is noticed only after it. Half of the time is kept for the next node.
+            silence_s = min(silence_s / 2, self._limit_s(request))
             if self._can_move:
-                node_s = response_s
+                node_timeout_s = silence_s
             else:
-                hedge = LongPollHedge(request.waits_s + response_s)
+                hedge = LongPollHedge(request.waits_s + silence_s)
         elif self._can_move:
             # A read or a named write, which can be repeated at the next endpoint (rule 2).
             movable = self._rounds == 0
-            response_s = min(response_s, self._limit_s(request))
+            silence_s = min(silence_s, self._limit_s(request))
             # A hedged request gets all the time, because the budget may allow neither a copy nor a retry.
-            node_s = response_s if hedge is None else total_s
+            node_timeout_s = silence_s if hedge is None else total_s
         elif isinstance(request, DeliveryRequest):
             # A consumer's request at the only endpoint. It gets no copies, so it must not go to a frozen node.
             probe_s = self._probe_s()
@@ -204,13 +226,13 @@ class Attempt:
             request = request._replace(avoid=self.avoid)
 
         request = request.for_attempt(
-            _with_timeout(request.query, node_s) if request.timed else request.query,
+            _with_timeout(request.query, node_timeout_s) if request.timed else request.query,
             movable=movable,
             probe_s=probe_s,
             only_endpoint=not self._can_move,
             hedge=hedge,
         )
-        reply = await self.transport.send(self.endpoint, request, total_s=total_s, idle_s=response_s + request.waits_s)
+        reply = await self.transport.send(self.endpoint, request, total_s=total_s, idle_s=silence_s + request.waits_s)
         self.last_reply = reply
         if reply.status >= 400:
             raise _problem(reply, read=not request.write)
@@ -251,6 +273,7 @@ class Attempt:
         return self._doubled(limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX)
 
     def _probe_s(self) -> float:
+        """How long a node may take to respond to a probe in this round."""
         return self._doubled(2 * limits.CLIENT_PROBE_S_MIN)
 
     def _doubled(self, first_round_s: float) -> float:
@@ -263,7 +286,8 @@ class Attempt:
         if request.path.startswith(f"{SESSIONS_PATH}/"):
             # Closing a session is not worth a login, which would count as a failed one after a change of the password.
             return error
-        return TokenRejected(error) if self._credentials.discard(token) else error
+        can_log_in_again = self._credentials.discard(token)
+        return TokenRejected(error) if can_log_in_again else error
 
 
 def _upload_s(request: Request) -> int:
@@ -281,7 +305,7 @@ def _with_timeout(query: str, timeout_s: float) -> str:
 
 def _problem(reply: Reply, *, read: bool) -> KvError:
     """The error in a response with status 400 or more."""
-    if reply.status == 413 and b'"too_large"' not in reply.body:
+    if reply.status == 413 and b'"too_large"' not in reply.body:  # a node's own error has that code
         return TooLarge(_TOO_LARGE_FOR_PROXY, read=read)
     try:
         body = decode_json(reply.body, read=read) if "json" in reply.headers.get("Content-Type", "") else {}

@@ -9,7 +9,8 @@
    learned over loopback.
 4. A given endpoint is used again as soon as a current member responds behind it.
 
-This works below the retry loop, which goes on choosing among the given endpoints.
+A *given* endpoint is one that the program configured. All this works below the retry loop, which goes on choosing among
+the given endpoints.
 """
 
 import asyncio
@@ -30,7 +31,9 @@ from kvstore.model.results import ClusterView, MemberView
 from kvstore.util.tasks import Tasks
 
 _log: Final = logging.getLogger("kvstore.client")
-_MEMBERS: Final = Request("GET", "/v1/cluster", "", {"Accept": "application/json"}, None, write=False, timed=False)
+_MEMBERS: Final = Request(
+    "GET", "/v1/cluster", query="", headers={"Accept": "application/json"}, body=None, write=False, timed=False
+)
 _WILDCARDS: Final = ("0.0.0.0", "::")
 
 
@@ -50,7 +53,7 @@ class Members:
         self.replacements: dict[str, str] = {}  # the address that is used instead of a given endpoint
         self._behind: dict[str, _Member] = {}  # the member behind each given endpoint
         self._current: set[_Member] = set()  # the members in the latest list
-        self._addresses: dict[_Member, str] = {}  # of the current voters
+        self._addresses: dict[_Member, str] = {}  # the advertised address of each current voter
 
     @property
     def unidentified(self) -> list[str]:
@@ -69,10 +72,10 @@ class Members:
         return [address for member, address in self._addresses.items() if member not in behind]
 
     def observe(self, views: dict[str, ClusterView]) -> None:
-        """Takes the views of the endpoints and candidates that have responded."""
+        """Learns from the `views` that endpoints and candidates have sent, by their address."""
         endpoint_views = [view for endpoint, view in views.items() if endpoint in self.endpoints]
-        all_of_other_cluster = all(view.cluster_id != self.cluster_id for view in endpoint_views)
-        if endpoint_views and all_of_other_cluster and not self.replacements:
+        none_is_of_known_cluster = all(view.cluster_id != self.cluster_id for view in endpoint_views)
+        if endpoint_views and none_is_of_known_cluster and not self.replacements:
             # The first view, or a new cluster at the given addresses.
             self.cluster_id = endpoint_views[0].cluster_id
             self._behind = {}
@@ -85,28 +88,29 @@ class Members:
                 self._behind[endpoint] = member
 
         # A removed member is not notified: its list is out of date, and it has no leader. At first any list will do.
-        up_to_date = [endpoint for endpoint, view in own_views.items() if view.leader is not None or not self._current]
+        is_first_list = not self._current
+        up_to_date = [endpoint for endpoint, view in own_views.items() if view.leader is not None or is_first_list]
         if up_to_date:
             source = max(up_to_date, key=lambda endpoint: own_views[endpoint].commit_index)
-            self._take(own_views[source].members, source)
+            self._adopt_list(own_views[source].members, source)
 
     def replace(self, views: dict[str, ClusterView]) -> None:
         """Replaces the endpoints of removed members, and restores the others (rules 2 to 4).
 
-        `views`: those of the same round, which prove the member at an address.
+        `views` are the responses of the current refresh. They prove which member is at an address.
         """
         verified = self._verified_addresses(views)
         # An endpoint that has no replacement yet maps to itself here.
         replacements = {endpoint: self.replacements.get(endpoint, endpoint) for endpoint in self.removed}
-        for endpoint, address in replacements.items():
+        for endpoint, present in replacements.items():
             usable = [candidate for candidate in verified if _scheme(candidate) == _scheme(endpoint)]
             if usable:
                 # Prefer the address that replaces the fewest other endpoints, and among those the present one.
                 in_use = [candidate for other, candidate in replacements.items() if other != endpoint]
                 replacements[endpoint] = min(
-                    usable, key=lambda candidate: (in_use.count(candidate), candidate != address)
+                    usable, key=lambda candidate: (in_use.count(candidate), candidate != present)
                 )
-            if replacements[endpoint] != address:
+            if replacements[endpoint] != present:
                 _log.warning(
                     "The member at %s has left the cluster; using %s instead. Update the endpoints of this program.",
                     endpoint,
@@ -125,7 +129,7 @@ class Members:
                 verified.append(address)
         return verified
 
-    def _take(self, members: list[MemberView], source: str) -> None:
+    def _adopt_list(self, members: list[MemberView], source: str) -> None:
         """Adopts the member list that the endpoint `source` has sent."""
         members = members[: limits.ENDPOINTS_MAX]
         self._current = {_Member(member.name, member.peer) for member in members}
@@ -141,14 +145,17 @@ class Members:
 
 
 def _responder(view: ClusterView) -> _Member | None:
-    return next((_Member(member.name, member.peer) for member in view.members if member.name == view.node), None)
+    """The member that sent `view`; None if it is not in its own list."""
+    for member in view.members:
+        if member.name == view.node:
+            return _Member(member.name, member.peer)
+    return None
 
 
 def _can_serve(view: ClusterView) -> bool:
     """Whether the responding node can serve. One that is too old to say is judged by whether it has a leader."""
-    return view.leader is not None and all(
-        member.ready is not False for member in view.members if member.name == view.node
-    )
+    reports_unready = any(member.name == view.node and member.ready is False for member in view.members)
+    return view.leader is not None and not reports_unready
 
 
 def _address(member: MemberView, source: str) -> str | None:
@@ -157,10 +164,11 @@ def _address(member: MemberView, source: str) -> str | None:
         url = urlsplit(str(member.http))
         host = url.hostname
         port = url.port
-        if host in _WILDCARDS:
+        if host in _WILDCARDS:  # it listens on all interfaces, so the host of its peer address will do
             host = urlsplit(f"//{member.peer}").hostname
     except ValueError:
         return None
+
     if url.scheme != _scheme(source) or not host or not port or host in _WILDCARDS:
         return None
     if _is_loopback(host) and not _is_loopback(urlsplit(source).hostname or ""):
@@ -197,13 +205,13 @@ class DiscoveringTransport:
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         """See Transport.send."""
         target = self._members.replacements.get(endpoint, endpoint)
-        ends = asyncio.get_running_loop().time() + total_s
+        deadline = asyncio.get_running_loop().time() + total_s
         try:
             reply = await self._transport.send(target, request, total_s=total_s, idle_s=idle_s)
         except AttemptFailed as error:
-            await self._on_failure(endpoint, ends)
-            raise _naming(error, endpoint, target) from error.__cause__
-        await self._on_response(endpoint, reply.status, ends)
+            await self._on_failure(endpoint, deadline)
+            raise _mention_replacement(error, endpoint, target) from error.__cause__
+        await self._on_response(endpoint, reply.status, deadline)
         return reply
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
@@ -212,16 +220,14 @@ class DiscoveringTransport:
         try:
             stream = await self._transport.open(target, request, begin_s=begin_s, idle_s=idle_s)
         except AttemptFailed as error:
-            await self._on_failure(endpoint, ends=0.0)
-            raise _naming(error, endpoint, target) from error.__cause__
-        await self._on_response(endpoint, stream.status, ends=0.0)
+            await self._on_failure(endpoint, deadline=0.0)
+            raise _mention_replacement(error, endpoint, target) from error.__cause__
+        await self._on_response(endpoint, stream.status, deadline=0.0)
         return stream
 
     async def close(self) -> None:
         """Stops the refreshes, and closes every connection."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._cancel_timer()
         refreshes = self._refreshes
         self._refreshes = Tasks("client discovery")
         # Tasks of another loop, such as a closed one, cannot be awaited here.
@@ -232,10 +238,10 @@ class DiscoveringTransport:
     async def refresh(self) -> None:
         """Reads the member list, and replaces or restores endpoints."""
         members = self._members
-        doubtful = {*self._failing, *members.unidentified, *members.removed}
-        # One endpoint that works is enough for the list.
-        working = [endpoint for endpoint in members.endpoints if endpoint not in doubtful][:1]
-        views = await self._views([*working, *(endpoint for endpoint in members.endpoints if endpoint in doubtful)])
+        suspects = {*self._failing, *members.unidentified, *members.removed}
+        doubtful = [endpoint for endpoint in members.endpoints if endpoint in suspects]
+        working = [endpoint for endpoint in members.endpoints if endpoint not in suspects]
+        views = await self._views(working[:1] + doubtful)  # one endpoint that works is enough for the list
 
         members.observe(views)
         has_no_leader = all(view.leader is None for view in views.values())
@@ -247,6 +253,7 @@ class DiscoveringTransport:
                 queried.update(addresses)
                 views |= await self._views(addresses)
                 members.observe(views)
+
         members.replace(views)
         self._failing -= {endpoint for endpoint, view in views.items() if _can_serve(view)}
 
@@ -265,38 +272,37 @@ class DiscoveringTransport:
             reply = await Attempt(self._transport, self._credentials, endpoint, self._now, deadline).send(_MEMBERS)
             return parse_cluster(decode_json(reply.body, read=True))
         except Unauthenticated:
-            # An idle client with an outdated password must not get its user locked out.
-            if self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
+            # Stop refreshing: an idle client with an outdated password must not get its user locked out.
+            self._cancel_timer()
             return None
         except (AttemptFailed, KvError, TokenRejected, Unsendable):
             return None
 
-    async def _on_response(self, endpoint: str, status: int, ends: float) -> None:
+    async def _on_response(self, endpoint: str, status: int, deadline: float) -> None:
         if status == 503:
-            await self._on_failure(endpoint, ends)
+            await self._on_failure(endpoint, deadline)
         elif status != 401:  # without valid credentials the list cannot be read
             self._failing.discard(endpoint)
             self._waited = False
             if self._timer is None:
                 self._schedule()
 
-    async def _on_failure(self, endpoint: str, ends: float) -> None:
-        """Refreshes early. Once in an outage the attempt waits for that, or its caller would give up just before.
+    async def _on_failure(self, endpoint: str, deadline: float) -> None:
+        """Refreshes early. When all endpoints fail, the attempt waits for that refresh, once in each outage. Otherwise
+        its caller might give up just before a replacement is found.
 
-        `ends`: the deadline of the attempt, in loop time; 0 if it is not to wait.
+        `deadline` is that of the attempt, in loop time; 0 if it is not to wait.
         """
         if self._members.cluster_id is None:
-            return
+            return  # no member list was read yet
 
         self._failing.add(endpoint)
         now = asyncio.get_running_loop().time()
         should_wait = self._all_failing and not self._waited and bool(self._members.candidates)
         if should_wait or now - self._refreshed_at >= limits.DISCOVERY_S_MIN:
-            self._start()
-        if should_wait and ends > now:
-            await self._refreshes.wait(min((ends - now) / 2, 2 * limits.DISCOVERY_REQUEST_S_MAX))
+            self._start_refresh()
+        if should_wait and deadline > now:
+            await self._refreshes.wait(min((deadline - now) / 2, 2 * limits.DISCOVERY_REQUEST_S_MAX))
             self._waited = True
 
     def _schedule(self) -> None:
@@ -306,7 +312,13 @@ class DiscoveringTransport:
         )
         self._interval_s = min(2 * self._interval_s, limits.DISCOVERY_S_MAX)
 
-    def _start(self) -> None:
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _start_refresh(self) -> None:
+        """Starts a refresh, unless one is running. Like the timer, it gets an empty context."""
         if not self._refreshes:
             self._refreshed_at = asyncio.get_running_loop().time()
             contextvars.Context().run(self._refreshes.start, self.refresh())
@@ -315,10 +327,10 @@ class DiscoveringTransport:
 def _on_timer(reference: "weakref.ref[DiscoveringTransport]") -> None:
     transport = reference()
     if transport is not None:
-        transport._start()
+        transport._start_refresh()
         transport._schedule()
 
 
-def _naming(error: AttemptFailed, endpoint: str, target: str) -> AttemptFailed:
+def _mention_replacement(error: AttemptFailed, endpoint: str, target: str) -> AttemptFailed:
     """`error`, which also names the `target` that has replaced `endpoint`, if any."""
     return error if target == endpoint else type(error)(f"replaced by {target}: {error}")

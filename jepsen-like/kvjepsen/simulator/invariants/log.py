@@ -82,8 +82,9 @@ class LogInvariants(Evidence):
         self._clock_steps: list[int] = []  # the revisions at which log time was stepped
 
         # What may excuse a violation at a low feature level.
-        self._drops_tombstones_from = math.inf  # a revision
-        self._old_rule_changes: list[tuple[int, bytes]] = []  # revision and key of what counted as a write only then
+        self._drops_tombstones_from = math.inf  # the revision from which the store has dropped tombstones
+        # The revision and key of each expiry or renewal that counted as a write.
+        self._old_rule_changes: list[tuple[int, bytes]] = []
         self._old_rules_until = 0  # the last revision below the level ONLY_WRITES_SUPERSEDE
         self._old_backdating_until = 0  # the last revision below the level REPLACED_WRITES_COUNT
         self._ignored_deletes: set[bytes] = set()  # keys; see `has_ignored_delete`
@@ -96,14 +97,16 @@ class LogInvariants(Evidence):
                 reads_by_revision[read.revision].append(read)
 
         entries = log.replay(self.machine)
-        self._check_reads(reads_by_revision.pop(self.machine.revision, []))
+        self._check_reads(reads_by_revision.pop(self.machine.revision, []))  # reads of the state before any entry
         for entry in entries:
             self._record_writes(entry)
             self._record_changes(entry)
             self._record_deletions(entry)
             self._record_hints(entry)
             self._check_reads(reads_by_revision.pop(self.machine.revision, []))
-        for unexplained in reads_by_revision.values():
+
+        unexplained = [read for reads in reads_by_revision.values() for read in reads]
+        if unexplained:
             raise Violation(f"a read of a state that the store never had: {unexplained[0]}")
 
         self._check_writes()
@@ -117,7 +120,7 @@ class LogInvariants(Evidence):
         for write in self.history.acknowledged_at_level_one():
             hint = self._hint_of(write)
             if hint is None:
-                self.outcomes[write] = None
+                self.outcomes[write] = None  # it was lost
             elif write.kind == "put" or write.receipt in self._hints:  # a renumbered delete cannot be identified
                 self._check_hint(write, hint)
                 self.outcomes[write] = Outcome(hint.revision, hint.decided_by, write.node_revision, hint.by_copy)
@@ -158,25 +161,27 @@ class LogInvariants(Evidence):
             # Expiries and renewals counted as writes, each below a feature level of its own.
             counts_as_write_below = _EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE
             if has_new_value or is_client_delete:
-                self.writes[key].append(Write(revision, None))
+                self.writes[key].append(Write(revision, request=None))
             elif entry.feature_level_before < counts_as_write_below:
                 self._old_rule_changes.append((revision, key))
 
     def _record_deletions(self, entry: AppliedEntry) -> None:
         self._deletions.record(entry)
         for key, place in deletes_of_nothing(entry):
-            self.writes[key].append(Write(place, None))
+            self.writes[key].append(Write(place, request=None))
 
         for op, result, feature_level in entry.operations():
             if feature_level < DELETES_LEAVE_MARKS and isinstance(op, Delete) and result.status == NOT_FOUND:
                 self._ignored_deletes.add(op.key)
-        if self.machine.stamp_floor != ZERO_STAMP:
+
+        has_dropped_tombstones = self.machine.stamp_floor != ZERO_STAMP
+        if has_dropped_tombstones:
             self._drops_tombstones_from = min(self._drops_tombstones_from, entry.revision_before)
 
     def _record_hints(self, entry: AppliedEntry) -> None:
         origin = entry.command.origin
         if origin is None:
-            return
+            return  # only a handoff has an origin
 
         hints_and_results = zip(entry.command.hints, entry.results, strict=True)
         for sequence, (op, result) in enumerate(hints_and_results, start=origin.first_sequence):
@@ -225,9 +230,12 @@ class LogInvariants(Evidence):
         issued_receipts = {acknowledged.receipt for acknowledged in self.history.acknowledged_at_level_one()}
         for receipt, hint in self._hints.items():
             is_alike = receipt.startswith(f"{write.node}.") and (hint.key, hint.value) == write.effect
-            if Excuse.RENUMBERED.covers(is_alike and receipt not in issued_receipts, write):
+            is_renumbered = is_alike and receipt not in issued_receipts
+            if Excuse.RENUMBERED.covers(is_renumbered, write):
                 return hint
         return None
+
+    # -- questions about the log; `Evidence` documents those that begin with `may_have`
 
     def may_have_dropped_tombstone(self, key: bytes, since: float, until: float) -> bool:
         return self._deletions.is_forgotten(key, since, until)
@@ -252,17 +260,21 @@ class LogInvariants(Evidence):
             candidates = [self._hints[rival.receipt]]
         else:  # only its key and value identify it
             candidates = [hint for hint in self._hints.values() if (hint.key, hint.value) == rival.effect]
-        return any(hint.revision is None and hint.position < own_hint.position for hint in candidates)
+        superseded = [hint for hint in candidates if hint.revision is None]
+        return any(hint.position < own_hint.position for hint in superseded)
 
     def may_have_had_late_stamp(self, write: RecordedOperation, revision: float) -> bool:
         hint = self._hint_of(write)
         if hint is None or hint.revision is None or not hint.by_copy:
             return False
 
+        if revision <= hint.backdates_after:
+            return True  # the earlier stamp did not count yet
+
         # At a low feature level, a delete is backdated only through its tombstone.
         needs_tombstone = hint.revision <= self._old_backdating_until
         has_lost_tombstone = self._deletions.dropped_tombstones.include(hint.key, hint.revision, hint.backdates_after)
-        return revision <= hint.backdates_after or (needs_tombstone and has_lost_tombstone)
+        return needs_tombstone and has_lost_tombstone
 
     def has_hint(self, receipt: str) -> bool:
         """Whether the write with `receipt` was handed off."""
@@ -286,7 +298,9 @@ class LogInvariants(Evidence):
 
     def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
         # The stamp of a dropped tombstone used to count for every absent key.
-        if after < self._old_rules_until and self._drops_tombstones_from <= min(until, self._old_rules_until):
+        began_under_old_rules = after < self._old_rules_until
+        had_dropped_tombstones = self._drops_tombstones_from <= min(until, self._old_rules_until)
+        if began_under_old_rules and had_dropped_tombstones:
             return True
         return any(changed_key == key and after < revision <= until for revision, changed_key in self._old_rule_changes)
 
@@ -300,6 +314,7 @@ class LogInvariants(Evidence):
                 if record == expected:
                     continue
 
+                # A pending delete shows no record, and a pending put shows one without a revision.
                 may_be_pending = read.level == "one" and (record is None or not record.mod_revision)
                 value = None if record is None else record.value
                 local_writes = [write.effect for write in self.history.sent_at_level_one(read.node, key)]
@@ -310,11 +325,14 @@ class LogInvariants(Evidence):
         """Rule 1. Only puts can be counted, because only their values are unique."""
         times_applied = Counter(self._written.values())
         for write in self.history.operations:
-            if write.kind in ("put", "delete") and write.revision and self._written.get(write.revision) != write.effect:
+            has_revision = write.kind in ("put", "delete") and write.revision
+            if has_revision and self._written.get(write.revision) != write.effect:
                 raise Violation(f"an acknowledged write was lost: {write}")
             if write.kind != "put":
                 continue
-            if write.outcome == "not_applied" and not write.unanswered and times_applied[write.effect]:
+
+            was_refused = write.outcome == "not_applied" and not write.unanswered
+            if was_refused and times_applied[write.effect]:
                 raise Violation(f"a write that was refused took effect: {write}")
             if times_applied[write.effect] > 1:
                 raise Violation(f"a write took effect {times_applied[write.effect]} times: {write}")
@@ -342,12 +360,13 @@ class LogInvariants(Evidence):
         """Check that `newer` has no lower stamp than the earliest copy of `older`, or has an excuse."""
         since = older.revision
         revision, stamp = newer
-        if stamp >= min([older.stamp, *self._copy_stamps.get((key, since), ())]):
+        earliest_stamp = min([older.stamp, *self._copy_stamps.get((key, since), ())])
+        if stamp >= earliest_stamp:
             return
 
         if Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
             return
-        if Excuse.HELD_LEVEL.covers(self.may_have_backdated_too_far(key, since, revision + 1), stamp):
+        if Excuse.HELD_LEVEL.covers(self.may_have_backdated_too_far(key, after=since, before=revision + 1), stamp):
             return
         if not Excuse.NO_TOMBSTONE.covers(self.may_have_dropped_tombstone(key, since, revision), stamp):
             raise Violation(f"{key!r} went back to the stamp {stamp} at revision {revision}")

@@ -29,6 +29,7 @@ Pipeline = list[Command]
 _BURST_EVERY_S: Final = 0.7
 _REQUESTS_PER_KEY_SET_MAX: Final = 30
 _UNSETTLED_WRITES_MAX: Final = 7
+_FINAL_CONNECTION: Final = 0  # in histories; the clients' connections are numbered from 1
 # Some clients give up early, and others wait until the server does.
 _TIMEOUTS_S: Final = (0.5, 2.0, limits.REDIS_COMMAND_S_MAX + 1.0)
 # An element that these pop may return to its key, unless they are part of a transaction.
@@ -37,6 +38,7 @@ _NOT_AT_LEVEL_ALL: Final = ("KEYS", "SCAN", "XLEN", "XRANGE")
 _PLAIN_SETS: Final = parse_forms("SET k v")
 _PLAIN_GETS: Final = parse_forms("GET k")
 _INVALIDATIONS: Final = parse_forms(f"EVAL {'|'.join(INVALIDATIONS)} 0 p")
+# By a key's type: the command that reads all of it, and its arguments after the key.
 _CONTENT_READS: Final = {
     "none": ("GET",),
     "string": ("GET",),
@@ -49,30 +51,34 @@ _CONTENT_READS: Final = {
 
 
 def outlives_run(remaining_ms: int) -> bool:
-    """Whether this is what remains of a time to live of this workload, which is not meant to end."""
+    """Whether `remaining_ms` is within an hour of TTL_S, this workload's time to live, which no run waits for."""
     return abs(remaining_ms / 1_000 - TTL_S) < 3_600
 
 
 class _KeySet:
     """A few keys of one database, their history, and random requests on them.
 
-    A request is a list of pipelines, each of which is sent once the previous one is answered. All but the last
-    go to another node, except for WATCH: a follower lags for only a few milliseconds after a write is acknowledged.
+    A request is a list of pipelines, each of which is sent once the previous one is answered. The last one, and a
+    WATCH, go to the client's own node. The others go to another node, so that the last one comes right after a write
+    elsewhere: a follower lags for only a few milliseconds after a write is acknowledged.
     """
 
     def __init__(self, rng: random.Random, number: int, feature_level: int, has_lua: bool) -> None:
         self._rng = rng
         self._has_lua = has_lua
-        self.database = number % 2  # both databases get the same names
+        name_number, self.database = divmod(number, 2)  # both databases get the same names
 
         # Below this level, a string that replaces another type may differ from Redis.
-        self.mixes_types = not Excuse.HELD_LEVEL_LOAD.covers(feature_level < PUTS_OF_ANY_TYPE, "types")
-        known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
+        self.mixes_types = feature_level >= PUTS_OF_ANY_TYPE
+        if not self.mixes_types:
+            Excuse.HELD_LEVEL_LOAD.use(case="types")
+
+        available_types = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
         type_count = rng.choice((1, 1, 2)) if self.mixes_types else 1
-        types = rng.sample([*known, "string", "string"], type_count)
+        types = rng.sample([*available_types, "string", "string"], type_count)
         may_set = self.mixes_types or types[0] in ("string", "counter")
         self._excluded = () if may_set else ("SET",)
-        self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
+        self.source = CommandSource(rng, f"a{name_number}:", types, list(SCRIPTS if has_lua else IDIOMS))
 
         self.history: list[Exchange] = []
         self.requests = 0
@@ -92,38 +98,52 @@ class _KeySet:
             self._scan: 3,
             self._large_reply: 1 if self.mixes_types else 0,
         }
-        excluded = (*self._excluded, *(_NOT_AT_LEVEL_ALL if level == "all" else ()))
+        excluded: set[str] = set(self._excluded)
+        if level == "all":
+            excluded.update(_NOT_AT_LEVEL_ALL)
+
         while True:
             (draw,) = self._rng.choices(list(weights), list(weights.values()))
             request = draw()
             if not any(command[0] in excluded for command in chain(*request)):
                 return request
 
-    def _some(self, most: int) -> Pipeline:
+    def _draw_commands(self, most: int) -> Pipeline:
         return [self.source.draw() for _ in range(self._rng.randint(1, most))]
 
-    def _single(self) -> list[Pipeline]:
+    def _draw_alone(self) -> Pipeline:
+        """One command. A pop is wrapped in a transaction; see `_POPS`."""
         command = self.source.draw()
         if Excuse.RETURNED_POP.covers(command[0] in _POPS):
-            return [_multi([command])]
-        return [[command]]
+            return _multi([command])
+        return [command]
+
+    def _single(self) -> list[Pipeline]:
+        return [self._draw_alone()]
 
     def _pipeline(self) -> list[Pipeline]:
-        return [[command for _ in range(self._rng.randint(2, 4)) for command in self._single()[0]]]
+        pipeline: Pipeline = []
+        for _ in range(self._rng.randint(2, 4)):
+            pipeline += self._draw_alone()
+        return [pipeline]
 
     def _batch(self) -> list[Pipeline]:
         """The server executes consecutive plain SETs together, and likewise GETs."""
-        runs = self._rng.sample((_PLAIN_SETS, _PLAIN_GETS), 2)
-        return [[self.source.draw(forms) for forms in runs for _ in range(self._rng.randint(1, 3))]]
+        pipeline: Pipeline = []
+        for forms in self._rng.sample((_PLAIN_SETS, _PLAIN_GETS), 2):  # both, in a random order
+            pipeline += [self.source.draw(forms) for _ in range(self._rng.randint(1, 3))]
+        return [pipeline]
 
     def _transaction(self) -> list[Pipeline]:
-        return [_multi(self._some(5), "DISCARD" if self._rng.random() < 0.05 else "EXEC")]
+        commands = self._draw_commands(most=5)
+        end = "DISCARD" if self._rng.random() < 0.05 else "EXEC"
+        return [_multi(commands, end)]
 
     def _watched_transaction(self) -> list[Pipeline]:
         watch = [("WATCH", *self._rng.sample(self.source.keys, self._rng.randint(1, 2)))]
         if self._rng.random() < 0.1:
             watch.append(("UNWATCH",))
-        return [watch, _multi(self._some(3))]
+        return [watch, _multi(self._draw_commands(most=3))]
 
     def _listing_transaction(self) -> list[Pipeline]:
         return [self._change_of_names(), _multi([("KEYS", self.source.pattern), self.source.draw(_PLAIN_SETS)])]
@@ -144,7 +164,7 @@ class _KeySet:
         many = [str(number) for number in range(limits.SLICE_ITEMS_MAX + 20)]
         pairs = [*many, *many[1:], "0"]  # each number once at an even place, and once at an odd one
         value = "x" * 3_000
-        copies = limits.BUFFER_SMALL_BYTES // len(value) + 2
+        copies = limits.BUFFER_SMALL_BYTES // len(value) + 2  # more than fit into that buffer
         pipelines: list[Pipeline] = [
             [("SET", key, value), *[("GET", key)] * copies],
             [("SET", key, value), ("MGET", *[key] * copies)],
@@ -198,7 +218,7 @@ class LinearizableWorkload(Workload):
         timeout_s = self.rng.choice(_TIMEOUTS_S)
         level = "all" if self.rng.random() < 0.1 else "quorum"
         while True:
-            await asyncio.sleep(_BURST_EVERY_S - self.now % _BURST_EVERY_S)
+            await asyncio.sleep(_BURST_EVERY_S - self.now % _BURST_EVERY_S)  # until the next burst of all clients
             if not self.active:
                 return
 
@@ -277,7 +297,8 @@ class LinearizableWorkload(Workload):
 
     async def _send_elsewhere(self, node: str, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """`_send` on a new connection to another node than `node`."""
-        other = await self.connect(self.rng.choice([name for name in self.nodes if name != node] or [node]))
+        other_nodes = [name for name in self.nodes if name != node] or [node]  # a cluster may have only one
+        other = await self.connect(self.rng.choice(other_nodes))
         if keys.mixes_types and self._feature_level([other.node]) < PUTS_OF_ANY_TYPE:
             other.close()  # the node is behind, and `_send` skips a closed connection
         replies = await self._send(other, keys, pipeline, timeout_s)
@@ -285,11 +306,11 @@ class LinearizableWorkload(Workload):
         return replies
 
     def _record(
-        self, keys: _KeySet, number: int, pipeline: Pipeline, sent: list[int], received: list[client.Reply]
+        self, keys: _KeySet, connection_number: int, pipeline: Pipeline, sent: list[int], received: list[client.Reply]
     ) -> list[Reply]:
         replies = [_as_in_model(reply) for reply in received]
         for command, reply, moment in zip(pipeline, replies, sent, strict=True):
-            keys.history.append(Exchange(number, command, reply, moment, next(self._clock)))
+            keys.history.append(Exchange(connection_number, command, reply, moment, next(self._clock)))
         return replies
 
     async def finish(self, voters: Sequence[str]) -> None:
@@ -297,15 +318,19 @@ class LinearizableWorkload(Workload):
         for keys in self._key_sets:
             names = keys.source.keys
             types = await self._read_finally(voters, keys, [("TYPE", name) for name in names])
-            reads = [_CONTENT_READS[kind] for kind in types]
-            contents = [(command, name, *options) for (command, *options), name in zip(reads, names, strict=True)]
-            await self._read_finally(voters, keys, [*contents, *(("TTL", name) for name in names)])
+            reads: Pipeline = []
+            for name, kind in zip(names, types, strict=True):
+                command, *options = _CONTENT_READS[kind]
+                reads.append((command, name, *options))
+            reads += [("TTL", name) for name in names]
+            await self._read_finally(voters, keys, reads)
 
     async def _read_finally(self, voters: Sequence[str], keys: _KeySet, reads: Pipeline) -> Reply:
         pipeline = _multi(reads)
         sent = [next(self._clock) for _ in pipeline]
         _, *received = await self.insist(voters, ("SELECT", keys.database), *pipeline)
-        return self._record(keys, 0, pipeline, sent, received)[-1]
+        *_, exec_reply = self._record(keys, _FINAL_CONNECTION, pipeline, sent, received)
+        return exec_reply
 
     def check(self) -> None:
         for keys in self._key_sets:
@@ -315,5 +340,6 @@ class LinearizableWorkload(Workload):
                     self.redis.cluster.note(history.describe(exchange))
                 raise Violation(result.findings[0].problem)
             for exchange in keys.history:
-                Excuse.LISTING.covers(exchange.command[0] in ("KEYS", "SCAN"))
+                if exchange.command[0] in ("KEYS", "SCAN"):
+                    Excuse.LISTING.use()
             self.counts["redis_checked"] += len(keys.history)
