@@ -65,7 +65,7 @@ class Monitor:
         self._tasks.cancel()
 
     def _check(self) -> None:
-        self.start()
+        self.start()  # schedules the next check
 
         node = self._node
         node.quota.update_alarms()
@@ -114,7 +114,7 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_raft_term", lambda: engine.term),
         ("kv_raft_is_leader", lambda: int(engine.leads)),
         ("kv_raft_has_leader", lambda: int(engine.leader is not None)),
-        ("kv_ready", lambda: int(node.ready() is None)),
+        ("kv_ready", lambda: int(node.ready() is None)),  # `ready` returns the reason why the node is not
         ("kv_raft_commit_stalled_seconds", lambda: node.commit_watchdog.stalled_s),
         ("kv_raft_voters", lambda: len(engine.configuration.voters)),
         ("kv_raft_quorum_margin", lambda: node.peer_poll.quorum_margin(self_is_healthy=node.why_unhealthy() is None)),
@@ -233,7 +233,7 @@ def publish_memory(metrics: Metrics, guard: MemoryGuard) -> None:
 def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
     """Publish the metrics of the journal, the snapshots and free disk space."""
 
-    def size() -> float:
+    def disk_size_bytes() -> float:
         stats = os.statvfs(config.data_dir)
         return float(stats.f_frsize * stats.f_blocks)
 
@@ -245,7 +245,7 @@ def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
         ("kv_snapshot_write_delays_total", lambda: node.compaction.pacing.delays_total),
         ("kv_disk_free_wanted_bytes", lambda: node.compaction.interval.free_bytes_wanted),
         ("kv_disk_free_bytes", lambda: OsDisk().free_bytes(config.data_dir)),
-        ("kv_disk_size_bytes", size),
+        ("kv_disk_size_bytes", disk_size_bytes),
         ("kv_storage_full", lambda: int(node.engine.full)),
         ("kv_snapshots_taken_total", lambda: node.compaction.taken_total),
         ("kv_snapshot_failures_total", lambda: node.compaction.failed_total),
@@ -285,11 +285,13 @@ def publish_tls(metrics: Metrics, tls: CertificateReloader) -> None:
 
 def publish_keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) -> None:
     """Publish the metrics of encryption at rest."""
+
+    def files_by_key() -> dict[str, float]:
+        key_numbers = (0, *vault.numbers)  # 0 stands for files that are not encrypted
+        return {str(number): node.renewal.in_use().get(number, 0) for number in key_numbers}
+
     metrics.watch("kv_encryption_key_active", lambda: vault.active)
-    metrics.watch(
-        "kv_encryption_files",
-        lambda: {str(number): node.renewal.in_use().get(number, 0) for number in (0, *vault.numbers)},
-    )
+    metrics.watch("kv_encryption_files", files_by_key)
     metrics.watch("kv_encryption_reloads_total", lambda: keys.reloads)
 
 
@@ -328,6 +330,7 @@ def _lag(node: Node) -> dict[str, float]:
 
 
 def _backlogs(node: Node) -> dict[str, float]:
+    """The bytes that each member has yet to receive: the rest of its snapshot, and the log."""
     return {
         name: float(backlog.snapshot_bytes - backlog.snapshot_received_bytes + backlog.log_bytes)
         for name, backlog in node.engine.backlogs().items()
@@ -335,4 +338,6 @@ def _backlogs(node: Node) -> dict[str, float]:
 
 
 def _offsets(node: Node) -> dict[str, float]:
-    return {name: ms / 1_000 for name, ms in node.clock_monitor.offsets_ms.items()} if node.engine.leads else {}
+    if not node.engine.leads:
+        return {}
+    return {name: ms / 1_000 for name, ms in node.clock_monitor.offsets_ms.items()}

@@ -39,7 +39,8 @@ from kvstore.util.tasks import Tasks
 
 _log = structlog.get_logger("kvstore.service")
 
-_VALID_S_MAX: Final = 1.0  # the wall clock, by which tokens expire, may jump
+# How long verified credentials are trusted. It is short because the wall clock, by which tokens expire, may jump.
+_VALID_S_MAX: Final = 1.0
 _WAIT_S_MIN: Final = 0.001
 _TASKS: Final = Tasks("authorized writes")
 
@@ -83,7 +84,7 @@ class Authorizer:
             now_s = authenticator.monotonic()
             if auth is not self._auth or auth.revision != self._auth_revision or now_s >= self._valid_until_s:
                 self._refresh_rights(self._caller, auth, now_s)
-            need(self._rights)
+            need(self._rights)  # a Need is a function that raises Forbidden
         except KvError as error:
             if count_refusal:
                 authenticator.denied_total += 1
@@ -99,7 +100,8 @@ class Authorizer:
         self._auth = auth
         self._auth_revision = auth.revision
 
-        if caller.generation is None:
+        is_external_token = caller.generation is not None
+        if not is_external_token:
             expires_in_s = caller.expires_s - self._authenticator.now_s()
             self._valid_until_s = now_s + min(expires_in_s, _VALID_S_MAX)
         else:
@@ -122,6 +124,7 @@ class Authorizer:
         if type(op) is Grant and self.node.machine.feature_level >= features.LEASE_OWNERS:
             op = GrantTo(op.ttl_ms, self.user, op.token)
 
+        # `op.token` is the write's name, not a credential: a position in a session, an idempotency key, or None.
         if isinstance(op.token, tuple):  # (session, sequence, floor)
             session, _, _ = op.token
             self.check_session(session, caught_up=caught_up)
@@ -184,11 +187,12 @@ class AuthorizedWrite(Pending):
         except NotCaughtUp:
             self._start_rounds()
         except KvError as error:
-            request.on_result([error], 0, NO_ACKS)
+            request.on_result([error], 0, NO_ACKS)  # the request's results begin at position 0
         else:
             authorizer.node.submit(self, (op,), level, deadline)
 
     def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
+        # Two results call for another round; see `write_in_rounds`.
         result = results[first]
         if type(result) is OpResult:
             if result.status == AUTH_OLD:
@@ -247,10 +251,11 @@ class _WriteRounds:
         self._level = level
         self._deadline = deadline
 
-        self._results: dict[int, SubmitResult] = {}  # the latest of each operation
+        self._results: dict[int, SubmitResult] = {}  # the latest result of each operation, by its position
         self._acks = NO_ACKS
-        self._next_round = list(range(len(ops)))
-        self._unscoped: set[int] = set()  # those that fall back to the names that all users share
+        self._next_round = list(range(len(ops)))  # the positions of the operations to submit next
+        # The positions of the operations that fall back to the idempotency keys and sessions that all users share.
+        self._unscoped: set[int] = set()
         self._caught_up = False
 
     async def run(self) -> tuple[list[SubmitResult], Acks]:
@@ -290,7 +295,7 @@ class _WriteRounds:
         self._caught_up = True
 
     async def _submit_round(self, authorized: dict[int, Op]) -> int:
-        """Submit the operations, and choose those of the next round. Returns the auth revision that it needs, or 0."""
+        """Submit the operations, and set `_next_round`. Returns the auth revision that this must wait for, or 0."""
         results, acks = await submit_future(self._node, list(authorized.values()), self._level, self._deadline)
         if acks is not NO_ACKS:
             self._acks = acks
@@ -303,7 +308,7 @@ class _WriteRounds:
                 self._next_round.append(position)
                 auth_revision = result.revision
             elif isinstance(result, UpgradeIncomplete) and plain(op) is not self._ops[position]:
-                # `authorize` has rewritten it, and the older member may know the original.
+                # `authorize` has rewritten the operation. The older member may understand it as the client sent it.
                 self._next_round.append(position)
                 self._unscoped.add(position)
         return auth_revision

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import DeadlineExceeded, KvError, Unavailable
@@ -23,6 +23,8 @@ from kvstore.service.authorization import AuthorizedRead, AuthorizedWrite, Autho
 from kvstore.service.guards import GuardedBackup, GuardedWatch
 
 T = TypeVar("T")
+
+_WAIT_S_MIN: Final = 0.001
 
 
 class Store:
@@ -63,13 +65,14 @@ class Store:
         """Like `write`, but returns only once this node has applied `op` too."""
         node = self._node
         now = asyncio.get_running_loop().time
-        if (reason := node.ready()) is not None and node.may_be_outdated():
-            raise Unavailable(reason)  # the leader would commit it, but this node could not apply it
+        unready_reason = node.ready()
+        if unready_reason is not None and node.may_be_outdated():
+            raise Unavailable(unready_reason)  # the leader would commit the write, but this node could not apply it
 
         deadline = now() + timeout_s
         written = await self.write(op, timeout_s=timeout_s)
         try:
-            await node.view(queries.revision(), timeout_s=max(deadline - now(), 0.001))
+            await self._catch_up(max(deadline - now(), _WAIT_S_MIN))
         except KvError as error:
             # The error of a read would invite a retry, which fails for a change such as adding a user.
             detail = f"the change is committed, but {node.name} may not have applied it yet"
@@ -80,7 +83,7 @@ class Store:
         """Whether the cluster has reached this feature level."""
         self.check(permissions.any_user)
         if self._node.machine.feature_level < level:  # this node may be behind, or replaying its log
-            await self._node.view(queries.revision(), timeout_s=timeout_s)
+            await self._catch_up(timeout_s)
         return self._node.machine.feature_level >= level
 
     async def check_session(self, session: int, *, timeout_s: float) -> None:
@@ -89,8 +92,12 @@ class Store:
             try:
                 self._authorizer.check_session(session, caught_up=False)
             except NotCaughtUp:
-                await self._node.view(queries.revision(), timeout_s=timeout_s)
+                await self._catch_up(timeout_s)
                 self._authorizer.check_session(session, caught_up=True)
+
+    async def _catch_up(self, timeout_s: float) -> None:
+        """Wait until this node has applied all that is committed, by a read at QUORUM."""
+        await self._node.view(queries.revision(), timeout_s=timeout_s)
 
     # -- reads
 
@@ -154,13 +161,13 @@ class Store:
         """Opens a watch. One without a caller needs no guard: enabling auth ends all watches."""
         need = permissions.watch(key, prefix=prefix) if within is None else permissions.on_range(CONSUME, *within)
         opening = partial(self._node.watch, key, prefix=prefix, start=start, within=within, timeout_s=timeout_s)
-        watch = await self._read(need, opening, lambda watch: watch.close())
+        watch = await self._read(need, opening, close=lambda watch: watch.close())
         return watch if self.caller is None else GuardedWatch(watch, self._authenticator, partial(self.check, need))
 
     async def backup(self, *, level: Level, timeout_s: float, resume: int | None = None) -> Backup:
         """Opens a backup."""
         opening = partial(self._node.backup, level=level, timeout_s=timeout_s, resume=resume)
-        backup = await self._read(permissions.admin, opening, lambda backup: backup.close())
+        backup = await self._read(permissions.admin, opening, close=lambda backup: backup.close())
         return GuardedBackup(backup, partial(self.check, permissions.admin))
 
     # -- state that is not replicated
@@ -205,7 +212,7 @@ class Store:
             return view
 
         members = [member._replace(digest=None) for member in view.members]
-        # The detail of this alarm may name a key.
+        # The detail of a divergence alarm may name a key.
         alarms = [
             alarm | {"detail": "replicas hold different content"} if alarm["code"] == DIVERGENCE else alarm
             for alarm in view.alarms

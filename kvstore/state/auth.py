@@ -69,7 +69,7 @@ class User(NamedTuple):
 class _Refused(Exception):
     def __init__(self, status: int, why: str) -> None:
         super().__init__(why)
-        self.result = OpResult(status, 0, 0, why.encode())
+        self.result = OpResult(status, revision=0, version=0, detail=why.encode())  # `apply` fills in the revision
 
 
 class Auth:
@@ -83,9 +83,9 @@ class Auth:
         self.users: dict[str, User] = {}
         self.roles: dict[str, dict[KeyRange, int]] = {}  # for each role, the bit mask of its verbs on each range
         self.keys: list[tuple[int, bytes]] = []
-        """(number, secret), the newest last."""
+        """The signing keys as (number, secret), the newest last."""
 
-        # Caches, which every change clears.
+        # Caches, which every change clears. None means that a value must be computed again.
         self._digest: int | None = 0
         self._memory_bytes: int | None = 0
         self._rights: dict[str, Rights] = {}
@@ -104,11 +104,14 @@ class Auth:
     def memory_bytes(self) -> int:
         """The estimated memory of users and roles. It is computed on demand."""
         if self._memory_bytes is None:
-            sizes = [*map(len, self.roles)]
-            sizes += (len(start) + len(end or b"") for ranges in self.roles.values() for start, end in ranges)
+            total = 0
+            for role, ranges in self.roles.items():
+                total += _ROW_BYTES + len(role)
+                total += sum(_ROW_BYTES + len(start) + len(end or b"") for start, end in ranges)
             for name, user in self.users.items():
-                sizes.append(len(name) + len(user.password) + sum(_USER_ROLE_BYTES + len(role) for role in user.roles))
-            self._memory_bytes = _ROW_BYTES * len(sizes) + sum(sizes)
+                total += _ROW_BYTES + len(name) + len(user.password)
+                total += sum(_USER_ROLE_BYTES + len(role) for role in user.roles)
+            self._memory_bytes = total
         return self._memory_bytes
 
     def rights(self, user: str) -> Rights:
@@ -131,7 +134,7 @@ class Auth:
 
         def by_range(row: tuple[KeyRange, int]) -> tuple[bytes, bool, bytes]:
             (start, end), _ = row
-            return start, end is None, end or b""
+            return start, end is None, end or b""  # a range without an end sorts last
 
         rows = sorted(self.roles.get(role, {}).items(), key=by_range)
         return [(verbs, start, end) for (start, end), verbs in rows]
@@ -189,13 +192,13 @@ class Auth:
         self._digest = None
         self._memory_bytes = None
 
-    def _enable(self, secret: bytes, record: bytes) -> bool:
+    def _enable(self, secret: bytes, root_password_hash: bytes) -> bool:
         if self.enabled:
             raise _Refused(AUTH_REFUSED, "auth is enabled already")
 
-        if record:
+        if root_password_hash:
             roles = self.users[ROOT].roles if ROOT in self.users else ()
-            self.users[ROOT] = User(record, self.revision + 1, roles)
+            self.users[ROOT] = User(root_password_hash, self.revision + 1, roles)
         elif ROOT not in self.users or not self.users[ROOT].password:
             raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: auth could never be disabled again")
         self.enabled = True
@@ -206,11 +209,11 @@ class Auth:
         self.enabled = False
         return changed
 
-    def _add_user(self, settings: Mapping[str, int], user: str, record: bytes) -> bool:
+    def _add_user(self, settings: Mapping[str, int], user: str, password_hash: bytes) -> bool:
         if user in self.users:
             raise _Refused(AUTH_REFUSED, f"there is a user {user} already")
         _check_count_limit(settings, "auth_users_max", len(self.users), "users")
-        self.users[user] = User(record, self.revision + 1, ())
+        self.users[user] = User(password_hash, self.revision + 1, ())
         return True
 
     def _delete_user(self, user: str) -> bool:
@@ -220,20 +223,20 @@ class Auth:
         shrink(self.users)
         return True
 
-    def _set_password(self, user: str, record: bytes) -> bool:
+    def _set_password(self, user: str, password_hash: bytes) -> bool:
         account = self._user(user)
-        if not record:
+        if not password_hash:
             self._check_not_root(user, "lose its password")
-        self.users[user] = User(record, self.revision + 1, account.roles)
+        self.users[user] = User(password_hash, self.revision + 1, account.roles)
         return True
 
-    def _rotate_password(self, user: str, record: bytes, until_ms: int) -> bool:
+    def _rotate_password(self, user: str, password_hash: bytes, until_ms: int) -> bool:
         account = self._user(user)
-        if record == account.password:  # a repeated rotation only moves the deadline
-            old = account.old and account.old._replace(until_ms=until_ms)
+        if password_hash == account.password:  # a repeated rotation only moves the deadline
+            old = None if account.old is None else account.old._replace(until_ms=until_ms)
         else:
             old = OldPassword(account.password, account.since, until_ms) if account.password else None
-            self._set_password(user, record)
+            self._set_password(user, password_hash)
         self.users[user] = self.users[user]._replace(old=old)
         return True
 
@@ -292,9 +295,10 @@ class Auth:
         return True
 
     def _add_signing_key(self, secret: bytes, alone: int) -> bool:
-        # Key numbers are never reused, so a token cannot be attributed to another key.
-        previous_keys = [] if alone else self.keys[-(_SIGNING_KEYS_KEPT - 1) :]
-        self.keys = [*previous_keys, (self.revision + 1, secret)]
+        """Add a signing key (AU7). With `alone`, the earlier keys are dropped, which invalidates their tokens."""
+        number = self.revision + 1  # never reused, so a token cannot be attributed to another key
+        previous_keys = [] if alone else self.keys
+        self.keys = [*previous_keys, (number, secret)][-_SIGNING_KEYS_KEPT:]
         return True
 
     def _user(self, user: str) -> User:
@@ -319,7 +323,7 @@ class Auth:
 
     def reset_for_new_cluster(self, *, without_auth: bool) -> None:
         """Drop the signing keys, so that the old cluster's tokens are invalid. `without_auth` also disables auth."""
-        if not self.revision:
+        if not self.revision:  # auth was never used
             return
         self.keys = []
         if without_auth:
@@ -355,9 +359,8 @@ class Auth:
             self.roles[role] = {(start, end): verbs for verbs, start, end in permissions}
         else:
             number, secret = rest
-            _check_row(
-                kind == _SIGNING_KEY_ROW and type(number) is int and number > 0 and _is_valid(KEY_ADD, secret, 0)
-            )
+            _check_row(kind == _SIGNING_KEY_ROW and type(number) is int and number > 0)
+            _check_row(_is_valid(KEY_ADD, secret, 0))  # the last field, `alone`, is not stored
             self.keys.append((number, secret))
 
     def finish_loading(self, *, enabled: bool, revision: int) -> None:

@@ -28,23 +28,23 @@ Command = list[bytes]
 
 _ARGUMENT_OVERHEAD_BYTES: Final = 48
 
-# None of its characters begins anything in the protocol, so that no part of it is taken for something else.
+# The mark is hexadecimal. No such character begins a RESP value, so no part of it can be parsed as something else.
 _MARK: Final = secrets.token_hex(8).encode()
 _MARK_SENT: Final = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
-# A count of five digits or more: of an array, and of the other aggregates of RESP3.
-_MANY: Final = re.compile(rb"\*\d{5}")
-_OTHERS: Final = re.compile(rb"[>~%|]\d{5}")
-# A word, whose end may stand in quotes.
+# These find an element count of five digits or more: in an array, and in the other aggregates of RESP3.
+_HUGE_ARRAY: Final = re.compile(rb"\*\d{5}")
+_HUGE_RESP3_AGGREGATE: Final = re.compile(rb"[>~%|]\d{5}")
+# A word of an inline command. The groups: a bare part, which a part in double or in single quotes may follow.
 _WORD: Final = re.compile(
     rb"""([^ \t\r\n"']*)(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\'|\\(?!'))*)')?(?:\s+|\Z)""", re.DOTALL
 )
 _ESCAPED: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
-_NAMED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
-_SHORT_LENGTH: Final = re.compile(rb"\$([0-9]{1,3})\r\n").match
+_NAMED_ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
+_match_short_header: Final = re.compile(rb"\$([0-9]{1,3})\r\n").match
 _HEADER_BYTES_MAX: Final = 32
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
-_STAR: Final = 0x2A
-# How the lengths in short commands look.
+_STAR: Final = ord("*")
+# The header of a short argument, by its length: `$3` for 3.
 _LENGTHS: Final = tuple(b"$%d" % length for length in range(1_025))
 _SHORT_BYTES_MAX: Final = len(_LENGTHS) - 1
 _DOLLAR: Final = b"$"
@@ -75,8 +75,10 @@ def memory_of(item: Item) -> int:
 
 
 class Requests:
-    """The commands of one connection. `admit(n)` is called before `n` bytes of one argument are collected. After False
-    it is asked again at the next `take`, which may be of no bytes. An error becomes the reply to the command.
+    """The commands of one connection.
+
+    `admit(n)` is called before the `n` bytes of one argument are collected. If it returns False, it is asked again at
+    the next `take`, which may have empty `data`. If it returns an error, that becomes the reply to the command.
     """
 
     def __init__(self, admit: Callable[[int], bool | Error]) -> None:
@@ -90,9 +92,11 @@ class Requests:
 
     def take(self, data: bytes) -> list[Item]:
         """The commands that `data` completes. Must not be called again after a ProtocolError."""
+        # Parser 1.
         if self._exact.idle and len(data) <= _SHORT_BYTES_MAX and (single := _parse_short_command(data)) is not None:
             return [single]
 
+        # Parser 2, if the input looks like whole commands.
         if self._exact.idle and data[0] == _STAR and data.endswith(b"\r\n") and not _may_be_huge_array(data):
             reader = self._reader
             try:
@@ -105,13 +109,13 @@ class Requests:
                 if parsed and parsed.pop() == _MARK and all(map(_is_command, parsed)):
                     return parsed if all(parsed) else [words for words in parsed if words]  # `*0` is no command
             except (hiredis.HiredisError, TypeError, ValueError):
-                pass  # the exact reader reports what is wrong
+                pass  # parser 3 reports what is wrong
             self._reader = hiredis.Reader()  # the old one may hold a part of this input
         return self._exact.take(data)
 
 
 def _parse_short_command(data: bytes) -> Command | None:
-    """The command, if `data` is one with one argument or two that have no line ends in them, and nothing else."""
+    """The command, if `data` is exactly one command with one or two arguments that contain no line ends."""
     parts = data.split(b"\r\n")
     lengths = _LENGTHS
     if len(parts) == 8:
@@ -132,11 +136,11 @@ def _parse_short_command(data: bytes) -> Command | None:
 
 def _may_be_huge_array(data: bytes) -> bool:
     """Whether `data` contains anything that hiredis might read as a huge element count."""
-    if _MANY.search(data) is not None:
+    if _HUGE_ARRAY.search(data) is not None:
         return True
-    # Searching costs more than looking whether there is anything to search for.
+    # These four tests are cheaper than the regular expression.
     if b">" in data or b"~" in data or b"%" in data or b"|" in data:
-        return _OTHERS.search(data) is not None
+        return _HUGE_RESP3_AGGREGATE.search(data) is not None
     return False
 
 
@@ -157,11 +161,11 @@ class _IncrementalParser:
         self._buffer = bytearray()
 
         # The present command.
-        self._arguments_left = 0  # that are still to come
+        self._arguments_left = 0  # how many of its arguments are still to come
         self._arguments: Command = []
         self._size = 0  # the bytes in `_arguments`
         self._refusal: Refused | None = None  # once set, its further arguments are thrown away
-        self._skipped = 0  # the bytes of those
+        self._discarded_bytes = 0  # the total size of the arguments that are thrown away
 
         # The present argument.
         self._blocked = False  # `admit` has no memory for it yet
@@ -182,18 +186,18 @@ class _IncrementalParser:
         self._buffer += data
         parsed: list[Item] = []
         while self._buffer:
-            before = len(self._buffer), self._arguments_left, self._skip
+            state_before = len(self._buffer), self._arguments_left, self._skip
             item = self._step()
             if item is not None:
                 parsed.append(item)
                 if isinstance(item, ProtocolError):
                     break
-            elif before == (len(self._buffer), self._arguments_left, self._skip):
+            elif state_before == (len(self._buffer), self._arguments_left, self._skip):
                 break  # nothing moves until more arrives
         return parsed
 
     def _step(self) -> Item | None:
-        """Take the next part out of the buffer: a header, an argument, a line. A command when it is complete."""
+        """Take the next header, argument or line out of the buffer. Returns the command if that completes it."""
         if self._skip:
             skipped = min(self._skip, len(self._buffer))
             del self._buffer[:skipped]
@@ -216,7 +220,7 @@ class _IncrementalParser:
         count = _parse_decimal(line[1:])
         if count is None:
             return ProtocolError("Protocol error: invalid multibulk length")
-        if count * len(_EMPTY_ARGUMENT) > limits.REDIS_SKIPPED_BYTES_MAX:
+        if count * len(_EMPTY_ARGUMENT) > limits.REDIS_SKIPPED_BYTES_MAX:  # too long even to be thrown away
             return ProtocolError(_TOO_MANY_ARGUMENTS, "TOOLARGE")
         if count > limits.REDIS_ARGUMENTS_MAX:
             self._refusal = Refused(too_large(_TOO_MANY_ARGUMENTS).reply)
@@ -224,11 +228,14 @@ class _IncrementalParser:
         return None
 
     def _take_short_arguments(self) -> None:
-        """What `_argument` does for those that have arrived whole, up to the last but one, at a third of its cost."""
+        """Take the short arguments that have arrived whole, at a third of the cost of `_argument`.
+
+        The last argument is left to `_argument`, which completes the command.
+        """
         buffer = self._buffer
         arguments = self._arguments
         position = 0
-        while self._arguments_left > 1 and (head := _SHORT_LENGTH(buffer, position)) is not None:
+        while self._arguments_left > 1 and (head := _match_short_header(buffer, position)) is not None:
             length = int(head[1])
             end = head.end() + length
             if end + 2 > len(buffer) or self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
@@ -241,24 +248,24 @@ class _IncrementalParser:
 
     def _argument(self) -> Item | None:
         """Take one argument: `$` and its length, then its bytes. Returns the command if that completes it."""
-        end = self._buffer.find(b"\r\n", 0, _HEADER_BYTES_MAX)
-        if end < 0:
+        header_end = self._buffer.find(b"\r\n", 0, _HEADER_BYTES_MAX)
+        if header_end < 0:
             return self._overlong_header()
-        head = bytes(self._buffer[:end])
+        head = bytes(self._buffer[:header_end])
         if head[:1] != _DOLLAR:
             return ProtocolError(f"Protocol error: expected '$', got {head[:1].decode('ascii', 'backslashreplace')!r}")
         length = _parse_decimal(head[1:])
         if length is None or length < 0:
             return ProtocolError("Protocol error: invalid bulk length")
 
-        encoded_bytes = end + 2 + length + 2  # the header and the argument, each with its CRLF
+        encoded_bytes = header_end + 2 + length + 2  # the header and the argument, each with its CRLF
         if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
             if self._blocked:
                 return None
         if self._refusal is not None:
-            self._skipped += encoded_bytes
-            if self._skipped > limits.REDIS_SKIPPED_BYTES_MAX:
+            self._discarded_bytes += encoded_bytes
+            if self._discarded_bytes > limits.REDIS_SKIPPED_BYTES_MAX:
                 return ProtocolError("Protocol error: invalid bulk length")
             self._skip = encoded_bytes
             return None
@@ -267,7 +274,7 @@ class _IncrementalParser:
             self._awaited = encoded_bytes
             return None
         self._awaited = 0
-        self._arguments.append(bytes(self._buffer[end + 2 : end + 2 + length]))
+        self._arguments.append(bytes(self._buffer[header_end + 2 : header_end + 2 + length]))
         self._size += length
         del self._buffer[:encoded_bytes]
         return self._argument_done()
@@ -280,6 +287,7 @@ class _IncrementalParser:
             )
         if self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
             return Refused(too_large(f"a command may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes").reply)
+        # An argument that has arrived already needs no further memory.
         admitted = len(self._buffer) >= length or self._admit(length)
         self._blocked = admitted is False
         if isinstance(admitted, Error):
@@ -295,7 +303,7 @@ class _IncrementalParser:
         self._arguments = []
         self._size = 0
         self._refusal = None
-        self._skipped = 0
+        self._discarded_bytes = 0
         return item
 
     def _overlong_header(self) -> ProtocolError | None:
@@ -312,7 +320,7 @@ class _IncrementalParser:
             return ProtocolError("Protocol error: unbalanced quotes in request")
         if len(words) > limits.REDIS_ARGUMENTS_MAX:
             return Refused(too_large(_TOO_MANY_ARGUMENTS).reply)
-        return words or None
+        return words or None  # an empty line is no command
 
     def _line(self, bytes_max: int) -> bytes | ProtocolError | None:
         """The next line without its end, taken out."""
@@ -333,8 +341,8 @@ def _split_inline(line: bytes) -> list[bytes] | None:
         match = _WORD.match(line, position)
         if match is None:
             return None
-        bare, double, single = match.groups(b"")
-        words.append(bare + _ESCAPED.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
+        bare, double_quoted, single_quoted = match.groups(b"")
+        words.append(bare + _ESCAPED.sub(_unescaped, double_quoted) + single_quoted.replace(b"\\'", b"'"))
         position = match.end()
     return words
 
@@ -343,7 +351,7 @@ def _unescaped(match: "re.Match[bytes]") -> bytes:
     code = match[1]
     if len(code) == len(b"x00"):
         return bytes((int(code[1:], 16),))
-    return _NAMED.get(code, code)
+    return _NAMED_ESCAPES.get(code, code)
 
 
 def _parse_decimal(digits: bytes) -> int | None:

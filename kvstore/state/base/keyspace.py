@@ -42,7 +42,7 @@ class FrozenIteration(Generic[V]):
         self._ended: Callable[[], None] | None = ended  # None once the iteration is closed
         self._cursor = b""
         self._saved: dict[bytes, V | _Absent] = {}  # the original values of the unvisited keys that have changed
-        self._removed: SortedList[bytes] = SortedList()  # those of them that were removed, so `_keys` may lack them
+        self._removed: SortedList[bytes] = SortedList()  # the keys of `_saved` that were removed; `_keys` may lack them
         self.done = False
 
     @property
@@ -78,7 +78,7 @@ class FrozenIteration(Generic[V]):
         entries: list[tuple[bytes, V]] = []
         bytes_left = bytes_max
         visited_count = 0
-        # Truncating both lists omits no key: each list's `count_max` keys precede all keys beyond its end.
+        # Both lists may be cut off, but the first `count_max` keys of their union cannot lie beyond either cut.
         for key in candidates[:count_max]:
             value = self._saved[key] if key in self._saved else self._values[key]
             if not isinstance(value, _Absent):
@@ -88,8 +88,8 @@ class FrozenIteration(Generic[V]):
                 entries.append((key, value))
             visited_count += 1
 
-        # A list that has reached `count_max` may have been cut short.
-        self.done = visited_count == len(candidates) and max(len(present), len(removed)) < count_max
+        may_be_cut_off = max(len(present), len(removed)) >= count_max
+        self.done = visited_count == len(candidates) and not may_be_cut_off
         self._advance_past(candidates[:visited_count])
         return entries
 
@@ -203,13 +203,15 @@ class Keyspace(Generic[V]):
         keys = self._keys
         step = -1 if reverse else 1
         low = keys.bisect_left(start)
-        positions = range(low, low + self.count(start, end))[::step]
+        positions = range(low, low + self.count(start, end))[::step]  # those still to visit, in the order of the visit
 
         while chunk := positions[:_CHUNK_KEYS]:
-            first, last = sorted((chunk[0], chunk[-1]))
-            included = list(filterfalse(is_excluded, keys[first : last + 1][::step]))
+            lowest, highest = sorted((chunk[0], chunk[-1]))
+            chunk_keys = keys[lowest : highest + 1][::step]
+            included = list(filterfalse(is_excluded, chunk_keys))
             yield from included
 
+            # A chunk of only excluded keys may be the start of a long run of them.
             visited_count = len(chunk) if included else _run_length(keys, positions, excluded)
             positions = positions[visited_count:]
 
@@ -244,10 +246,10 @@ def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList
     offset = subset.bisect_left(keys[positions[0]]) - positions[0]
 
     def is_beyond_run(position: int) -> bool:
-        in_subset = position + offset
-        return not (0 <= in_subset < len(subset) and subset[in_subset] == keys[position])
+        subset_position = position + offset
+        return not (0 <= subset_position < len(subset) and subset[subset_position] == keys[position])
 
-    return bisect_left(positions, True, key=is_beyond_run)
+    return bisect_left(positions, True, key=is_beyond_run)  # the first position beyond the run, as False < True
 
 
 def span(start: bytes, end: bytes | None, *, after: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:

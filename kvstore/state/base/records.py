@@ -55,12 +55,14 @@ PACKED_VALUE_BYTES_MAX: Final = 4_096
 # The layouts, with the size of each field in bytes. The value follows this head.
 #   compact: layout 1 | node 2 | clock 8 | hash 8 | mod_revision 8
 #   full:    layout 1 | node 2 | clock 8 | sequence 8 | hash 8 | create_revision, mod_revision, version, lease 8 each
+# A compact record implies the rest: sequence 0, version 1, lease 0, and create_revision equal to mod_revision.
 _COMPACT_LAYOUT: Final = 0
 _FULL_LAYOUT: Final = 1
 _pack_compact = Struct("<BHQ").pack
 _pack_full = Struct("<BHQQ").pack
 _unpack_compact = Struct("<BHQQQ").unpack_from
 _unpack_full = Struct("<BHQQQQQQQ").unpack_from
+# These read a few fields of a head. `11x` skips 11 bytes.
 _unpack_stamp = Struct("<BHQQ").unpack_from
 _unpack_compact_metadata = Struct("<11xQQ").unpack_from
 _unpack_full_metadata = Struct("<19xQQQQQ").unpack_from
@@ -74,7 +76,7 @@ _HEAD_BYTES_BY_LAYOUT: Final = (_COMPACT_HEAD_BYTES, _FULL_HEAD_BYTES)
 _MOD_REVISION_SLICE: Final = slice(13, 21)
 _METADATA_SLICE: Final = slice(5, None)
 
-# The clock of a stamp: its milliseconds above its counter.
+# A stamp's clock is one number of 64 bits: the milliseconds in the upper 44, and the counter in the lower 20.
 _MS_MAX: Final = (1 << 44) - 1
 _COUNTER_BITS: Final = 20
 _COUNTER_MAX: Final = (1 << _COUNTER_BITS) - 1
@@ -156,7 +158,7 @@ def record_stamp(record: PackedRecord) -> RawStamp:
     """The stamp of a record."""
     if isinstance(record, bytes):
         layout, node, clock, sequence = _unpack_stamp(record)
-        if layout == _COMPACT_LAYOUT:
+        if layout == _COMPACT_LAYOUT:  # it has no sequence; those bytes are its hash
             return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0
         return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence
     *_, stamp, _ = cast(RawRecord, record)
@@ -232,7 +234,9 @@ def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> 
 
         hasher = hasher_for_stamp(stamp)
         hasher.update(pack_record_fields(RECORD_TAG, len(key), create, mod, version, lease) + key + value)
-        if int.from_bytes(hasher.digest(), "little") != digest or not (0 < create <= mod <= revision and version > 0):
+        if int.from_bytes(hasher.digest(), "little") != digest:
+            return False
+        if not (0 < create <= mod <= revision and version > 0):
             return False
     return True
 
@@ -246,21 +250,23 @@ def node_names(records: Iterable[PackedRecord]) -> list[tuple[int, str]]:
 
 def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int, str]]) -> Sequence[PackedRecord]:
     """Adapt `records` of another process, whose `node_names` were `names`, to the node numbers of this process."""
-    # Rare: two names had the same CRC, and the processes met them in a different order.
-    differing = {
-        number.to_bytes(2, "little"): name
-        for number, name in names
-        if _NODE_NUMBERS.get(name) != number and _assign_node_number(name) != number
-    }
+    differing: dict[bytes, str] = {}  # the names that have another number here, by the other process's number
+    for number, name in names:
+        if _NODE_NUMBERS.get(name) == number:
+            continue
+        local_number = _assign_node_number(name)
+        if local_number != number:  # rare: two names have the same CRC, and the processes met them in another order
+            differing[number.to_bytes(2, "little")] = name
     if not differing:
         return records
 
-    return [
-        _with_node(record, differing[record[_NODE_SLICE]])
-        if type(record) is bytes and record[_NODE_SLICE] in differing
-        else record
-        for record in records
-    ]
+    adapted: list[PackedRecord] = []
+    for record in records:
+        if type(record) is bytes and record[_NODE_SLICE] in differing:
+            adapted.append(_with_node(record, differing[record[_NODE_SLICE]]))
+        else:
+            adapted.append(record)
+    return adapted
 
 
 def _with_node(record: bytes, node: str) -> PackedRecord:
@@ -287,7 +293,7 @@ def totals(records: Sequence[Any]) -> Totals:
     compact = [record for record in records if record[0] == _COMPACT_LAYOUT]
     size = sum(map(len, compact)) - _COMPACT_HEAD_BYTES * len(compact)
     digest = sum(chain.from_iterable(map(_unpack_compact_hash, compact)))
-    leases = 0
+    lease_bits = 0  # the OR of all lease ids, so 0 only if no record has a lease
 
     if len(compact) < len(records):
         for record in records:
@@ -295,10 +301,10 @@ def totals(records: Sequence[Any]) -> Totals:
                 record_hash, lease = _unpack_full_hash_and_lease(record)
                 size += len(record) - _FULL_HEAD_BYTES
             elif record[0] == _COMPACT_LAYOUT:
-                continue
+                continue  # counted above
             else:
                 value, _, _, _, lease, _, record_hash = record
                 size += len(value)
             digest += record_hash
-            leases |= lease
-    return Totals(size, digest, bool(leases))
+            lease_bits |= lease
+    return Totals(size, digest, has_lease=bool(lease_bits))

@@ -30,7 +30,7 @@ def overlay(base: Collection) -> Collection:
     for name in Collection.__slots__:
         setattr(view, name, getattr(base, name))
 
-    containers = cast(Any, view)
+    containers = cast(Any, view)  # the overlays only imitate the declared types of these attributes
     if isinstance(base, List):
         containers.elements = _DequeOverlay(base.elements)
     elif isinstance(base, Hash):
@@ -65,7 +65,9 @@ class _DictOverlay(MutableMapping[bytes, V], Generic[V]):
         return key in self._base and key not in self.removed
 
     def __getitem__(self, key: bytes) -> V:
-        return self._updated.get(key, self._base[key]) if self._is_inherited(key) else self.added[key]
+        if self._is_inherited(key):
+            return self._updated.get(key, self._base[key])
+        return self.added[key]
 
     def __setitem__(self, key: bytes, value: V) -> None:
         if self._is_inherited(key):
@@ -97,7 +99,8 @@ class _ScanIndexOverlay:
         next_cursor, page = self._base.scan(cursor, count)
         end_crc = next_cursor or CRC_END  # the cursor is 0 after the last page
         added = (member for member in self._members.added if cursor <= crc32(member) < end_crc)
-        return next_cursor, [*filterfalse(self._members.removed.__contains__, page), *added]
+        inherited = [member for member in page if member not in self._members.removed]
+        return next_cursor, [*inherited, *added]
 
 
 class _DequeOverlay:
@@ -111,8 +114,8 @@ class _DequeOverlay:
     def __init__(self, base: deque[bytes]) -> None:
         self._base = base
         self._window = range(len(base))
-        self._forward = iter(base)  # at the start of the window
-        self._backward = reversed(base)  # at its end
+        self._forward = iter(base)  # yields the first element of the window next
+        self._backward = reversed(base)  # yields its last element next
         self._left: deque[bytes] = deque()
         self._right: deque[bytes] = deque()
 
@@ -121,18 +124,21 @@ class _DequeOverlay:
 
     def _grow_left(self, length: int) -> None:
         """Move elements from the window into `_left`, until that has `length` of them or the window is empty."""
-        if (count := min(length - len(self._left), len(self._window))) > 0:
+        count = min(length - len(self._left), len(self._window))
+        if count > 0:
             self._left.extend(islice(self._forward, count))
             self._window = self._window[count:]
 
     def _grow_right(self, length: int) -> None:
         """Like `_grow_left`, for `_right`."""
-        if (count := min(length - len(self._right), len(self._window))) > 0:
+        count = min(length - len(self._right), len(self._window))
+        if count > 0:
             self._right.extendleft(islice(self._backward, count))
             self._window = self._window[:-count]
 
     def __iter__(self) -> Iterator[bytes]:
-        self._grow_left(_READ_AHEAD)  # so that a pop does not walk past all earlier ones
+        # To reach the window, `islice` walks over all elements before it. A short read, as of a pop, ends in `_left`.
+        self._grow_left(_READ_AHEAD)
         return chain(self._left, islice(self._base, self._window.start, self._window.stop), self._right)
 
     def __reversed__(self) -> Iterator[bytes]:
@@ -143,9 +149,9 @@ class _DequeOverlay:
 
     def __getitem__(self, position: int) -> bytes:
         position = range(len(self))[position]  # resolves a negative position, and raises IndexError
-        position -= len(self._left)
-        if position < 0:
+        if position < len(self._left):
             return self._left[position]
+        position -= len(self._left)
         if position < len(self._window):
             return self._base[self._window[position]]
         return self._right[position - len(self._window)]
@@ -227,10 +233,15 @@ class _SortedListOverlay:
         # An entry's rank here differs from its position in the base by at most the added or removed entries.
         low = min(max(rank - len(self._added), 0), len(base))
         high = min(rank + len(self._removed) + 1, len(base))
-        position = bisect_right(range(len(base)), rank, low, high, key=lambda index: self.bisect_left(base[index])) - 1
 
-        first = None if position < 0 else base[position]
-        entries = merge(filterfalse(self._removed.__contains__, base.irange(first)), self._added.irange(first))
+        def rank_of(base_position: int) -> int:
+            return self.bisect_left(base[base_position])
+
+        count_up_to_rank = bisect_right(range(len(base)), rank, low, high, key=rank_of)
+        first = base[count_up_to_rank - 1] if count_up_to_rank else None  # None: start at the very beginning
+
+        inherited = filterfalse(self._removed.__contains__, base.irange(first))
+        entries = merge(inherited, self._added.irange(first))
         first_rank = 0 if first is None else self.bisect_left(first)
         return islice(entries, rank - first_rank, None)
 
@@ -238,7 +249,7 @@ class _SortedListOverlay:
         return self._iterate_from(0)
 
     def __getitem__(self, ranks: int | slice) -> Any:
-        chosen = range(len(self))[ranks]
+        chosen = range(len(self))[ranks]  # resolves negative and omitted bounds
         if isinstance(chosen, int):
             return next(self._iterate_from(chosen))
         return list(islice(self._iterate_from(chosen.start), len(chosen))) if chosen else []
