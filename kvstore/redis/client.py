@@ -52,7 +52,7 @@ class RedisClient:
     ) -> None:
         """Raises ValueError, BadCertificates."""
         self._host, self._port = parsed(address)
-        self._first = first
+        self._setup_commands = first
         self._new_connection = lambda: _Connection(reply_bytes_max)
         self._context = None if tls is None else tls.context()
         self._connection: _Connection | None = None
@@ -99,8 +99,8 @@ class RedisClient:
             raise CannotConnect(f"{self._host}:{self._port}: {str(error) or type(error).__name__}") from error
         self._connection = connection
 
-        if self._first:
-            for answer in await connection.request(self._first, deadline):
+        if self._setup_commands:
+            for answer in await connection.request(self._setup_commands, deadline):
                 if isinstance(answer, (KvError, LocalError)):
                     connection.end("the server refused the connection's setup commands")
                     raise CannotConnect(f"{self._host}:{self._port}: {answer}")
@@ -153,7 +153,8 @@ class _Connection(asyncio.Protocol):
             _to_exception(command, reply) if isinstance(reply, _Refusal) else reply
             for command, reply in zip(commands, self._answers, strict=False)
         ]
-        return answers + [self._unanswered(command) for command in commands[len(answers) :]]
+        unanswered_commands = commands[len(answers) :]  # there are some only if the connection has ended
+        return answers + [self._unanswered(command) for command in unanswered_commands]
 
     def _unanswered(self, command: Command) -> KvError | LocalError:
         if self._timed_out:
@@ -170,9 +171,9 @@ class _Connection(asyncio.Protocol):
             self.lost = True
             self._why = why
             self._transport.abort()
-        self._done()
+        self._wake_requester()
 
-    def _done(self) -> None:
+    def _wake_requester(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -187,7 +188,7 @@ class _Connection(asyncio.Protocol):
         self._reply_bytes += len(data)
         try:
             self._reader.feed(data)
-            while (reply := self._reader.gets()) is not False:
+            while (reply := self._reader.gets()) is not False:  # False: no complete reply is left
                 self._answers.append(reply)
                 self._reply_bytes = 0
         except hiredis.HiredisError as error:
@@ -199,15 +200,15 @@ class _Connection(asyncio.Protocol):
         elif self._reply_bytes > self._reply_bytes_max:
             self.end("the reply exceeds the size limit")
         elif len(self._answers) == self._expected_count:
-            self._done()
+            self._wake_requester()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.end(str(exc or "the other side closed it"))
 
 
 def _only_reads(command: Command) -> bool:
-    known = find(command[0])
-    return known is not None and known.only_reads
+    row = find(command[0])
+    return row is not None and row.only_reads
 
 
 def _to_exception(command: Command, refusal: _Refusal) -> KvError:

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from operator import contains
 from typing import Final
 
-_STAR: Final = 0x2A
-_ANY: Final = 0x3F
-_OPEN: Final = 0x5B
-_CLOSE: Final = 0x5D
-_NOT: Final = 0x5E
-_DASH: Final = 0x2D
-_ESCAPE: Final = 0x5C
+_STAR: Final = ord("*")
+_ANY: Final = ord("?")
+_OPEN: Final = ord("[")
+_CLOSE: Final = ord("]")
+_NOT: Final = ord("^")
+_DASH: Final = ord("-")
+_ESCAPE: Final = ord("\\")
 
 # These keep the cost of `Glob.candidates` small for any input.
 _REQUIRED_BYTES_MAX: Final = 8
@@ -38,11 +38,13 @@ class Glob:
         pieces = list(_pieces(pattern))
         self.prefix = _literal_head(pieces[0])
         self.exact = len(pieces) == 1 and len(self.prefix) == len(pieces[0])
-        self._length = sum(map(len, pieces))
+        self._length = sum(map(len, pieces))  # the length of the shortest match
         self._first = _Piece(pieces[0])
-        self._last = _Piece(pieces[-1]) if len(pieces) > 1 else None
+        self._last = _Piece(pieces[-1]) if len(pieces) > 1 else None  # None: the pattern has no star
         self._between = [_SearchPiece(piece) for piece in pieces[1:-1] if piece]
-        self._required = max(map(_literal_head, pieces[1:]), key=len, default=b"")[:_REQUIRED_BYTES_MAX]
+
+        longest_literal = max(map(_literal_head, pieces[1:]), key=len, default=b"")
+        self._required = longest_literal[:_REQUIRED_BYTES_MAX]  # every match contains these bytes
 
     def candidates(self, texts: Sequence[bytes]) -> list[bytes]:
         """`texts` without many of those that cannot match, at a tenth of the cost of `matches`."""
@@ -51,7 +53,8 @@ class Glob:
 
     def may_extend(self, head: bytes) -> bool:
         """Whether it can match a text that begins with `head` and is longer."""
-        return (self._last is not None or self._length > len(head)) and self._first.agrees_with(head)
+        can_be_longer = self._last is not None or self._length > len(head)
+        return can_be_longer and self._first.agrees_with(head)
 
     def matches(self, text: bytes) -> bool:
         """Whether the whole of `text` fits."""
@@ -98,12 +101,12 @@ class _Piece:
 class _SearchPiece(_Piece):
     """A piece that may match at any offset."""
 
-    __slots__ = ("_fits", "_whole")
+    __slots__ = ("_last_position_bit", "_masks")
 
     def __init__(self, members: Sequence[bytes]) -> None:
         super().__init__(members)
-        self._whole = 1 << (self.length - 1)
-        self._fits = _position_masks(members) if self._literal is None else []
+        self._last_position_bit = 1 << (self.length - 1)
+        self._masks = _position_masks(members) if self._literal is None else []
 
     def find_end(self, text: bytes, start: int, end: int) -> int:
         """The end offset of its first match in `text[start:end]`; -1 if there is none."""
@@ -112,12 +115,12 @@ class _SearchPiece(_Piece):
             return offset if offset < 0 else offset + self.length
 
         partial_matches = 0
-        fits = self._fits
-        whole = self._whole
+        masks = self._masks
+        last_position_bit = self._last_position_bit
         for offset in range(start, end):
             # Bit n is set if the last n + 1 bytes match the first n + 1 positions of the piece.
-            partial_matches = (partial_matches << 1 | 1) & fits[text[offset]]
-            if partial_matches >= whole:
+            partial_matches = ((partial_matches << 1) | 1) & masks[text[offset]]
+            if partial_matches >= last_position_bit:  # that bit, the highest, is set: the whole piece matches
                 return offset + 1
         return -1
 
@@ -164,7 +167,8 @@ def _pieces(pattern: bytes) -> Iterator[list[bytes]]:
 def _members(pattern: bytes, position: int) -> tuple[bytes, int]:
     """The bytes of the character class that `[` opens, and its end. Without `]` it extends to the pattern's end."""
     negated = position < len(pattern) and pattern[position] == _NOT
-    position += negated
+    if negated:
+        position += 1
 
     members: set[int] = set()
     while position < len(pattern) and pattern[position] != _CLOSE:
@@ -180,7 +184,9 @@ def _members(pattern: bytes, position: int) -> tuple[bytes, int]:
         position += 1
 
     matched = bytes(sorted(members))
-    return (_ALL.translate(None, matched) if negated else matched), position + 1
+    if negated:
+        matched = _ALL.translate(None, delete=matched)
+    return matched, position + 1  # after the `]`
 
 
 def _literal_head(piece: list[bytes]) -> bytes:

@@ -109,8 +109,10 @@ class Sentinel:
         """The advertised address of this node, once it listens."""
         self.sentinel_address: Address | None = None
         self.last_master: Instance | None = None
-        self._ready = ready
-        self._instances: dict[str, Instance] = {}
+        self._unready_reason = ready
+        self._instances: dict[str, Instance] = {}  # each member as of its last handshake
+
+        # The state of `monitor`, as of its last check.
         self._connected: dict[str, bool] = {}
         self._master_is_down = False
         self._was_ready = False
@@ -131,7 +133,7 @@ class Sentinel:
         peer = self.consensus.peer(member.name)
         if peer is None:
             known = self._instances.get(member.name)
-            return known and known._replace(connected=False)
+            return known and known._replace(connected=False)  # None if no address of it is known
 
         if (address := _advertised(peer.redis, member)) is None:
             self._instances.pop(member.name, None)
@@ -142,7 +144,7 @@ class Sentinel:
     def master(self) -> Instance | None:
         """The leader, or this node if the leader advertises no Redis address. None unless this node can serve."""
         name = self.consensus.leader
-        if name is None or self._ready() is not None:
+        if name is None or self._unready_reason() is not None:
             return None
         if name == self.consensus.name:
             return self.myself
@@ -154,7 +156,7 @@ class Sentinel:
     async def elected_master(self) -> Instance | None:
         """`master`, after waiting briefly for an election: a client that finds no master backs off for much longer."""
         for _ in range(SENTINEL_ELECTION_POLLS_MAX):
-            if self.master() is not None or self._ready() is not None:
+            if self.master() is not None or self._unready_reason() is not None:
                 break
             await asyncio.sleep(SENTINEL_ELECTION_POLL_S)
         return self.master()
@@ -167,10 +169,10 @@ class Sentinel:
         self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_event, on_cut_off)
 
         was_ready = self._was_ready
-        self._was_ready = self._ready() is None
-        if was_ready and not self._was_ready:
+        self._was_ready = self._unready_reason() is None
+        if was_ready and not self._was_ready:  # the node has just been cut off: all clients should leave
             on_cut_off(math.inf)
-        elif not self._was_ready and loop.time() >= self._next_sweep_s:
+        elif not self._was_ready and loop.time() >= self._next_sweep_s:  # it still is: so should the later ones
             self._next_sweep_s = loop.time() + _SWEEP_INTERVAL_S
             on_cut_off(loop.time() - _CUT_OFF_CONNECTION_S_MAX)
 
@@ -178,23 +180,25 @@ class Sentinel:
             on_event(event)
 
     def _master_events(self) -> Iterator[Event]:
-        old = self.last_master
-        new = self.master()
+        old_master = self.last_master
+        new_master = self.master()
         was_down = self._master_is_down
-        self.last_master = new or old
-        self._master_is_down = new is None
+        self.last_master = new_master or old_master
+        self._master_is_down = new_master is None
 
-        if old is None:
+        if old_master is None:
             return
-        if new is not None and new.address == old.address:
+        if new_master is not None and new_master.address == old_master.address:
             if was_down:
-                yield Event(b"-sdown", old)
+                yield Event(b"-sdown", old_master)
             return
         if not was_down:
-            yield Event(b"+sdown", old)
-        if new is not None:
+            yield Event(b"+sdown", old_master)
+        if new_master is not None:
             # node-redis ignores +switch-master, and discovers again at +odown. So that waits for the new master.
-            yield from (Event(channel, old, new_master=new) for channel in (ODOWN, NEW_EPOCH, SWITCH_MASTER))
+            yield from (
+                Event(channel, old_master, new_master=new_master) for channel in (ODOWN, NEW_EPOCH, SWITCH_MASTER)
+            )
 
     def _sentinel_events(self) -> Iterator[Event]:
         if self.last_master is None:

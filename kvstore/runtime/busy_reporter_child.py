@@ -56,7 +56,8 @@ def read_main_thread(pid: int) -> ThreadState | None:
         return None
 
     cpu_time = int(fields[11]) + int(fields[12])  # utime and stime of proc(5)
-    # Most kernels also count nanoseconds. These show a thread that polls for the interpreter's lock.
+    # Most kernels also count nanoseconds, which show a thread that polls for the GIL. Adding two units is harmless,
+    # because only the growth matters.
     with suppress(OSError), open(f"/proc/{pid}/task/{pid}/schedstat", "rb") as file:
         cpu_time += int(file.read().split()[0])
     return ThreadState(fields[0] == b"R", cpu_time)
@@ -111,7 +112,7 @@ class Reporter:
                     self._instructions = Instructions(*json.loads(message))
         except BlockingIOError:
             return has_ticked
-        raise EOFError
+        raise EOFError  # an empty message means that the node has closed the socket
 
     def _send_report(self) -> None:
         for peer, connection in self._connections.copy().items():
@@ -123,7 +124,8 @@ class Reporter:
     def _maintain_connections(self) -> None:
         peers = self._instructions.peers
         connections = self._connections.copy()
-        ended, _, _ = select.select(connections.values(), (), (), 0)  # a peer sends nothing after the handshake
+        # A peer sends nothing after the handshake, so a readable connection has ended.
+        ended, _, _ = select.select(connections.values(), (), (), 0)
         for peer, connection in connections.items():
             if connection in ended or peer not in peers:
                 self._disconnect(peer, "the connection has ended")
@@ -151,7 +153,7 @@ class Reporter:
             connection = self._connect(peer, host, port)
         except OSError as error:
             self._send_status(peer, str(error))
-            time.sleep(limits.PEER_REDIAL_S_MAX)
+            time.sleep(limits.PEER_REDIAL_S_MAX)  # no other attempt begins while this thread lives
         else:
             self._send_status(peer, None)
             self._connections[peer] = connection
@@ -165,7 +167,7 @@ class Reporter:
             hello = bytes.fromhex(self._instructions.hello)
             connection.sendall(hello)
             with connection.makefile("rb") as reply:
-                if reply.read(len(hello)) != hello:
+                if reply.read(len(hello)) != hello:  # a peer accepts by echoing it
                     raise ConnectionError("the peer has refused the handshake")
         except OSError:
             connection.close()
@@ -174,7 +176,8 @@ class Reporter:
         return connection
 
     def _start_tls(self, plain: socket.socket, peer: str, ca: str, cert: str, key: str, version: str) -> socket.socket:
-        from kvstore.tls.certificates import BadCertificates, client_context, names_of  # megabytes, so only if needed
+        # This import takes megabytes of memory, so it is made only with TLS.
+        from kvstore.tls.certificates import BadCertificates, client_context, names_of
 
         try:
             context = client_context(ca, cert, key, version_min=version)

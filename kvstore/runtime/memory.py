@@ -68,9 +68,11 @@ def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
         for ancestor in (path, *path.parents):
             directory = root / "sys/fs/cgroup" / mount / ancestor
             counters = _counters(directory / "memory.stat")
-            limit = counters.get("hierarchical_memory_limit", machine.total_bytes)  # v1: also of hidden parents
+            # In v1, this counter also covers the limits of parents that a container cannot see.
+            limit = counters.get("hierarchical_memory_limit", machine.total_bytes)
             for name in limit_files:
-                if (text := _text(directory / name)).isdecimal():
+                text = _text(directory / name)
+                if text.isdecimal():  # otherwise the file is missing, or says "max"
                     limit = min(limit, int(text))
             if limit < machine.total_bytes:
                 used = sum(counters.get(field, 0) for field in used_fields)
@@ -80,11 +82,11 @@ def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
 
 def _machine_limit(root: Path) -> MemoryLimit:
     """In an LXC container, /proc/meminfo describes the container, while sysconf and ZFS describe its host."""
-    host = _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES")
+    host_bytes = _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES")
     meminfo = {name: kib << 10 for name, kib in _counters(root / "proc/meminfo").items()}
-    total = min(meminfo.get("MemTotal:", host), host)
+    total = min(meminfo.get("MemTotal:", host_bytes), host_bytes)
     available = meminfo.get("MemAvailable:", total)
-    if total == host:
+    if total == host_bytes:
         # ZFS shrinks its cache to c_min when memory is short, but MemAvailable leaves that cache out.
         zfs = _counters(root / "proc/spl/kstat/zfs/arcstats", column=2)
         available += max(zfs.get("size", 0) - zfs.get("c_min", 0), 0)
@@ -106,7 +108,8 @@ def resident_bytes(pid: int) -> int:
     """The resident memory of a process; 0 if it has ended, or if the system has no /proc."""
     try:
         with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # cheaper than `_text`; an idle node calls it often
-            return int(file.read(_PAGE_BYTES).split()[1]) * _PAGE_BYTES
+            resident_pages = int(file.read(_PAGE_BYTES).split()[1])
+            return resident_pages * _PAGE_BYTES
     except (OSError, IndexError):
         return 0
 
@@ -114,7 +117,8 @@ def resident_bytes(pid: int) -> int:
 def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
     """The budget for clients' buffers in each process of a node that may use `memory` bytes in all."""
     default_max = limits.BUFFER_BYTES_MAX if config.listen_etcd is None else limits.ETCD_BUFFER_BYTES_MAX
-    default = min(int(memory // (1 + config.workers) * limits.BUFFER_MEMORY_SHARE), default_max)
+    memory_per_process = memory // (1 + config.workers)
+    default = min(int(memory_per_process * limits.BUFFER_MEMORY_SHARE), default_max)
     return max(config.buffer_bytes_max or default, limits.BUFFER_BYTES_MIN)
 
 
@@ -122,7 +126,7 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
     """Set the default of `data_bytes_max` for `node`, which may use `memory` bytes."""
     recorded = _recorded_size(disk, directory)
     initial = recorded
-    if initial is None:
+    if initial is None:  # measure the data once the log is replayed
         committed = node.engine.status().commit_index
         while node.engine.applied_index < committed:
             await asyncio.sleep(_POLL_S)
@@ -168,7 +172,8 @@ async def return_free_memory(used_bytes: Callable[[], int], snapshots_installed:
         due = shrinkage.has_shrunk(used_bytes()) or shrinkage.freed_bytes >= RECLAIM_MEMORY_STEP_BYTES
         # The maximum does not apply after an installation. The node is then a follower that is catching up, so a short
         # stall costs little, and the largest stores can least afford to keep the memory of two states.
-        if installations > trimmed_installations or (due and shrinkage.freed_bytes <= RECLAIM_MEMORY_BYTES_MAX):
+        has_new_installation = installations > trimmed_installations
+        if has_new_installation or (due and shrinkage.freed_bytes <= RECLAIM_MEMORY_BYTES_MAX):
             trimmed_installations = installations
             shrinkage.reset(used_bytes())
             await trim_heap()

@@ -54,8 +54,11 @@ def _renew(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
 
 
 def _extend(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
-    """Like `_renew` for one key; the time is added to the remaining time, unless argv[2] says otherwise."""
-    if view.get(keys[0]) != argv[0] or (remaining_ms := view.remaining_ms(keys[0])) is None:
+    """Like `_renew` for one key. The time is added to the remaining time, unless there is an argv[2] other than 0."""
+    if view.get(keys[0]) != argv[0]:
+        return 0
+    remaining_ms = view.remaining_ms(keys[0])
+    if remaining_ms is None:
         return 0
 
     ttl_ms = integer(argv[1])
@@ -75,18 +78,22 @@ def _release(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
 def _compare_then(
     command: str, if_absent: Reply, if_other: Reply, view: View, keys: list[bytes], argv: list[bytes]
 ) -> Reply:
-    """Apply `command` to the first key if it holds the token argv[0]."""
+    """Apply `command` (del, expire or pexpire) to the first key if it holds the token argv[0].
+
+    Otherwise reply `if_absent` for a missing key, and `if_other` for one with another value.
+    """
     value = view.get(keys[0])
     if value != argv[0]:
         return if_absent if value is None else if_other
 
-    ttl_ms = ttl_of(view, _EXPIRY[command], argv[1], command) if command in _EXPIRY else 0
-    if ttl_ms:
-        view.set_ttl(keys[0], ttl_ms)
-    else:
-        if command in _EXPIRY:  # its `needs` cover only a time in the future
-            view.context.permit(permissions.on_key(DELETE, keys[0]))
-        view.delete(keys[0])
+    if command in _EXPIRY:
+        ttl_ms = ttl_of(view, _EXPIRY[command], argv[1], command)
+        if ttl_ms:
+            view.set_ttl(keys[0], ttl_ms)
+            return 1
+        # A time in the past deletes the key, which the idiom's `needs` do not cover.
+        view.context.permit(permissions.on_key(DELETE, keys[0]))
+    view.delete(keys[0])
     return 1
 
 
@@ -138,9 +145,11 @@ BY_SHA1: Final = {
 # So `return redis.call("GET", KEYS[1])` becomes `return redis.call $get keys 1`.
 
 _IDIOM_BYTES_MAX: Final = 2_048
+# Matches a comment, or one of three groups: a word in double quotes, a word in single quotes, any other token.
 _TOKEN: Final = re.compile(r"""--\[\[.*?\]\]|--[^\n]*|"(\w+)"|'(\w+)'|([\w.]+|[=~]=|[^\s()\[\],;])""", re.DOTALL)
 _LOCAL: Final = re.compile(r"^local (\w+) = (redis\.p?call \$(?:get|exists) keys 1) (.*)")
 
+# The parts of "if the key holds the token, delete or renew it; otherwise return a constant", in normal form.
 _GET: Final = r"redis\.p?call \$get keys 1"
 _EQUAL: Final = rf"(?:{_GET} == argv 1|argv 1 == {_GET})"
 _UNEQUAL: Final = rf"(?:not {_GET} or )?(?:{_GET} ~= argv 1|argv 1 ~= {_GET})"
@@ -185,7 +194,21 @@ def _normal_form(script: bytes) -> str:
 
 
 def _reply_of(value: str | None) -> Reply:
-    return None if value in (None, "false", "nil") else int(str(value).replace(" ", ""))
+    """The reply for a script's constant in normal form, such as `- 1`. `value` is None if it returns nothing."""
+    if value is None or value in ("false", "nil"):
+        return None
+    return int(value.replace(" ", ""))
+
+
+def _comparison_idiom(text: str, match: re.Match[str]) -> Idiom:
+    """The idiom for the normal form `text`, which has matched one of _COMPARISONS."""
+    command = next((name for name in _EXPIRY if f"${name} " in text), "del")
+    if_other = match["other"]
+    if_absent = match.groupdict().get("absent") or if_other  # not every script treats an absent key separately
+    run = partial(_compare_then, command, _reply_of(if_absent), _reply_of(if_other))
+    if command in _EXPIRY:
+        return Idiom(run, arguments_min=2, needs="read write")
+    return Idiom(run, arguments_min=1, needs="read delete")
 
 
 def recognize(script: bytes) -> Idiom | None:
@@ -196,9 +219,8 @@ def recognize(script: bytes) -> Idiom | None:
     text = _normal_form(script)
     for form in _COMPARISONS:
         if (match := form.fullmatch(text)) is not None:
-            command = next((name for name in _EXPIRY if f"${name} " in text), "del")
-            if_other = match["other"]
-            if_absent = match.groupdict().get("absent") or if_other
-            run = partial(_compare_then, command, _reply_of(if_absent), _reply_of(if_other))
-            return Idiom(run, 2, "read write") if command in _EXPIRY else Idiom(run, 1, "read delete")
-    return next((idiom for form, idiom in _COUNTERS.items() if form.fullmatch(text)), None)
+            return _comparison_idiom(text, match)
+    for form, idiom in _COUNTERS.items():
+        if form.fullmatch(text):
+            return idiom
+    return None

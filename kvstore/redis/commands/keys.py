@@ -60,7 +60,7 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
     deleted = 0
     if services.store.machine.feature_level < COLLECTIONS and len(keys) <= limits.TXN_OPS_MAX and only_strings():
         deleted, absent = await delete_strings(services.batcher, client.session.write_level, keys)
-        if absent:  # this node may not have applied their creation yet
+        if absent:  # they may hold another type, whose creation this node has not applied yet
             await services.executor.wait_until_fresh(Level.QUORUM, ())
         keys = [key for key in absent if services.store.machine.kind_of(key) not in (None, steps.STRING)]
         if not keys:
@@ -68,7 +68,7 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
 
     command = services.commands["DEL"]
     reply = await services.executor.execute(command, keys, client.call(command, [b"DEL", *keys]), client.session)
-    return reply + deleted if type(reply) is int else reply
+    return reply + deleted if type(reply) is int else reply  # anything else is an error
 
 
 async def _delete_at_one(client: Client, keys: list[bytes]) -> int:
@@ -84,12 +84,14 @@ async def _delete_at_one(client: Client, keys: list[bytes]) -> int:
 
 def rename(view: View, arguments: list[bytes]) -> Reply:
     """RENAME key newkey"""
-    return view.defer([steps.Rename((arguments[1], arguments[2]), 0)], lambda _: OK)
+    _, source, target = arguments
+    return view.defer([steps.Rename((source, target), only_if_absent=0)], lambda _: OK)
 
 
 def renamenx(view: View, arguments: list[bytes]) -> Reply:
     """RENAMENX key newkey"""
-    return view.defer([steps.Rename((arguments[1], arguments[2]), 1)])
+    _, source, target = arguments
+    return view.defer([steps.Rename((source, target), only_if_absent=1)])
 
 
 # Times to live.
@@ -97,6 +99,7 @@ def renamenx(view: View, arguments: list[bytes]) -> Reply:
 EXPIRY_OPTIONS: Final = {"EX": 1_000, "PX": 1, "EXAT": 1_000, "PXAT": 1}
 """The ways to give a time to live, with their units in milliseconds."""
 
+# The replies of TTL and PTTL for a missing key, and for one without a time to live.
 _ABSENT: Final = -2
 _PERSISTENT: Final = -1
 _CONDITIONS: Final = {"NX": steps.IF_PERSISTENT, "XX": steps.IF_VOLATILE, "GT": steps.ALWAYS, "LT": steps.ALWAYS}
@@ -145,10 +148,15 @@ def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
     key = arguments[1]
     conditions = _conditions(arguments[3:])
     ttl_ms = ttl_of(view, option, arguments[2], upper(arguments[0]).lower())
-    if view.upgraded and ttl_ms and not conditions & {"GT", "LT"}:
-        return view.step(steps.Expire((key,), ttl_ms, sum(_CONDITIONS[condition] for condition in conditions)))
+    compares_ttls = bool(conditions & {"GT", "LT"})
+    if view.upgraded and ttl_ms and not compares_ttls:
+        step_condition = steps.ALWAYS
+        if conditions:
+            (condition,) = conditions  # NX and XX exclude each other
+            step_condition = _CONDITIONS[condition]
+        return view.step(steps.Expire((key,), ttl_ms, step_condition))
 
-    # No single step does the rest, so the key is read.
+    # GT, LT, a time in the past and older clusters have no such step, so the key is read.
     if not view.has(key) or not _conditions_hold(view, key, conditions, ttl_ms):
         return 0
     if ttl_ms:
@@ -159,6 +167,7 @@ def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
 
 
 def _expire_needs(arguments: Sequence[bytes]) -> str:
+    """A time to live of 0 or less deletes the key."""
     return "delete" if arguments[2].startswith(b"-") or arguments[2] == b"0" else "write"
 
 
@@ -166,10 +175,10 @@ def persist(view: View, arguments: list[bytes]) -> Reply:
     """PERSIST key"""
     key = arguments[1]
     if view.upgraded:
-        return view.step(steps.Expire((key,), 0, steps.IF_VOLATILE))
+        return view.step(steps.Expire((key,), 0, steps.IF_VOLATILE))  # 0 removes the time to live
     if not view.has(key) or not view.has_ttl(key):
         return 0
-    view.set_ttl(key, 0)
+    view.set_ttl(key, ttl_ms=0)
     return 1
 
 
@@ -184,7 +193,9 @@ def pttl(view: View, arguments: list[bytes]) -> Reply:
 def ttl(view: View, arguments: list[bytes]) -> Reply:
     """TTL key"""
     remaining_ms = pttl(view, arguments)
-    return remaining_ms if remaining_ms < 0 else (remaining_ms + 500) // 1_000
+    if remaining_ms < 0:  # _ABSENT or _PERSISTENT
+        return remaining_ms
+    return (remaining_ms + 500) // 1_000  # rounded to the nearest second
 
 
 _row: Final = rows_of("generic")

@@ -1,4 +1,4 @@
-"""Lists."""
+"""Commands on lists."""
 
 from itertools import islice, takewhile
 from typing import Final
@@ -37,38 +37,43 @@ def _push(*, left: int, only_if_present: int = 0) -> Function:
 
 def _pop(*, left: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
+        """LPOP key [count], and RPOP"""
         if len(arguments) > 3:
             raise wrong_number("lpop" if left else "rpop")
+        keys = [arguments[1]]
         if len(arguments) == 2:
-            return pop(view, arguments[1:2], LIST, left, 1, lambda _, elements: elements[0], None)
-        return pop(view, arguments[1:2], LIST, left, count_of(arguments[2]), lambda _, elements: elements, NIL_ARRAY)
+            return pop(view, keys, LIST, left, count=1, shape=lambda _, elements: elements[0], nothing=None)
+        count = count_of(arguments[2])
+        return pop(view, keys, LIST, left, count, shape=lambda _, elements: elements, nothing=NIL_ARRAY)
 
     return run
 
 
 def _blocking_pop(*, left: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
-        timeout_of(arguments[-1])  # raises for an invalid one
-        return pop(view, arguments[1:-1], LIST, left, 1, lambda name, elements: [name, *elements], NIL_ARRAY)
+        """One attempt of BLPOP key... timeout, or of BRPOP."""
+        _, *keys, timeout = arguments
+        timeout_of(timeout)  # raises for an invalid one
+        return pop(view, keys, LIST, left, count=1, shape=lambda name, elements: [name, *elements], nothing=NIL_ARRAY)
 
     return run
 
 
 def lmpop(view: View, arguments: list[bytes], position: int = 1) -> Reply:
-    """LMPOP numkeys key... LEFT | RIGHT [COUNT count]"""
+    """LMPOP numkeys key... LEFT | RIGHT [COUNT count], with numkeys at `position`."""
     keys, left, count = multi_pop_arguments(arguments, position, _ENDS)
-    return pop(view, keys, LIST, left, count, lambda name, elements: [name, elements], NIL_ARRAY)
+    return pop(view, keys, LIST, left, count, shape=lambda name, elements: [name, elements], nothing=NIL_ARRAY)
 
 
 def blmpop(view: View, arguments: list[bytes]) -> Reply:
     """BLMPOP timeout numkeys key... LEFT | RIGHT [COUNT count]"""
     timeout_of(arguments[1])  # raises for an invalid one
-    return lmpop(view, arguments, 2)
+    return lmpop(view, arguments, position=2)
 
 
-def _move(view: View, source: bytes, target: bytes, from_left: int, to_left: int, timeout: list[bytes]) -> Reply:
-    if timeout:
-        timeout_of(timeout[0])  # raises for an invalid one
+def _move(view: View, source: bytes, target: bytes, from_left: int, to_left: int, timeout: bytes | None) -> Reply:
+    if timeout is not None:
+        timeout_of(timeout)  # raises for an invalid one
     if view.seems_absent(source):
         view.rely(source)
         return None  # polling an empty queue costs no log entry
@@ -77,13 +82,16 @@ def _move(view: View, source: bytes, target: bytes, from_left: int, to_left: int
 
 def lmove(view: View, arguments: list[bytes]) -> Reply:
     """LMOVE source destination LEFT | RIGHT LEFT | RIGHT, and BLMOVE with a timeout"""
-    _, source, target, from_end, to_end, *timeout = arguments
+    _, source, target, from_end, to_end, *rest = arguments
+    timeout = rest[0] if rest else None
     return _move(view, source, target, one_of(from_end, *_ENDS), one_of(to_end, *_ENDS), timeout)
 
 
 def rpoplpush(view: View, arguments: list[bytes]) -> Reply:
     """RPOPLPUSH source destination, and BRPOPLPUSH with a timeout"""
-    return _move(view, arguments[1], arguments[2], 0, 1, arguments[3:])
+    _, source, target, *rest = arguments
+    timeout = rest[0] if rest else None
+    return _move(view, source, target, from_left=0, to_left=1, timeout=timeout)
 
 
 def lrem(view: View, arguments: list[bytes]) -> Reply:
@@ -98,7 +106,8 @@ def lset(view: View, arguments: list[bytes]) -> Reply:
 
 def linsert(view: View, arguments: list[bytes]) -> Reply:
     """LINSERT key BEFORE | AFTER pivot element"""
-    return view.step(steps.ListInsert((arguments[1],), one_of(arguments[2], "BEFORE", "AFTER"), *arguments[3:]))
+    _, key, side, pivot, element = arguments
+    return view.step(steps.ListInsert((key,), one_of(side, "BEFORE", "AFTER"), pivot, element))
 
 
 def ltrim(view: View, arguments: list[bytes]) -> Reply:
@@ -130,7 +139,8 @@ def lrange(view: View, arguments: list[bytes]) -> Reply:
     stop = integer(arguments[3])
     source = view.collection(arguments[1], List)
     positions = index_range(start, stop, len(source))
-    view.charge(min(positions.start, len(source) - positions.stop), work.COMPARE_COST)
+    skipped_count = min(positions.start, len(source) - positions.stop)  # the list is walked from its nearer end
+    view.charge(skipped_count, work.COMPARE_COST)
     return array(view, source.slice(positions))
 
 
@@ -159,10 +169,13 @@ def lpos(view: View, arguments: list[bytes]) -> Reply:
     matches_max = 1 if count is None else (count or len(source))  # COUNT 0 means all
     view.charge(min(abs(rank) + matches_max, len(source)))
 
-    first = len(source) - 1 if rank < 0 else 0
-    positions = source.positions(arguments[2], reverse=rank < 0)
-    within_max_length = takewhile(lambda position: not max_length or abs(position - first) < max_length, positions)
-    matches = islice(within_max_length, min(abs(rank) - 1, len(source)), None)
+    reverse = rank < 0
+    positions = source.positions(arguments[2], reverse=reverse)
+    if max_length:  # MAXLEN 0 sets no limit
+        search_start = len(source) - 1 if reverse else 0
+        positions = takewhile(lambda position: abs(position - search_start) < max_length, positions)
+    skipped_matches = min(abs(rank) - 1, len(source))
+    matches = islice(positions, skipped_matches, None)
     if count is None:
         return next(matches, None)
 
@@ -172,8 +185,8 @@ def lpos(view: View, arguments: list[bytes]) -> Reply:
 
 
 _row: Final = rows_of("list")
-_BLOCKING_KEYS: Final = (1, -2, 1)
-_MOVES: Final = blocking(LIST, sources=slice(1))
+_BLOCKING_KEYS: Final = (1, -2, 1)  # all arguments before the timeout
+_MOVES: Final = blocking(LIST, sources=slice(1))  # a move waits only for its first key
 
 COMMANDS: Final = (
     _row("LPUSH", -3, _push(left=1), "write", "Prepends elements."),

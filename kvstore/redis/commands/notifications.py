@@ -35,11 +35,12 @@ _log = structlog.get_logger("kvstore.redis")
 
 RESERVED: Final = (b"__keyspace@", b"__keyevent@")
 _DATABASES: Final = range(limits.REDIS_DATABASES)
-_SPACES: Final = [b"__keyspace@%d__:" % database for database in _DATABASES]
-_EVENTS: Final = [b"__keyevent@%d__:" % database for database in _DATABASES]
+# How the two kinds of channels begin, by database.
+_KEYSPACE: Final = [b"__keyspace@%d__:" % database for database in _DATABASES]
+_KEYEVENT: Final = [b"__keyevent@%d__:" % database for database in _DATABASES]
 _SET: Final = b"set"
 _DEL: Final = b"del"
-_CHANGE_ITEMS: Final = 4
+_CHANGE_ITEMS: Final = 4  # the work of forwarding one change, in items of `kvstore.util.slices`
 
 Messages = Callable[[Change], list[Push]]
 
@@ -47,7 +48,8 @@ Messages = Callable[[Change], list[Push]]
 class Topic(NamedTuple):
     """The notifications that a channel or pattern selects. They are about `key`, or all keys with that `prefix`.
 
-    `messages` makes those of a change, and is None if there are none. `has_expired`: it selects an `expired` channel.
+    `messages` turns a change into its notifications; it is None if the topic has only expiries. `has_expired` is
+    whether it selects an `expired` channel.
     """
 
     key: bytes
@@ -63,14 +65,14 @@ class Topic(NamedTuple):
 
 def by_channel(channel: bytes) -> Topic:
     """The topic of a channel with a RESERVED prefix. Raises CommandError."""
-    messages = _messages([b"message"], channel, channel.__eq__)
+    messages = _messages([b"message"], channel, matches=lambda candidate: candidate == channel)
     for database in _DATABASES:
         prefix = database_prefix(database)
-        if channel.startswith(_SPACES[database]) and (key := prefix + channel.removeprefix(_SPACES[database])):
+        if channel.startswith(_KEYSPACE[database]) and (key := prefix + channel.removeprefix(_KEYSPACE[database])):
             if len(key) > limits.KEY_BYTES_MAX:
                 raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
             return Topic(key, prefix=False, messages=messages, has_expired=False)
-        if channel in (_EVENTS[database] + _SET, _EVENTS[database] + _DEL):
+        if channel in (_KEYEVENT[database] + _SET, _KEYEVENT[database] + _DEL):
             return Topic(prefix, prefix=True, messages=messages, has_expired=False)
         if channel == EXPIRED_CHANNELS[database]:
             return Topic(prefix, prefix=True, messages=None, has_expired=True)
@@ -79,20 +81,21 @@ def by_channel(channel: bytes) -> Topic:
 
 def by_pattern(pattern: bytes) -> Topic | None:
     """The topic of a pattern; None if it matches only other channels. Raises CommandError if it can match none."""
-    if len(pattern) > len(_SPACES[0]) + limits.REDIS_PATTERN_BYTES_MAX:
+    if len(pattern) > len(_KEYSPACE[0]) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
-    databases = _DATABASES if any(map(glob.may_extend, RESERVED)) else ()
+    may_match_reserved = any(map(glob.may_extend, RESERVED))
+    databases = _DATABASES if may_match_reserved else ()
 
     # The prefixes of the keys whose changes, and of those whose expiry, the pattern may select.
     changed = []
     expired = []
     for database in databases:
         prefix = database_prefix(database)
-        if glob.matches(_EVENTS[database] + _SET) or glob.matches(_EVENTS[database] + _DEL):
+        if glob.matches(_KEYEVENT[database] + _SET) or glob.matches(_KEYEVENT[database] + _DEL):
             changed.append(prefix)
-        elif glob.may_extend(_SPACES[database]):
-            changed.append(prefix + glob.prefix[len(_SPACES[database]) :])
+        elif glob.may_extend(_KEYSPACE[database]):
+            changed.append(prefix + glob.prefix[len(_KEYSPACE[database]) :])
         if glob.matches(EXPIRED_CHANNELS[database]):
             expired.append(prefix)
 
@@ -105,21 +108,25 @@ def by_pattern(pattern: bytes) -> Topic | None:
 
 
 def _common_prefix(prefixes: list[bytes]) -> bytes:
+    # What the lowest and the highest have in common, all have.
     first = min(prefixes)
     last = max(prefixes)
-    return next((first[:position] for position, byte in enumerate(first) if byte != last[position]), first)
+    for position, byte in enumerate(first):
+        if byte != last[position]:
+            return first[:position]
+    return first
 
 
 def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool]) -> Messages:
     """The messages of a subscription whose channels all begin with `literal`."""
     # Before 0.12.0, the keys of other databases could be selected only by their stored names, in database 0.
-    uses_stored_names = literal.startswith(_SPACES[0] + b"__db")
+    uses_stored_names = literal.startswith(_KEYSPACE[0] + b"__db")
 
     def messages(change: Change) -> list[Push]:
         database = 0 if uses_stored_names else database_of(change.key)
         key = change.key.removeprefix(database_prefix(database))
         event = _DEL if change.record is None else _SET
-        notifications = (_SPACES[database] + key, event), (_EVENTS[database] + event, key)
+        notifications = (_KEYSPACE[database] + key, event), (_KEYEVENT[database] + event, key)
         return [Push([*head, channel, message]) for channel, message in notifications if matches(channel)]
 
     return messages
@@ -162,7 +169,12 @@ class Listener:
     async def _forward_changes(self) -> None:
         client = self._client
         loop = client.services.loop
-        while isinstance(changes := await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+        while True:
+            changes = await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
+            if not isinstance(changes, list):  # the watch has ended
+                client.end(self._refusal() or _closing_error(changes.why))
+                return
+
             async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
                 if not self._watch.allowed():
                     client.end(self._refusal())
@@ -170,7 +182,6 @@ class Listener:
                 client.push(*chain.from_iterable(map(self._messages, part)))
                 if not await client.writable():
                     return
-        client.end(self._refusal() or _closing_error(changes.why))
 
     async def _forward(self) -> None:
         client = self._client

@@ -7,6 +7,7 @@ from typing import Final, cast
 from kvstore.model.member_health import unhealthy_members
 from kvstore.model.membership import majority
 from kvstore.redis.command import Client, Command, Services, Session, upper
+from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.sentinel import NEW_EPOCH, ODOWN, SWITCH_MASTER, Event, Instance, Sentinel
 from kvstore.redis.wire.error_replies import CommandError, wrong_number
 from kvstore.redis.wire.replies import NIL_ARRAY, Reply, Simple
@@ -19,7 +20,9 @@ def run_id(member: str) -> str:
 
 def _host_and_port(session: Session, instance: Instance) -> list[str]:
     """For a node that listens on every interface, the host is the one at which this client has reached it."""
-    host = session.local_address.rpartition(":")[0] if instance.address.is_wildcard else instance.address.host
+    host = instance.address.host
+    if instance.address.is_wildcard:
+        host, _, _ = session.local_address.rpartition(":")
     return [host, str(instance.address.port)]
 
 
@@ -43,7 +46,8 @@ def _fields(client: Client, name: str, instance: Instance, flags: str) -> dict[s
 def _master_fields(client: Client, name: str, master: Instance | None) -> dict[str, str]:
     sentinel = client.services.sentinel
     flags = "s_down,o_down,master,disconnected" if master is None else "master"
-    return _fields(client, name, master or sentinel.last_master or sentinel.myself, flags) | {
+    reported_master = master or sentinel.last_master or sentinel.myself  # the reply always needs an address
+    return _fields(client, name, reported_master, flags) | {
         "role-reported": "master",
         "config-epoch": str(sentinel.consensus.term),
         "num-slaves": "0",
@@ -53,6 +57,7 @@ def _master_fields(client: Client, name: str, master: Instance | None) -> dict[s
 
 
 def _known_name(sentinel: Sentinel, written: bytes) -> str:
+    """Decode the name of a master. Raises CommandError unless it is one of the configured names."""
     name = written.decode(errors="replace")
     if name not in sentinel.names:
         raise CommandError(f"No such master with that name; redis_master_names has {', '.join(sentinel.names)}")
@@ -61,7 +66,9 @@ def _known_name(sentinel: Sentinel, written: bytes) -> str:
 
 async def _master_address(client: Client, name: bytes) -> Reply:
     sentinel = client.services.sentinel
-    master = await sentinel.elected_master() if name.decode(errors="replace") in sentinel.names else None
+    if name.decode(errors="replace") not in sentinel.names:
+        return NIL_ARRAY
+    master = await sentinel.elected_master()
     return NIL_ARRAY if master is None else _host_and_port(client.session, master)
 
 
@@ -113,12 +120,12 @@ _SUBCOMMANDS: Final[dict[str, tuple[int, Callable[..., Awaitable[Reply]]]]] = {
     "CKQUORUM": (1, _check_quorum),
     "MYID": (0, _my_id),
 }
-"""Each with its number of arguments."""
+"""For each subcommand, its number of arguments and its function."""
 
 
 async def sentinel_(client: Client, arguments: list[bytes]) -> Reply:
     """SENTINEL subcommand [name]"""
-    name = upper(arguments[1][:64])
+    name = upper(arguments[1][:64])  # shortened, because the error repeats it
     if name not in _SUBCOMMANDS:
         raise CommandError(f"SENTINEL {name} is not supported: members and leadership are changed with kv member")
     count, subcommand = _SUBCOMMANDS[name]
@@ -140,14 +147,12 @@ async def info_section(client: Client) -> dict[str, object]:
     master = sentinel.master()
     address = ":".join(_host_and_port(client.session, master or sentinel.last_master or sentinel.myself))
     status = "odown" if master is None else "ok"
-    count = len(_other_sentinels(client)) + 1
-    return {
-        "sentinel_masters": len(sentinel.names),
-        **{
-            f"master{number}": f"name={name},status={status},address={address},slaves=0,sentinels={count}"
-            for number, name in enumerate(sentinel.names)
-        },
-    }
+    count = len(_other_sentinels(client)) + 1  # including this node
+
+    section: dict[str, object] = {"sentinel_masters": len(sentinel.names)}
+    for number, name in enumerate(sentinel.names):
+        section[f"master{number}"] = f"name={name},status={status},address={address},slaves=0,sentinels={count}"
+    return section
 
 
 def publish_event(services: Services, event: Event) -> None:
@@ -165,11 +170,9 @@ def _messages(client: Client, event: Event) -> list[str]:
 
     if event.sentinel is not None:
         other = _as_sentinel(client.session, event.sentinel)
-        return [
-            f"sentinel {run_id(other.name)} {address(other)} @ {name} {address(event.master)}"
-            for name in names
-            if other
-        ]
+        if other is None:
+            return []
+        return [f"sentinel {run_id(other.name)} {address(other)} @ {name} {address(event.master)}" for name in names]
     if event.channel == NEW_EPOCH:
         return [str(consensus.term)]
     if event.channel == SWITCH_MASTER and event.new_master is not None:
@@ -188,7 +191,7 @@ COMMANDS: Final = (
     Command(
         "SENTINEL",
         -2,
-        (0, 0, 0),
+        NO_KEYS,
         ("noscript", "loading", "stale"),
         "sentinel",
         "2.8.4",
@@ -200,7 +203,7 @@ COMMANDS: Final = (
     Command(
         "ROLE",
         1,
-        (0, 0, 0),
+        NO_KEYS,
         ("noscript", "loading", "stale", "fast"),
         "server",
         "2.8.12",

@@ -29,27 +29,23 @@ def command(client: Client, arguments: list[bytes]) -> Reply:
     if len(arguments) == 1:
         return [_description(row) for row in table.values()]
 
-    name = upper(arguments[1])
+    subcommand = upper(arguments[1])
     requested = [upper(argument) for argument in arguments[2:]]
-    if name == "COUNT":
+    if subcommand == "COUNT":
         if requested:
             raise wrong_number("command|count")
         return len(table)
-    if name == "LIST":
+    if subcommand == "LIST":
         return [row.name.lower() for row in table.values() if _listed(row, arguments[2:])]
-    if name == "GETKEYS":
+    if subcommand == "GETKEYS":
         return _keys_of(table, arguments[2:])
-    if name == "INFO":
-        return [
-            _description(table[command_name]) if command_name in table else None for command_name in requested or table
-        ]
-    if name == "DOCS":
-        return {
-            command_name.lower(): _docs(table[command_name])
-            for command_name in requested or table
-            if command_name in table
-        }
-    raise CommandError(f"COMMAND {name} is not supported")
+
+    names = requested or list(table)  # without names, INFO and DOCS describe all commands
+    if subcommand == "INFO":
+        return [_description(table[name]) if name in table else None for name in names]
+    if subcommand == "DOCS":
+        return {name.lower(): _docs(table[name]) for name in names if name in table}
+    raise CommandError(f"COMMAND {subcommand} is not supported")
 
 
 def _listed(row: Command, requested: list[bytes]) -> bool:
@@ -65,16 +61,17 @@ def _listed(row: Command, requested: list[bytes]) -> bool:
         return pattern(value).matches(row.name.lower().encode())
     if filter_kind == "ACLCAT":
         return value.decode("ascii", "replace") in _categories(row)
-    if filter_kind != "MODULE":
-        raise syntax_error()
-    return False
+    if filter_kind == "MODULE":
+        return False  # there are no modules
+    raise syntax_error()
 
 
 def _categories(row: Command) -> set[str]:
-    kinds = {"readonly": "read", "write": "write", "admin": "admin", "blocking": "blocking"}
+    """The command's ACL categories, which follow from its flags and its group."""
+    category_by_flag = {"readonly": "read", "write": "write", "admin": "admin", "blocking": "blocking"}
     speed = "fast" if "fast" in row.flags else "slow"
     group = {"generic": "keyspace", "transactions": "transaction"}.get(row.group, row.group)
-    return {speed, group} | {kinds[flag] for flag in row.flags if flag in kinds}
+    return {speed, group} | {category_by_flag[flag] for flag in row.flags if flag in category_by_flag}
 
 
 def _keys_of(table: Mapping[str, Command], arguments: list[bytes]) -> Reply:
@@ -83,7 +80,8 @@ def _keys_of(table: Mapping[str, Command], arguments: list[bytes]) -> Reply:
     row = table.get(upper(arguments[0]))
     if row is None:
         raise CommandError("Invalid command specified")
-    if not row.keys[0] and row.keys_in is None:
+    first_key, _, _ = row.keys
+    if not first_key and row.keys_in is None:
         raise CommandError("The command has no key arguments")
     if not row.fits(len(arguments)):
         raise CommandError("Invalid number of arguments specified for command")

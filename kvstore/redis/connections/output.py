@@ -97,6 +97,7 @@ class Output:
             self._charge(len(data))
 
     def _charge(self, last_write_bytes: int) -> None:
+        """Charge the budget for the backlog, and for the transport, which keeps all of its last write in memory."""
         in_transport = max(last_write_bytes, self._transport.get_write_buffer_size()) if self.paused else 0
         self._account.set(in_transport + self._backlog_bytes + _CHUNK_OVERHEAD_BYTES * len(self._backlog))
 
@@ -116,15 +117,15 @@ class Output:
             self._cut_off.cancel()
             self._cut_off = None
 
-        data = b""
+        last_chunk = b""
         while self._backlog and not self.paused and not self._transport.is_closing():
-            data = self._backlog.popleft()
-            self._backlog_bytes -= len(data)
-            self._transport.write(data)
-            slices.spend(0, len(data))
+            last_chunk = self._backlog.popleft()
+            self._backlog_bytes -= len(last_chunk)
+            self._transport.write(last_chunk)
+            slices.spend(0, len(last_chunk))  # no items, only bytes
 
         self._account.touch()
-        self._charge(len(data))
+        self._charge(len(last_chunk))
         if self._closing:
             self._cut_off_later()
         if not self.paused:
@@ -135,7 +136,7 @@ class Output:
         if self.paused and not self.finished:
             if self._writable is None:
                 self._writable = self._loop.create_future()
-            await asyncio.shield(self._writable)
+            await asyncio.shield(self._writable)  # the future is shared, so one waiter must not cancel it
 
     async def wait_to_send(self, size: int) -> bool:
         """Wait until the client, the memory budget and this turn of the loop have room for `size` bytes. False if the
@@ -168,10 +169,12 @@ class Output:
             self._transport.close()
 
     def _linger(self, may_be_sending: Callable[[], bool]) -> None:
+        """One step of the lingering close, which repeats until the transport can be closed."""
         if self.closed:
             return
         if not self._backlog:
-            if self._eof_received or (self._is_acknowledged() and not may_be_sending()):
+            is_safe_to_close = self._eof_received or (self._is_acknowledged() and not may_be_sending())
+            if is_safe_to_close:
                 self._loop.call_soon(self._transport.close)  # asyncio forbids it within `resume_writing`
                 return
             if not self._eof_written and not self.unsent_bytes:
@@ -179,7 +182,7 @@ class Output:
                 with suppress(OSError):  # it was reset, which the next read reports
                     self._transport.write_eof()
 
-        # There is no event for an acknowledgement.
+        # No event reports that TCP has acknowledged the replies, so poll.
         self._loop.call_later(_LINGER_POLL_S, self._linger, may_be_sending)
 
     def _is_acknowledged(self) -> bool:
@@ -199,7 +202,7 @@ class Output:
             self._cut_off.cancel()
         self._drop_backlog()
         self._account.close()
-        self._on_evict = lambda _: None
+        self._on_evict = lambda _: None  # ends the reference cycle with the connection
         self._wake_writers()
 
     def _evict(self, reason: Overloaded) -> None:

@@ -29,9 +29,9 @@ from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUT
 from kvstore.redis.wire.replies import NIL_ARRAY, Error, Reply
 
 _SET_UP_CONNECTION: Final = ("SUBSCRIBE", "PSUBSCRIBE", "SELECT", "MULTI", "KV.LEVEL")
-_REFUSAL_S_MAX: Final = 1.0
+_REFUSAL_S_MAX: Final = 1.0  # see `RetryPolicy.is_refusal_overdue`
 
-# Their reply is nil, empty or 0 only if they have changed nothing. That is not so for SET, HSET or ZADD, for example.
+# These commands reply nil, empty or 0 only if they have changed nothing. That is not so for SET, HSET or ZADD.
 _REPORT_CHANGES: Final = frozenset(
     {
         *("LPOP", "RPOP", "LMPOP", "LMOVE", "RPOPLPUSH", "BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH"),
@@ -76,16 +76,16 @@ class RetryPolicy:
         self._session = session
         self._clock = clock
 
-        # Of the running command, until `record`.
+        # The state of the running command, until `record`.
         self._has_submitted = False
         self._script: ScriptEffects | None = None
 
-        # Of the running command, or of its whole transaction (rule 3).
-        self._uses_collections = False  # or channels
+        # The state of the running command, or of its whole transaction (rule 3).
+        self._uses_collections = False  # publishing to a channel counts too
         self._is_destructive = False
         self._watch: WatchedTransaction | None = None  # from WATCH on
 
-        # Of the pipeline.
+        # The state of the pipeline.
         self._refused_at_s = 0.0  # when `refusal` was set
         self.has_read = False
         """Whether the pipeline has a command that returns data."""
@@ -107,7 +107,7 @@ class RetryPolicy:
         if not is_queued:
             self._uses_collections = False
             self._is_destructive = False
-            if not self._session.watched:
+            if not self._session.watched:  # any earlier watched transaction has ended
                 self._watch = WatchedTransaction(self._session) if command.name == "WATCH" else None
 
         if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
@@ -175,16 +175,16 @@ class RetryPolicy:
 
     def reply_for(self, error: Error, command: Command | None) -> Error | None:
         """What the client gets for `error`. None: the connection closes without a reply."""
-        if self.has_written:
+        if self.has_written:  # rule 4
             return error
         if is_transient(error):
-            if command is not None and command.name in _SET_UP_CONNECTION:
+            if command is not None and command.name in _SET_UP_CONNECTION:  # rule 2
                 return None
-            if self.refusal is None:
+            if self.refusal is None:  # rule 1
                 self.refusal = error
                 self._refused_at_s = self._clock()
             return Error(b"%b %b" % (LOADING.encode(), error))
-        if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._uses_collections:
+        if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._uses_collections:  # rule 3
             return error if self._may_have_taken_data() else None
         return error
 

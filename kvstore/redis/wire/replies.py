@@ -65,10 +65,12 @@ class Pairs(list[tuple[Reply, Reply]]):
 
 
 class Paged:
-    """An array, set or map of `length` elements. `part` builds those of a slice from a private copy of the data, and
-    each costs `weight` items (`kvstore.util.slices`).
+    """An array, set or map of `length` elements, which is built page by page.
 
-    `size`, if given, is about the memory that it takes. Such a reply is bounded by the memory budget, and not by
+    `part` builds the elements of a slice, from a private copy of the data. Each element costs `weight` items of work
+    (`kvstore.util.slices`).
+
+    `size` estimates the reply's memory. If it is given, the memory budget bounds the reply in place of
     REDIS_REPLY_BYTES_MAX.
     """
 
@@ -85,7 +87,10 @@ class Paged:
 
 
 class Stepwise(NamedTuple):
-    """The reply that `steps` returns. It works on copies of `elements` elements, and yields after each slice."""
+    """A reply that the generator `steps` computes and returns. It yields after each slice of work.
+
+    `elements` is the number of elements that were copied for it.
+    """
 
     steps: Generator[None, None, Reply]
     elements: int
@@ -184,6 +189,7 @@ def _encode(reply: Reply, protocol: int, parts: list[bytes], parts_max: int) -> 
         parts.append(bulk(reply.encode()))
     elif kind is Text:
         written = reply.encode()
+        # The length of a verbatim string includes the four bytes `txt:`.
         parts.append(bulk(written) if protocol == RESP2 else b"=%d\r\ntxt:%b\r\n" % (len(written) + 4, written))
     elif kind is float:
         parts.append(bulk(double(reply)) if protocol == RESP2 else b",%b\r\n" % double(reply))
@@ -191,10 +197,10 @@ def _encode(reply: Reply, protocol: int, parts: list[bytes], parts_max: int) -> 
         if len(parts) + len(reply) > parts_max:
             raise _NotSmall
         parts.append(header(kind, len(reply), protocol))
-        if kind is dict or (kind is Pairs and protocol == RESP2):
+        if kind is dict or (kind is Pairs and protocol == RESP2):  # these are sent as key, value, key, value...
             reply = chain.from_iterable(reply.items() if kind is dict else reply)
         for element in reply:
-            if type(element) is bytes:
+            if type(element) is bytes:  # `bulk`, without the calls
                 parts.append(b"$%d\r\n%b\r\n" % (len(element), element))
             else:
                 _encode(element, protocol, parts, parts_max)
