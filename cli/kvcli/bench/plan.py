@@ -74,7 +74,7 @@ class Plan:
         return random.Random(self.seed).randbytes(self.size_bytes)
 
     def operations(self, client: int) -> Callable[[], Operation]:
-        """A generator of this client's operations, determined by the seed."""
+        """A function that returns this client's next operation, determined by the seed."""
         share = self.reads_percent / 100
         draw = random.Random(f"{self.seed}/operation/{client}").random
         if share in (0, 1):
@@ -83,7 +83,7 @@ class Plan:
         return lambda: "get" if draw() < share else "put"
 
     def key_numbers(self, client: int) -> Callable[[], int]:
-        """A generator of this client's key numbers, determined by the seed."""
+        """A function that returns this client's next key number, determined by the seed."""
         draw = random.Random(f"{self.seed}/key/{client}").random
         count = self.keys
         return lambda: int(draw() * count)

@@ -1,7 +1,7 @@
 """`kv chaos`: inject faults and check the store's guarantees."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from kvjepsen.simulator.run import Result
 
 VIOLATED: Final = 1
+_REPLAY_COMMANDS_MAX: Final = 10
 
 # Repeated from kvjepsen/formats.py, so that --help does not import the harness.
 _FORMATS: Final = ("jsonl", "jepsen", "porcupine-kv")
@@ -97,36 +98,20 @@ def simulate(
     Every guarantee is checked after every step. Many runs also have Redis clients. The same seed gives the same run.
     Exit code 0 if all guarantees held, otherwise 1. After Ctrl-C the results so far are printed.
     """
-    from kvjepsen.mutants.rules import MUTANTS
     from kvjepsen.simulator.campaigns import Totals, campaign
     from kvstore.redis import lua
 
-    # Each simulator has its own MUTANTS. Without `run_seed`, a campaign simulates the store.
-    run_seed = None
-    if workers:
-        from kvjepsen.simulator.workers import MUTANTS, simulate_workers
-
-        run_seed = partial(simulate_workers, mutant=mutant)
-    elif services:
-        from kvjepsen.simulator.fleet import MUTANTS, simulate_services
-
-        run_seed = partial(simulate_services, mutant=mutant)
-    elif deployments:
-        from kvjepsen.simulator.deployments import MUTANTS, simulate_deployments
-
-        run_seed = partial(simulate_deployments, mutant=mutant)
-    elif traffic:
-        from kvjepsen.simulator.traffic import MUTANTS, simulate_traffic
-
-        run_seed = partial(simulate_traffic, mutant=mutant)
-
+    mutants, run_seed = _choose_simulator(workers, services, deployments, traffic, mutant)
+    uses_store_simulator = run_seed is None
     if mutant == "help":
-        output.write_explained(*listed_mutants(MUTANTS), output_mode())
+        output.write_explained(*listed_mutants(mutants), output_mode())
         return Exit.OK
-    check_mutant(mutant, MUTANTS)
-    if members + workers + services + deployments + traffic > 1:
+
+    check_mutant(mutant, mutants)
+    if [members, workers, services, deployments, traffic].count(True) > 1:
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
-    if not (services or deployments or traffic or lua.is_installed()):
+    simulates_fleet = services or deployments or traffic
+    if not simulates_fleet and not lua.is_installed():
         output.message(f"Lua scripts are left out, because lupa is not installed: {install_command('lupa')}")
 
     totals = Totals()
@@ -137,7 +122,7 @@ def simulate(
             _collect_results(results, totals, seeds)
     except KeyboardInterrupt:
         _print_totals(totals, time.monotonic() - started, interrupted=True)
-        if run_seed is None:
+        if uses_store_simulator:
             _print_replay_commands(totals, members, mutant)
         output.message(f"interrupted after {totals.seeds:,} of {seeds:,} runs")
         return Exit.INTERRUPTED
@@ -145,7 +130,7 @@ def simulate(
     _print_totals(totals, time.monotonic() - started)
     if not totals.failures:
         return Exit.OK
-    if run_seed is None:  # only the store's simulator can shrink a plan
+    if uses_store_simulator:  # the others cannot shrink a plan
         _explain(totals, directory, members, mutant)
     return VIOLATED
 
@@ -178,17 +163,18 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     from kvjepsen.formats import read_history
 
     recorded = read_history(history, form)
-    keys = len(recorded.by_key())
+    key_count = len(recorded.by_key())
     left_out = checker.keys_outside_models(recorded)
-    if len(left_out) == keys:
+    if len(left_out) == key_count:
         left_out = set()  # the check then fails, and names an operation that it does not know
     covered = recorded.select(lambda op: op.key not in left_out)
 
     bounds = checker.Bounds(seconds_max=seconds_per_key)
-    with Progress("checked", keys - len(left_out)) as progress:
+    with Progress("checked", key_count - len(left_out)) as progress:
         result = checker.check(covered, model, bounds, each=progress.advance)
 
-    if result.verdict is Verdict.VALID and not any(op.outcome == "ok" and op.linearizable for op in covered.operations):
+    has_success = any(op.outcome == "ok" and op.linearizable for op in covered.operations)
+    if result.verdict is Verdict.VALID and not has_success:
         result = replace(result, verdict=Verdict.UNKNOWN)
         output.message("no operation that the model covers succeeded, so there is nothing to check")
 
@@ -202,15 +188,45 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     is_for_people = mode not in (Mode.JSON, Mode.RAW)
     if left_out:
         functions = ", ".join(sorted({repr(op.f) for op in checker.operations_outside_models(recorded)}))
-        counts = f"checked {result.keys:,} of {keys:,} keys; left out {len(left_out):,}"
+        counts = f"checked {result.keys:,} of {key_count:,} keys; left out {len(left_out):,}"
         write_note = output.write_line if is_for_people else output.message
         write_note(f"{counts} that no model covers ({functions})")
     if is_for_people:
         window = explain(recorded, result)
         if mode is Mode.TABLE and window.rows:
             output.write_rows(window.columns, window.rows, mode)
-        window.print(table=mode is Mode.SIMPLE)
+        includes_rows = mode is Mode.SIMPLE  # with `-o table`, they were written above
+        window.print(table=includes_rows)
     return code
+
+
+def _choose_simulator(
+    workers: bool, services: bool, deployments: bool, traffic: bool, mutant: str | None
+) -> "tuple[Mapping[str, object], Callable[[int], Result] | None]":
+    """The mutants of the simulator that the flags select, and its function that runs a seed.
+
+    The function is None for the store's simulator, which a campaign runs by default.
+    """
+    if workers:
+        from kvjepsen.simulator.workers import MUTANTS, simulate_workers
+
+        return MUTANTS, partial(simulate_workers, mutant=mutant)
+    if services:
+        from kvjepsen.simulator.fleet import MUTANTS, simulate_services
+
+        return MUTANTS, partial(simulate_services, mutant=mutant)
+    if deployments:
+        from kvjepsen.simulator.deployments import MUTANTS, simulate_deployments
+
+        return MUTANTS, partial(simulate_deployments, mutant=mutant)
+    if traffic:
+        from kvjepsen.simulator.traffic import MUTANTS, simulate_traffic
+
+        return MUTANTS, partial(simulate_traffic, mutant=mutant)
+
+    from kvjepsen.mutants import rules
+
+    return rules.MUTANTS, None
 
 
 def _collect_results(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
@@ -229,7 +245,7 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
         output.write_json(document)
         return
 
-    runs = f"{totals.seeds:,} run{'s' * (totals.seeds != 1)}"
+    runs = "1 run" if totals.seeds == 1 else f"{totals.seeds:,} runs"
     failed = len(totals.failures)
     if failed:
         output.write_line(f"Failed: a guarantee was violated in {failed:,} of {runs}")
@@ -257,5 +273,5 @@ def _print_replay_commands(totals: "Totals", members: bool, mutant: str | None) 
     """Print the commands that reproduce the failures."""
     from kvjepsen.simulator.campaigns import replay_command
 
-    for result in sorted(totals.failures, key=lambda result: result.seed)[:10]:
+    for result in sorted(totals.failures, key=lambda result: result.seed)[:_REPLAY_COMMANDS_MAX]:
         output.message(replay_command(result.seed, members=members, mutant=mutant))

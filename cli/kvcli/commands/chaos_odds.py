@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 REFUTED: Final = 1
 _FAILOVER_NODES_MIN: Final = 3
-_BUDGET_S: Final = 150.0
+_BUDGET_S: Final = 150.0  # the default of --budget
+# The command that repeats a run gets this multiple of the time that the run took, rounded up to whole steps.
 _BUDGET_MARGIN: Final = 1.5
 _BUDGET_STEP_S: Final = 60
 _EXIT_CODES: Final[dict[str, int]] = {"confirmed": Exit.OK, "refuted": REFUTED, "incomplete": Exit.UNKNOWN}
@@ -48,7 +49,7 @@ def _nodes(context: click.Context, parameter: click.Parameter, text: str) -> lis
         nodes = sorted({int(word) for word in text.split(",")})
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a list like 3,4") from None
-    if not 1 <= nodes[0] <= nodes[-1] <= limits.ODDS_TRIAL_NODES_MAX:
+    if min(nodes) < 1 or max(nodes) > limits.ODDS_TRIAL_NODES_MAX:
         raise click.BadParameter(f"{text!r}: from 1 to {limits.ODDS_TRIAL_NODES_MAX} nodes")
     return nodes
 
@@ -161,12 +162,13 @@ def odds(
             if simulate:
                 _simulate(planned, results, jobs, budget)
             else:
-                asyncio.run(_run_real(planned, results, jobs, budget, failovers, nodes[-1]))
+                asyncio.run(_run_real(planned, results, jobs, budget, failovers, failover_nodes=max(nodes)))
             if over_time:
                 _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes])
 
         seconds = time.monotonic() - started_at
-        if len(results.observations) > earlier_observations:
+        ran_new_trials = len(results.observations) > earlier_observations
+        if ran_new_trials:
             results.add_run(seconds)
         document = _build_document(planned, results, layouts, ps, seconds)
         if out is not None:
@@ -187,12 +189,12 @@ def _exit_code(document: dict[str, Any]) -> int:
 
 
 def _check_trial_options(nodes: list[int], simulate: bool, every_subset: bool, failovers: int) -> None:
-    if every_subset and not simulate and nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+    if every_subset and not simulate and max(nodes) > limits.ODDS_EXHAUSTIVE_NODES_MAX:
         raise click.UsageError(
-            f"every subset of {nodes[-1]} nodes takes too long on real clusters (at most "
+            f"every subset of {max(nodes)} nodes takes too long on real clusters (at most "
             f"{limits.ODDS_EXHAUSTIVE_NODES_MAX}); use --trials, or --simulate"
         )
-    if failovers and (simulate or nodes[-1] < _FAILOVER_NODES_MIN):
+    if failovers and (simulate or max(nodes) < _FAILOVER_NODES_MIN):
         raise click.UsageError("--failovers needs real clusters of three nodes or more")
     if not simulate:
         reject_endpoints_flag("kv chaos odds")
@@ -201,7 +203,7 @@ def _check_trial_options(nodes: list[int], simulate: bool, every_subset: bool, f
 def _check_combination_options(nodes: list[int], simulate: bool) -> None:
     if not simulate:
         raise click.UsageError("--combinations needs --simulate")
-    if nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+    if max(nodes) > limits.ODDS_EXHAUSTIVE_NODES_MAX:
         raise click.UsageError(f"--combinations supports at most {limits.ODDS_EXHAUSTIVE_NODES_MAX} nodes")
     for flag in (
         "--p",
@@ -227,6 +229,7 @@ def _try_combinations(
     out: Path | None,
     mutant: str | None,
 ) -> int:
+    """Simulate every combination of up to `faults_max` faults; with a `sample`, that many of exactly `faults_max`."""
     from kvjepsen.odds.combinations.page import render_page
     from kvjepsen.odds.combinations.plan import plan_combinations
     from kvjepsen.odds.combinations.results import COLUMNS, CombinationResults, conclusion, problem_lines, table_rows
@@ -250,7 +253,7 @@ def _try_combinations(
 
 
 def _check_disk_loss_options(nodes: list[int], simulate: bool) -> None:
-    if nodes[0] < 2 or nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+    if min(nodes) < 2 or max(nodes) > limits.ODDS_EXHAUSTIVE_NODES_MAX:
         raise click.UsageError(f"--fault destroy supports 2 to {limits.ODDS_EXHAUSTIVE_NODES_MAX} nodes")
     for flag in ("--p", "--zones", "--zone-p", "--trials", "--failovers", "--over-time", "--mttf", "--mttr"):
         if is_given(flag):
@@ -274,7 +277,7 @@ def _try_disk_losses(
         results = DiskLossResults(plan, out, seed=seed, simulated=simulate, mutant=mutant)
         with Progress("simulated" if simulate else "ran", len(results.remaining), unit="trials") as progress:
             results.run(jobs=jobs, budget_s=budget_s, each=progress.advance, progress=output.message)
-        document = results.document(_command(budget_s=0))
+        document = results.document(_command())
         if out is not None:
             _write_report(out, document, render_page(document))
     _print_table(document, COLUMNS, table_rows(document), summary_lines(document), out)
@@ -316,8 +319,9 @@ def _simulate(planned: "list[Trial]", results: "Results", jobs: int, budget_s: f
 
 
 async def _run_real(
-    planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, largest: int
+    planned: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, failover_nodes: int
 ) -> None:
+    """Run the trials on real clusters, then time `failovers` failovers in what is left of the budget."""
     from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
     from kvjepsen.odds.trials import remaining_trials, run_trials
 
@@ -327,7 +331,9 @@ async def _run_real(
         await run_trials(
             planned, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
         )
-    await measure_failover(results, open_cluster, largest, failovers, deadline - time.monotonic(), output.message)
+    await measure_failover(
+        results, open_cluster, failover_nodes, failovers, deadline - time.monotonic(), output.message
+    )
 
 
 def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
@@ -337,7 +343,7 @@ def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
     from kvjepsen.odds.plan import FailureModel
     from kvjepsen.odds.simulated import injected, simulate_over_time
 
-    done = {tuple(result[name] for name in FailureModel._fields) for result in results.over_time}
+    done = {FailureModel._make(result[name] for name in FailureModel._fields) for result in results.over_time}
     for model in planned:
         if model in done:
             continue
@@ -357,14 +363,15 @@ def _run_over_time(results: "Results", planned: "list[FailureModel]") -> None:
 
 def _sufficient_budget_s(results: "Results") -> int:
     """A budget with which one run reproduces `results`."""
-    # Results of older versions have no durations, and those of simulated trials are virtual.
-    trials_s = 0.0 if results.simulated else sum(observation.seconds for observation in results.observations)
-    spent_s = sum(results.runs_s) or trials_s
+    spent_s = sum(results.runs_s)
+    # Older versions did not record how long a run took. The durations of its trials stand in, unless they are virtual.
+    if not spent_s and not results.simulated:
+        spent_s = sum(observation.seconds for observation in results.observations)
     return _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
 
 
-def _command(budget_s: float) -> str:
-    """The command that repeats this run: the given options, with a budget of at least `budget_s`."""
+def _command(budget_s: float = _BUDGET_S) -> str:
+    """The command that repeats this run: the given options, and --budget if `budget_s` is above the default."""
     context = click.get_current_context()
     words = ["kv", "chaos", "odds"]
     for option in context.command.params:
@@ -382,6 +389,7 @@ def _command(budget_s: float) -> str:
 
 
 def _as_argument(value: object) -> str:
+    """The parsed value of an option as the user would type it: (2, 1) as 2+1, and 30.0 as 30."""
     from kvstore.availability.zones import layout_name
 
     if isinstance(value, tuple):
@@ -406,10 +414,12 @@ def _build_document(
         layouts=layouts,
         setup_failures=results.setup_failures,
     )
-    budget_s = _sufficient_budget_s(results) if is_given("--trials") else 0  # only random trials are cut off by default
+
+    # Without --trials, a run has no time limit by default, so the command that repeats it needs no budget.
+    repeat_command = _command(_sufficient_budget_s(results)) if is_given("--trials") else _command()
     return build_document(
         evaluation,
-        command=_command(budget_s),
+        command=repeat_command,
         seed=results.seed,
         fault=results.fault,
         simulated=results.simulated,

@@ -25,6 +25,12 @@ if TYPE_CHECKING:
     from kvjepsen.run.plan import Plan
     from kvjepsen.run.runner import RunResult, Status
 
+_UNEXPECTED_VERDICT: Final = 1  # an exit code of `kv chaos suite`
+_FINDINGS_PER_CHECK_MAX: Final = 3
+_COUNTS_PER_CHECK_MAX: Final = 4
+_ERASE_LINE: Final = "\r\x1b[K"
+_LINE_S: Final = 5.0  # the interval between lines of progress, without a terminal
+
 
 @command()
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
@@ -90,7 +96,8 @@ def _has_endpoints_flag() -> bool:
 
 def _implicit_endpoints_source() -> str:
     """What names endpoints apart from the command line: the shell, a variable or a profile. Empty if nothing does."""
-    if current_pool() is not None:
+    in_shell = current_pool() is not None
+    if in_shell:
         return "the cluster of this shell"
     if os.environ.get(_VARIABLE):
         return _VARIABLE
@@ -108,9 +115,6 @@ def check_scenario(name: str) -> None:
         raise click.UsageError(
             f"Unknown scenario {name!r}.{suggestion} 'kv chaos run --scenario help' lists them; a file ends in .toml."
         )
-
-
-_LINE_S: Final = 5.0  # between lines of progress, without a terminal
 
 
 @command("run")
@@ -220,7 +224,7 @@ def _print_result(result: "RunResult") -> None:
     )
 
     for check in document["checks"]:
-        for finding in check["findings"][:3]:
+        for finding in check["findings"][:_FINDINGS_PER_CHECK_MAX]:
             output.message(f"{check['check']}: {finding['kind']}: {finding['problem']}")
     for reason in _caveats(document):
         output.message(reason)
@@ -231,7 +235,8 @@ def print_excuses(counts: Mapping[str, int]) -> None:
     """Print how often the checkers have used each excuse."""
     from kvjepsen.checking.excuses import Excuse
 
-    if rows := [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in Counter(counts).most_common()]:
+    rows = [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in Counter(counts).most_common()]
+    if rows:
         output.write_rows(["accepted, because the manual allows it", "times"], rows, output_mode())
 
 
@@ -248,13 +253,13 @@ def _caveats(document: dict[str, Any]) -> list[str]:
 
 def _counts(counts: dict[str, Any]) -> str:
     texts = [f"{name.replace('_', ' ')} {number:,}" for name, number in counts.items() if isinstance(number, int)]
-    return ", ".join(texts[:4])
+    return ", ".join(texts[:_COUNTS_PER_CHECK_MAX])
 
 
 def _help_table(
     scenario: str | None, mutant: str | None, options: dict[str, Any]
 ) -> tuple[list[str], list[tuple[str, str]]] | None:
-    """The table for an option whose value is `help`, if any."""
+    """The columns and rows that list the choices of an option whose value is `help`. None without such an option."""
     from kvjepsen.mutants.servers import MUTANTS
     from kvjepsen.nemesis import FAULTS
     from kvjepsen.run.plan import scenario_titles
@@ -291,6 +296,7 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
 
     check_mutant(mutant, MUTANTS)
     _, spec = MUTANTS[mutant]
+    # These have the form that click gives them: lists are joined by commas, and None is an option that was not given.
     defaults = {
         "workloads": ",".join(spec.workloads),
         "faults": ",".join(spec.faults) or "none",
@@ -316,18 +322,20 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
     if overrides.get("faults") == ("none",):
         overrides["faults"] = ()
     if overrides.get("faults") == ("all",):
-        overrides["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
+        # Overload is more a load than a fault, and takes minutes.
+        overrides["faults"] = tuple(name for name in FAULTS if name != "overload")
 
     if scenario is None:
         overrides.setdefault("workloads", ("all",))
     if overrides.get("workloads") == ("all",):
-        base = Plan() if scenario is None else read_scenario(scenario, {})
+        base = Plan() if scenario is None else read_scenario(scenario, {})  # which workloads are usable depends on it
         protocols = overrides.get("protocols", base.protocols)
         sealed = overrides.get("sealed", base.sealed)
         if set(protocols) <= set(PROTOCOLS):
             overrides["workloads"] = usable_workloads(protocols, sealed=sealed)
         else:  # validating the plan reports the unknown protocol
             overrides["workloads"] = tuple(WORKLOADS)
+
     return Plan(**overrides).validate() if scenario is None else read_scenario(scenario, overrides)
 
 
@@ -350,7 +358,7 @@ class StatusLine:
     """Progress of a run: one updated line on a terminal, otherwise a line every few seconds."""
 
     def __init__(self) -> None:
-        self._printed_s = -_LINE_S
+        self._printed_s = -_LINE_S  # the elapsed time at the last line; the first line is due at once
         self._terminal = sys.stderr.isatty()
 
     def message(self, text: str) -> None:
@@ -361,18 +369,22 @@ class StatusLine:
     def end(self) -> None:
         """Erase the progress line."""
         if self._terminal:
-            click.echo("\r\x1b[K", err=True, nl=False)
+            click.echo(_ERASE_LINE, err=True, nl=False)
 
     def show(self, status: "Status") -> None:
-        """Called a few times a second."""
+        """Display `status`. The run calls this a few times a second."""
         line = (
             f"{status.phase:<7}{_elapsed_text(status):>11}  {status.ok:,} ok, "
             f"{status.refused:,} refused, {status.unknown:,} unknown  leader {status.leader or '-'}  "
             f"faults {status.faults}{': ' + status.fault if status.fault else ''}"
         )
         if self._terminal:
-            click.echo(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}", err=True, nl=False)
-        elif not 0 <= status.elapsed_s - self._printed_s < _LINE_S:  # negative if the elapsed time has started again
+            width = shutil.get_terminal_size().columns - 1  # a line that wraps could not be erased
+            click.echo(_ERASE_LINE + line[:width], err=True, nl=False)
+            return
+
+        has_restarted = status.elapsed_s < self._printed_s
+        if has_restarted or status.elapsed_s - self._printed_s >= _LINE_S:
             self._printed_s = status.elapsed_s
             output.message(line)
 
@@ -447,11 +459,12 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
     for name, reason in summary.incomplete.items():
         output.message(f"{name} is incomplete: {reason}")
     if summary.unexpected:
-        return 1
+        return _UNEXPECTED_VERDICT
     return Exit.OK if summary.runs and not summary.incomplete else Exit.UNKNOWN
 
 
 def _format(value: Any) -> str:
+    """A value of a suite's summary, for the table. Its floats are shares."""
     if isinstance(value, dict):
         return ", ".join(f"{name} {count:,}" for name, count in value.items()) or "-"
     if isinstance(value, list):

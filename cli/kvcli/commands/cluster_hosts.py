@@ -109,8 +109,9 @@ def init(
     _print_export(directory)
     output.continued(f"kv cluster apply{_dir_flag(path)}")
     output.continued("kv doctor --production")
-    if (other := cluster_directory()) is not None and not other.samefile(path):
-        output.warn(f"KV_CONFIG still names the cluster of {other}")
+    configured_path = cluster_directory()
+    if configured_path is not None and not configured_path.samefile(path):
+        output.warn(f"KV_CONFIG still names the cluster of {configured_path}")
     _warn_if_even_size(directory)
 
 
@@ -137,6 +138,7 @@ def apply(
     from kvcluster.production.apply import Options, apply
     from kvcluster.production.upgrade import Request
 
+    # `requests` has the flags --hold, --finalize, --rollback and --upgrade.
     requested = [request for request in get_args(Request) if requests[request]]
     if len(requested) > 1:
         raise click.UsageError(f"--{requested[0]} and --{requested[1]} cannot be combined.")
@@ -278,8 +280,9 @@ def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
     directory.write(renew_days=days)
 
     names = [*directory.plan.members]
-    expires = directory.certificate(names[0]).expires
-    ca_expires = directory.authorities()[0].expires
+    expires = directory.certificate(names[0]).expires  # all were issued just now, for the same time
+    signing_ca = directory.authorities()[0]
+    ca_expires = signing_ca.expires
     validity = f"the certificates expire on {expires:%Y-%m-%d}, the CA on {ca_expires:%Y-%m-%d}"
     _print_bundles(directory, names, f"{validity}; {_NEXT}")
     if expires == ca_expires:
@@ -288,9 +291,9 @@ def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
 
     for user, certificate in directory.client_certificates().items():
         if user not in OWN_USERS:
-            is_current = certificate.issuer == directory.authorities()[0].subject
-            validity = f"is valid until {certificate.expires:%Y-%m-%d}" if is_current else "is from an earlier CA"
-            output.warn(f"the certificate of {user} {validity}. To renew it: {directory.renewal_advice(user)}")
+            is_current = certificate.issuer == signing_ca.subject
+            status = f"is valid until {certificate.expires:%Y-%m-%d}" if is_current else "is from an earlier CA"
+            output.warn(f"the certificate of {user} {status}. To renew it: {directory.renewal_advice(user)}")
 
 
 @command("set", short_help="Hosts: change settings of nodes, and write new bundles.")
@@ -306,6 +309,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     before = {name: plan.node_settings(name) for name in plan.members}
     plan.change_settings(assignments)
     directory.write()
+
     changed = [name for name in plan.members if plan.node_settings(name) != before[name]]
     _print_bundles(directory, changed, _NEXT if changed else "the bundles had these settings already")
 
@@ -340,12 +344,13 @@ def restore(
         )
 
     former_hosts = {name: member.host for name, member in directory.plan.members.items()}
-    former_plan = directory.prepare_restore(Path(source), backup.snapshot.index, hosts)
+    former_plan_file = directory.prepare_restore(Path(source), backup.snapshot.index, hosts)
 
     keys = plural(backup.keys, "key")
     output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
     if directory.state.upgrade != "none":
         output.warn("the last upgrade is not finalized; below feature level 9, a second restore reuses revisions")
+
     new_hosts = {member.host for member in directory.plan.members.values()}
     if dropped := [name for name, host in former_hosts.items() if host not in new_hosts]:
         output.warn(
@@ -354,7 +359,7 @@ def restore(
         )
 
     _print_bundles(directory, [*directory.plan.members], _NEXT)
-    move_back = shlex.join(["mv", str(former_plan), str(directory.plan_file)])
+    move_back = shlex.join(["mv", str(former_plan_file), str(directory.plan_file)])
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
@@ -381,16 +386,22 @@ def _nearby_directories() -> list[Path]:
 
 def _only_directory() -> Path:
     """The directory that a command without --dir means. Raises click.UsageError if there are several."""
-    candidates = {path.resolve(): path for path in (*_nearby_directories(), cluster_directory()) if path is not None}
-    if len(candidates) > 1:
-        choices = " or ".join(f"--dir {shlex.quote(str(path))}" for path in candidates)
+    suggested = [path for path in (*_nearby_directories(), cluster_directory()) if path is not None]
+    if not suggested:
+        return _DEFAULT_DIRECTORY
+
+    by_real_path = {path.resolve(): path for path in suggested}
+    if len(by_real_path) > 1:
+        choices = " or ".join(f"--dir {shlex.quote(str(path))}" for path in by_real_path)
         raise click.UsageError(f"KV_CONFIG and the working directory suggest different directories. Add {choices}.")
-    return next(iter(candidates.values()), _DEFAULT_DIRECTORY)
+    (directory,) = by_real_path.values()
+    return directory
 
 
 def _dir_flag(path: Path) -> str:
     """The --dir option for a suggested command; empty if KV_CONFIG alone is enough to select `path`."""
-    return "" if all(map(path.samefile, _nearby_directories())) else f" --dir {shlex.quote(str(path))}"
+    is_ambiguous = any(not path.samefile(nearby) for nearby in _nearby_directories())
+    return f" --dir {shlex.quote(str(path))}" if is_ambiguous else ""
 
 
 def _confirm(question: str) -> bool:
@@ -419,14 +430,14 @@ def _sessions(password_file: str | None) -> "Iterator[Hosts]":
 
     def password(host: str, refused: bool) -> str:
         nonlocal last_password
-        if last_password is None or refused:
-            if password_file:
-                raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", Exit.NOT_ALLOWED)
-            if not sys.stdin.isatty():
-                raise InstallError(
-                    f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", Exit.USAGE
-                )
-            last_password = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
+        if last_password is not None and not refused:
+            return last_password
+
+        if password_file:
+            raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", Exit.NOT_ALLOWED)
+        if not sys.stdin.isatty():
+            raise InstallError(f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", Exit.USAGE)
+        last_password = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
         return last_password
 
     with _exit_on_install_error(), Hosts(password, _print_progress) as hosts:
@@ -460,7 +471,7 @@ def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T
 
 
 def _print_bundles(directory: "Directory", names: Sequence[str], message: str) -> None:
-    """Print `message` and, as JSON, the bundles of the members `names`."""
+    """Print `message`. With `-o json`, also list the bundles of the members `names`."""
     hosts = {name: directory.plan.members[name].host for name in names}
     if output_mode() is Mode.JSON:
         bundles = [{"name": name, "host": host, "file": str(directory.bundle(name))} for name, host in hosts.items()]

@@ -40,15 +40,17 @@ ENV: Final = "env"
 
 _PIECE_BYTES: Final = 1 << 16
 _HELD_BACK_MAX: Final = 64  # the records that are examined to tell whether a file is base64
-_KEYS_WITHOUT_VALUE_MAX: Final = 100_000  # they wait in memory for the first value
+_KEYS_WITHOUT_VALUE_MAX: Final = 100_000  # so many of etcd's keys may wait in memory for one that has a value
 # The start of a list: bare, or inside the output of etcdctl, `kv get --prefix -o json` or GET /v1/kv.
 _LIST: Final = re.compile(
-    r'\[|\{(?:\s*"\w+"\s*:\s*(?:-?\d+|"[^"\\]{0,9999}"|null|true|false|\{[^{}]{0,999}\})\s*,)*'
-    r'\s*"(?:kvs|records)"\s*:\s*\['
+    r"\[|"  # a bare list, or
+    r'\{(?:\s*"\w+"\s*:\s*(?:-?\d+|"[^"\\]{0,9999}"|null|true|false|\{[^{}]{0,999}\})\s*,)*'  # an object's flat members
+    r'\s*"(?:kvs|records)"\s*:\s*\['  # and then its list
 )
 _COMMA: Final = re.compile(",")
 _CLOSE: Final = re.compile("]")
-_DATA: Final = b"..data"
+_DATA: Final = b"..data"  # the link by which a directory that Kubernetes has mounted is recognized
+# The first bytes of files that cannot be imported, each with its message.
 _FOREIGN: Final = (
     (b"kvsnap", "is a backup: use 'kv snapshot get' or 'kv snapshot restore'"),
     (b"\x1f\x8b", "is compressed: gunzip -c FILE | kv import -"),
@@ -100,7 +102,10 @@ class Renaming(NamedTuple):
     prefix: bytes = b""
 
     def __call__(self, key: bytes) -> bytes | None:
-        return self.prefix + key[len(self.strip) :] if key.startswith(self.strip) else None
+        """The new name of `key`; None if it lacks the prefix `strip`."""
+        if not key.startswith(self.strip):
+            return None
+        return self.prefix + key.removeprefix(self.strip)
 
 
 _AS_THEY_ARE: Final = Renaming()
@@ -123,9 +128,8 @@ async def from_file(
     scanner = Scanner(_text(source, name))
     part_order = _PartOrder()
     databases = _Databases(database)
+    pages = _PageOrder(name, warn)
     try:
-        pages = _PageOrder(name, warn)
-
         if await _is_env(scanner, form):
             records = _variables(scanner, name, warn)
         else:
@@ -135,17 +139,21 @@ async def from_file(
             where = f"{name}:{line}"
             if isinstance(record, ValueError):
                 yield Problem(where, str(record), by_rule=False)
-            elif (key := renaming(record.part.key)) is not None:
-                part = record.part._replace(key=databases.prefix_for(record.database, line) + key)
-                if record.leased and skip_leased:
-                    yield Problem(where, "it had a lease", by_rule=True)
-                elif problem := part_order.problem(part, where):
-                    yield problem
-                else:
-                    for item in items_of(part, record.expires_at_ms, where, skip_too_large):
-                        if isinstance(item, Item) and (record.leased or record.ignored):
-                            item = item._replace(leased=record.leased, ignored=record.ignored)
-                        yield item
+                continue
+            key = renaming(record.part.key)
+            if key is None:
+                continue
+
+            part = record.part._replace(key=databases.prefix_for(record.database, line) + key)
+            if record.leased and skip_leased:
+                yield Problem(where, "it had a lease", by_rule=True)
+            elif problem := part_order.add(part, where):
+                yield problem
+            else:
+                for item in items_of(part, record.expires_at_ms, where, skip_too_large):
+                    if isinstance(item, Item) and (record.leased or record.ignored):
+                        item = item._replace(leased=record.leased, ignored=record.ignored)
+                    yield item
 
         for problem in part_order.incomplete():
             yield problem
@@ -167,7 +175,10 @@ class _Databases:
         self._seen: set[int] = set()
 
     def prefix_for(self, own: int | None, line: int) -> bytes:
-        """Raises InputSyntaxError for a database that does not exist, or whose keys could overwrite another's."""
+        """The key prefix for a record of the database `own`; a record that names none belongs to database 0.
+
+        Raises InputSyntaxError for a database that does not exist, or whose keys could overwrite another's.
+        """
         own = own or 0
         self._seen.add(own)
         if self._chosen is None and own >= store_limits.REDIS_DATABASES:
@@ -186,11 +197,12 @@ class _PartOrder:
         # By key and type: the number of the next part, and where the last one was.
         self._expected: dict[tuple[bytes, str], tuple[int, str]] = {}
 
-    def problem(self, part: KeyPart, where: str) -> Problem | None:
-        """Takes the next part of the file."""
+    def add(self, part: KeyPart, where: str) -> Problem | None:
+        """Takes the next part of the file. Returns a Problem if it neither starts nor continues its key."""
         name = part.key, part.type
-        expected, _ = self._expected.pop(name, (0, ""))
-        if part.part not in (0, expected):
+        expected_number, _ = self._expected.pop(name, (None, ""))
+        starts_key = part.part == 0
+        if not starts_key and part.part != expected_number:
             return Problem(where, "an earlier part of this key is missing", by_rule=False)
         if part.more:
             self._expected[name] = part.part + 1, where
@@ -210,16 +222,19 @@ class _PageOrder:
         self._warn = warn
         self._previous: dict[str, Any] = {}  # the members of the last response
         self._line = 0  # where that response ended
-        self._page_sizes: dict[str, int] = {}  # of the current list; by cursor, so that a repeated page counts once
+        # The number of records in each page of the current list, by cursor, so that a repeated page counts once.
+        self._page_sizes: dict[str, int] = {}
 
     def add(self, page: dict[str, Any], size: int, line: int) -> None:
         """Takes the members of the next response, which has `size` records and ends in `line`."""
-        # All pages of one revision have the same total count. Those of etcd have nothing that ties them together.
+        # All pages of one revision have the same total count. etcd's pages have no cursor, so none is continued.
         cursor = self._previous.get("cursor")
-        is_continuation = cursor and (page.get("count") == self._previous.get("count") or _is_unpinned(str(cursor)))
+        has_same_count = page.get("count") == self._previous.get("count")
+        is_continuation = cursor and (has_same_count or _is_unpinned(str(cursor)))
         if not is_continuation:
             self.check_complete()
             self._page_sizes.clear()
+
         self._previous = page
         self._line = line
         self._page_sizes[str(page.get("cursor") or "")] = size
@@ -243,7 +258,8 @@ class _PageOrder:
 
         # Only a cursor shows that the list is of one revision. At level ONE, its count may change while it is read.
         shortfall = f"the list has only {received:,} of {count:,} keys"
-        if any(cursor and not _is_unpinned(cursor) for cursor in self._page_sizes):
+        is_of_one_revision = any(cursor and not _is_unpinned(cursor) for cursor in self._page_sizes)
+        if is_of_one_revision:
             raise InputSyntaxError(self._line, f"{shortfall}, so a page is missing")
         self._warn(f"{self._name}:{self._line}: {shortfall}, so a page may be missing")
 
@@ -260,9 +276,13 @@ def _is_unpinned(cursor: str) -> bool:
 
 def items_of(part: KeyPart, expires_at_ms: int | None, where: str, skip_too_large: bool) -> Iterator[Item | Problem]:
     """`part` as items that each fit into a request, or the reason why it cannot be stored."""
-    plain = part.type == "string" and expires_at_ms is None and part.ttl_ms is None
-    item = _checked(part.key, part.elements[0] if plain else b"", where, skip_too_large)
-    if plain or isinstance(item, Problem):
+    is_plain_string = part.type == "string" and expires_at_ms is None and part.ttl_ms is None
+    if is_plain_string:
+        yield _checked(part.key, part.elements[0], where, skip_too_large)
+        return
+
+    item = _checked(part.key, value=b"", where=where, skip_too_large=skip_too_large)  # the contents go into `item.part`
+    if isinstance(item, Problem):
         yield item
     elif reason := size_problem(part):
         # A key is skipped whole or not at all.
@@ -325,7 +345,11 @@ _Records = AsyncIterator[tuple[int, Record | ValueError]]
 
 
 async def _is_env(scanner: Scanner, form: str | None) -> bool:
-    return form == ENV or (form is None and await scanner.skip_comments() not in ("{", "[", ""))
+    """Whether to read the file as dotenv. Without a `form`, that is any file that does not begin like JSON."""
+    if form is not None:
+        return form == ENV
+    first_char = await scanner.skip_comments()  # "" for an empty file
+    return first_char not in ("{", "[", "")
 
 
 async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -> _Records:
@@ -355,12 +379,11 @@ async def _items(scanner: Scanner, form: str | None, pages: _PageOrder) -> _Reco
     is_first = True
     async for line, value in values:
         held.append((line, value))
-        undecided = undecided and looks_encoded(value)
-        if undecided and len(held) < _HELD_BACK_MAX:
-            continue
-        if undecided:
+        if undecided and looks_encoded(value):
+            if len(held) < _HELD_BACK_MAX:
+                continue
             _refuse_encoded(held)
-            undecided = False
+        undecided = False
 
         for held_line, held_value in held:
             record = _record(held_value, form)
@@ -385,7 +408,8 @@ async def _refuse_keys_only(values: AsyncIterator[tuple[int, Any]]) -> AsyncIter
     has_values = False
     async for line, value in values:
         held.append((line, value))
-        has_values = has_values or not (is_etcd_key_without_value(value) or isinstance(value, InputSyntaxError))
+        if not has_values and not isinstance(value, InputSyntaxError):
+            has_values = not is_etcd_key_without_value(value)
         if has_values:
             for item in held:
                 yield item
@@ -408,19 +432,22 @@ def _refuse_error_response(value: Any, form: str | None, line: int) -> None:
 
     if is_own_problem(value):
         raise InputSyntaxError(line, f"this is an error response ({value.get('detail')!r}). Repeat the request")
-    if form is None and isinstance(value.get("code"), Number) and value.keys() - {"error"} == {"code", "message"}:
+
+    is_like_etcd_error = isinstance(value.get("code"), Number) and value.keys() - {"error"} == {"code", "message"}
+    if form is None and is_like_etcd_error:
         problem = f"this looks like an error response ({value['message']!r}). If it is data, use --format json"
         raise InputSyntaxError(line, problem)
 
 
 def _refuse_encoded(held: Sequence[tuple[int, Any]]) -> None:
     """Raises InputSyntaxError if these items, which all look encoded, may come from another program."""
-    if held and (other := likely_format([value for _, value in held])):
-        what = "keys and values are" if other == ETCD else "values are"
+    if held and (other_format := likely_format([value for _, value in held])):
+        what = "keys and values are" if other_format == ETCD else "values are"
         first_line, _ = held[0]
         raise InputSyntaxError(
             first_line,
-            f"all {what} base64. To decode them, use --format {other}; to import them unchanged, use --format ndjson",
+            f"all {what} base64. To decode them, use --format {other_format}; "
+            "to import them unchanged, use --format ndjson",
         )
 
 
@@ -432,8 +459,8 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
     while await scanner.skip_comments():
         line = scanner.line
         try:
-            value = await scanner.value(unless=_LIST)
-        except TooLong:
+            value = await scanner.value(unless=_LIST)  # at the start of a list, this returns the match instead
+        except TooLong:  # unlike other syntax errors, this one ends the file
             raise
         except InputSyntaxError as error:
             if is_first:
@@ -452,7 +479,7 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
                 members = await _members_around_list(scanner, head)
                 pages.add(members, size, scanner.line)
         elif is_first and _is_plain(value, form) and not await scanner.skip_comments():
-            # Nothing follows, so the whole file is this one object.
+            # `skip_comments` has found nothing more, so the whole file is this one object.
             if not _is_empty_answer(value):
                 for member in value.items():
                     yield line, Member(*member)
@@ -464,12 +491,14 @@ async def _values(scanner: Scanner, form: str | None, pages: _PageOrder) -> Asyn
 
 async def _members_around_list(scanner: Scanner, head: str) -> dict[str, Any]:
     """Read the rest of a response, and return it without its records. `head` is its text before the first of them."""
+    # The response is parsed as if its list were empty. The line ends in `head` have been counted already.
     scanner.put_back(LINE_END.sub(" ", head) + "]")
     members: dict[str, Any] = await scanner.value()
     return members
 
 
 async def _elements(scanner: Scanner) -> AsyncIterator[tuple[int, Any]]:
+    """The line number and value of each element of a list whose opening bracket has been read."""
     while (next_char := await scanner.peek()) != "]":
         if not next_char:
             raise InputSyntaxError(scanner.line, "the list is not closed; the file may be truncated")
@@ -482,11 +511,14 @@ async def _elements(scanner: Scanner) -> AsyncIterator[tuple[int, Any]]:
 
 
 def _is_plain(value: Any, form: str | None) -> bool:
-    """Whether the members of an object are the keys."""
+    """Whether `value` is a plain object such as {"a": "1"}, as opposed to a record: {"key": "a", "value": "1"}."""
     if not isinstance(value, dict) or form not in (None, JSON):
         return False
     has_key = any(name.lower() in ("key", "key_base64") for name in value)
-    return not has_key or (form == JSON and not {"value", "value_base64"} & value.keys())
+    has_value = "value" in value or "value_base64" in value
+    if form == JSON:  # with --format json, a member called "key" does not suffice to make it a record
+        return not (has_key and has_value)
+    return not has_key
 
 
 def _is_empty_answer(value: dict[str, Any]) -> bool:
@@ -495,6 +527,7 @@ def _is_empty_answer(value: dict[str, Any]) -> bool:
 
 
 def _record(value: Any, form: str | None) -> Record | ValueError:
+    """The record for a result of `_values`, or the reason why it is invalid."""
     if isinstance(value, ValueError):
         return value
     try:
@@ -514,7 +547,7 @@ class Tree:
         self.files: list[tuple[bytes, bytes]] = []
         self.problems: list[Problem] = []
         root = os.fsencode(directory)
-        self._walk(root, b"")
+        self._walk(root, relative=b"")
 
     async def items(self, prefix: bytes, strip: bytes = b"") -> AsyncIterator[Item | Problem]:
         """Each file's contents, keyed by `prefix` and its relative path. Only paths that begin with `strip`, which is
@@ -558,10 +591,11 @@ class Tree:
                     self.problems.append(Problem(printable(path), "not a regular file", by_rule=True))
 
     def _matches(self, relative: bytes) -> bool:
-        name = relative.rpartition(b"/")[2]
-        return not self._patterns or any(
-            fnmatchcase(name, pattern) or fnmatchcase(relative, pattern) for pattern in self._patterns
-        )
+        """Whether a file is included: by its name, by its path, or because there are no patterns."""
+        if not self._patterns:
+            return True
+        name = os.path.basename(relative)
+        return any(fnmatchcase(name, pattern) or fnmatchcase(relative, pattern) for pattern in self._patterns)
 
     def _read(self, path: bytes, key: bytes) -> Item | Problem:
         try:

@@ -29,6 +29,8 @@ from kvstore.util.tasks import Tasks
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
+_BACKOFF_DOUBLINGS_MAX: Final = 10  # keeps the power from overflowing
+# A stall is reported after so many attempts, or when one attempt to put strings has taken so long.
 _REPORT_STALL_TRIES: Final = 8
 _REPORT_STALL_S: Final = 5.0
 _LAST_S: Final = 2.0  # how long requests in flight may still take after an interruption
@@ -143,11 +145,11 @@ class Importer:
         self._give_up_s = give_up_s
         self._progress = progress
 
-        self._batch: list[Item] = []  # the next one
+        self._batch: list[Item] = []  # the items of the next request
         self._batch_bytes = 0
         self._batch_elements = 0
         self._failed: set[bytes] = set()  # keys whose further parts are dropped
-        self._keys: set[bytes] = set()  # of the next batch and those in flight
+        self._keys: set[bytes] = set()  # the keys that are in the next batch or in flight
         self._requests = Tasks("import")
         self._request_done = asyncio.Event()
         self._fault: BaseException | None = None  # the first exception of a request's task; `run` raises it
@@ -198,7 +200,7 @@ class Importer:
                 continue
 
             if not self._batch:
-                # This runs when the loop here next waits, as it does for slow input.
+                # The callback runs only once this task waits, so it sends a partial batch if the input is slow.
                 asyncio.get_running_loop().call_soon(self._send_if_idle)
             self._batch.append(item)
             self._batch_bytes += len(item.key) + size
@@ -209,7 +211,10 @@ class Importer:
             await self._send()
 
     def _should_skip(self, item: Item) -> bool:
-        """Whether the key has expired, or an earlier part of it has failed. Parts that were written expire, too."""
+        """Whether the key has expired, or an earlier part of it has failed. Counts the expired keys.
+
+        If a key expires halfway, the parts that were written need no cleanup: they have the same deadline.
+        """
         if item.part is None:
             return False
         if item.part.part == 0:  # a key that appears again starts afresh
@@ -221,9 +226,11 @@ class Importer:
 
     def _fits_in_batch(self, key: bytes, size: int, elements: int) -> bool:
         """Whether an item can go into the next batch."""
-        if key in self._keys:
+        if key in self._keys:  # the earlier write of this key must finish first
             return False
-        return not self._batch or (
+        if not self._batch:
+            return True
+        return (
             len(self._batch) < limits.IMPORT_BATCH_OPS_MAX
             and self._batch_bytes + len(key) + size <= limits.IMPORT_BATCH_BYTES_MAX
             and self._batch_elements + elements <= store_limits.DUMP_ELEMENTS_MAX
@@ -231,11 +238,9 @@ class Importer:
 
     async def _send(self) -> None:
         """Send the next batch, or wait for a request to finish if that is not possible yet."""
-        if (
-            self._batch
-            and len(self._requests) < self._in_flight
-            and len(self._keys) <= store_limits.CLIENT_SESSION_WRITES_MAX
-        ):
+        has_free_slot = len(self._requests) < self._in_flight
+        fits_in_session = len(self._keys) <= store_limits.CLIENT_SESSION_WRITES_MAX
+        if self._batch and has_free_slot and fits_in_session:
             self._start_request()
         else:
             self._request_done.clear()
@@ -272,25 +277,27 @@ class Importer:
 
     async def _write(self, batch: list[Item]) -> None:
         """Put the plain strings, then restore the rest. A put cannot replace a collection, but a restore does."""
+        to_put = [item for item in batch if item.part is None]
         to_restore = [item for item in batch if item.part is not None]
 
         async def put(items: list[Item]) -> Sequence[object]:
             results = await self._put(items)
-            to_restore.extend(
-                item for item, result in zip(items, results, strict=True) if isinstance(result, WrongType)
-            )
+            for item, result in zip(items, results, strict=True):
+                if isinstance(result, WrongType):
+                    to_restore.append(item)
             return results
 
         try:
-            await self._retry([item for item in batch if item.part is None], put)
+            await self._retry(to_put, put)
             await self._retry(to_restore, _Restore(self._client, self._level))
         finally:
             self._keys.difference_update([item.key for item in batch])
 
     async def _put(self, items: list[Item]) -> Sequence[object]:
         """Put strings. An outcome that stays unknown ends the import, because another call would use new names."""
+        # The client retries within this one call, so only a timer can notice a stall.
         stall = DeadlineExceeded("the cluster does not acknowledge writes")
-        report = asyncio.get_running_loop().call_later(_REPORT_STALL_S, self._report_stall, stall, _REPORT_STALL_TRIES)
+        report = asyncio.get_running_loop().call_later(_REPORT_STALL_S, self._report_stall, stall)
         try:
             puts = [Put(item.key, item.value, self._level) for item in items]
             results = await self._client.batch(puts, timeout_s=self._put_timeout_s)
@@ -316,16 +323,18 @@ class Importer:
                 is_in_flight = False
 
                 tries += 1
-                remaining = self._not_written(remaining, results, give_up_at, unknown, tries)
+                remaining = self._record_results(remaining, results, give_up_at, unknown, tries)
                 if remaining and not self._is_finished:
                     self.summary.retries += len(remaining)
-                    ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, 10))
+                    ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, _BACKOFF_DOUBLINGS_MAX))
                     await asyncio.sleep(random.uniform(_BACKOFF_S_MIN, ceiling))
         finally:
-            # An attempt that was cut off leaves the outcome of all its items unknown.
-            self.summary.unknown += sum(is_in_flight or item.key in unknown for item in remaining)
+            if is_in_flight:  # an attempt that was cut off leaves the outcome of all its items unknown
+                self.summary.unknown += len(remaining)
+            else:
+                self.summary.unknown += sum(item.key in unknown for item in remaining)
 
-    def _not_written(
+    def _record_results(
         self,
         batch: list[Item],
         results: Sequence[object],
@@ -355,8 +364,8 @@ class Importer:
                     unknown.add(item.key)
                 if result.exit_code == Exit.NOT_ALLOWED or now >= give_up_at:
                     self.summary.fatal = result
-                else:
-                    self._report_stall(result, tries)
+                elif tries >= _REPORT_STALL_TRIES or isinstance(result, StorageFull):  # the latter needs an operator
+                    self._report_stall(result)
 
         if written:
             count = sum(item.ends_key for item in written)
@@ -370,15 +379,16 @@ class Importer:
 
     def _count_losses(self, item: Item) -> None:
         """Counts what the copy of a written item lacks."""
-        if item.ends_key:
-            self.summary.leased += item.leased
-            self.summary.shortened += outlives_limit(item.expires_at_ms)
+        if item.ends_key and item.leased:
+            self.summary.leased += 1
+        if item.ends_key and outlives_limit(item.expires_at_ms):
+            self.summary.shortened += 1
         for name in item.ignored:
-            self.summary.ignored[name] += item.ends_key
+            self.summary.ignored[name] += 1 if item.ends_key else 0  # a key of several parts counts once
 
-    def _report_stall(self, error: KvError | LocalError, tries: int) -> None:
-        """Report each reason for a stall once: immediately if it needs an operator, otherwise if it persists."""
-        if type(error) in self._reported or (tries < _REPORT_STALL_TRIES and not isinstance(error, StorageFull)):
+    def _report_stall(self, error: KvError | LocalError) -> None:
+        """Report each reason for a stall once."""
+        if type(error) in self._reported:
             return
         self._reported.add(type(error))
         self._progress.message(f"{error}; retrying for up to {self._give_up_s:g} s")
@@ -393,14 +403,19 @@ class _Restore:
         self._in_doubt: tuple[list[KeyPart], str] | None = None  # the parts and the name of the request to repeat
 
     async def __call__(self, items: list[Item]) -> Sequence[object]:
-        parts, name = self._in_doubt or ([_part(item) for item in items], secrets.token_hex(16))
+        if self._in_doubt is not None:
+            parts, name = self._in_doubt
+        else:
+            parts = [_part(item) for item in items]
+            name = secrets.token_hex(16)
+
         try:
             errors = await self._client.restore(parts, level=self._level, idempotency_key=name)
         except (KvError, LocalError) as error:
             if error.exit_code == Exit.UNKNOWN:
                 self._in_doubt = parts, name
             return [error] * len(items)
-        return [error and BadRequest(error) for error in errors]
+        return [BadRequest(reason) if reason else None for reason in errors]
 
 
 def outlives_limit(expires_at_ms: int | None) -> bool:
@@ -409,10 +424,12 @@ def outlives_limit(expires_at_ms: int | None) -> bool:
 
 
 def _part(item: Item) -> KeyPart:
+    """`item` as a part to restore, with its deadline turned into a time to live."""
     part = item.part or KeyPart(item.key, "string", [item.value])
     if item.expires_at_ms is None:
         return part
-    return part._replace(ttl_ms=min(max(item.expires_at_ms - now_ms(), 1), store_limits.KEY_TTL_MS_MAX))
+    remaining_ms = max(item.expires_at_ms - now_ms(), 1)  # the deadline may have passed while the item waited
+    return part._replace(ttl_ms=min(remaining_ms, store_limits.KEY_TTL_MS_MAX))
 
 
 def _size(item: Item) -> int:

@@ -4,7 +4,7 @@ import re
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, NamedTuple, Self, cast
-from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote_to_bytes, urlsplit
 
 from kvcli import limits
 from kvcli.output import printable
@@ -104,21 +104,29 @@ def parse_url(url: str, default_password: str | None) -> Server:
         raise ValueError(f"a URL must begin with one of {', '.join(f'{scheme}://' for scheme in _USES_TLS)}")
 
     options = dict(parse_qsl(parts.query))
-    if options.keys() - {"db", *(_TLS_OPTIONS if _USES_TLS[parts.scheme] else ())}:
+    uses_tls = _USES_TLS[parts.scheme]
+    allowed_options = {"db", *_TLS_OPTIONS} if uses_tls else {"db"}
+    if options.keys() - allowed_options:
         raise ValueError(f"the URL takes only the option db, and with rediss:// {', '.join(_TLS_OPTIONS)}")
     database = options.get("db") or parts.path.strip("/") or "0"
     if not parts.hostname or not re.fullmatch("[0-9]{1,9}", database):
         raise ValueError("expected redis://HOST[:PORT][/DATABASE], where DATABASE is a number")
 
-    password = unquote_to_bytes(parts.password) if parts.password else (default_password or "").encode()
-    user = (unquote_to_bytes(parts.username),) if parts.username else ()
-    if user and not password:
-        raise ValueError("the URL has a user but no password; write USER:PASSWORD@ or :PASSWORD@")
-
+    login = _login(parts, default_password)
     cacert, cert, key = map(options.get, _TLS_OPTIONS)
-    tls = Tls(cacert, cert, key, version_min="1.2") if _USES_TLS[parts.scheme] else None
+    tls = Tls(cacert, cert, key, version_min="1.2") if uses_tls else None
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return Server(f"{host}:{port}", int(database), (*user, password) if password else (), tls)
+    return Server(f"{host}:{port}", int(database), login, tls)
+
+
+def _login(url: SplitResult, default_password: str | None) -> tuple[bytes, ...]:
+    """The arguments of AUTH: none, a password, or a user and a password."""
+    password = unquote_to_bytes(url.password) if url.password else (default_password or "").encode()
+    if not url.username:
+        return (password,) if password else ()
+    if not password:
+        raise ValueError("the URL has a user but no password; write USER:PASSWORD@ or :PASSWORD@")
+    return unquote_to_bytes(url.username), password
 
 
 class RedisSource:
@@ -161,8 +169,8 @@ class RedisSource:
         return self._renaming.strip + key.removeprefix(self.prefix)
 
     async def state(self) -> ServerState | None:
-        """None if the server refuses INFO, for which a user may lack the permission."""
-        await self._send((b"PING",))
+        """What INFO says; None if the server refuses INFO, for which a user may lack the permission."""
+        await self._send((b"PING",))  # raises if the connection or the login fails
         (reply,) = await self._request((b"INFO",))
         if not isinstance(reply, bytes):
             return None
@@ -201,47 +209,57 @@ class RedisSource:
                 return
 
     async def _read(self, names: list[bytes]) -> AsyncIterator[SourceKey | Problem]:
-        """The keys with these names. Small ones are read in batches, large ones and streams one by one."""
+        """The keys with these names, and a Problem for each whose type the store does not have."""
         kinds = dict(zip(names, await self._send(*((b"TYPE", name) for name in names)), strict=True))
         for name, kind in kinds.items():
-            if kind != b"none" and kind not in _LENGTH_COMMANDS:
+            exists = kind != b"none"
+            if exists and kind not in _LENGTH_COMMANDS:
                 yield Problem(_where(name), f"the type {printable(kind)} is not supported", by_rule=False)
-        kinds = {name: kind for name, kind in kinds.items() if kind in _LENGTH_COMMANDS}
+
+        supported = {name: kind for name, kind in kinds.items() if kind in _LENGTH_COMMANDS}
+        async for source_key in self._read_by_size(supported):
+            yield source_key
+
+    async def _read_by_size(self, kinds: dict[bytes, bytes]) -> AsyncIterator[SourceKey | Problem]:
+        """Reads small keys in batches, and large ones and streams one by one. `kinds` has their types, by name."""
         lengths = await self._send(*((_LENGTH_COMMANDS[kind], name) for name, kind in kinds.items()))
 
         batch: dict[bytes, bytes] = {}  # the type of each small key, by name
-        elements = 0
+        batch_elements = 0
         for (name, kind), length in zip(kinds.items(), lengths, strict=True):
             length = length or 0  # None if the key has changed its type
             count = 1 if kind == b"string" else length
             if reason := _too_large(kind, length):
                 yield Problem(_where(name), reason, by_rule=self._skip_too_large)
             elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
-                for source_key in await self._read_alone(name, kind):
-                    yield source_key
+                if large_key := await self._read_alone(name, kind):
+                    yield large_key
             else:
                 batch[name] = kind
-                elements += count
+                batch_elements += count
 
-            if elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
+            if batch_elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
                 for source_key in await self._read_small(batch):
                     yield source_key
                 batch = {}
-                elements = 0
+                batch_elements = 0
         for source_key in await self._read_small(batch):
             yield source_key
 
-    async def _read_alone(self, name: bytes, kind: bytes) -> list[SourceKey]:
-        """A stream or a large collection; an empty list if it no longer exists."""
+    async def _read_alone(self, name: bytes, kind: bytes) -> SourceKey | None:
+        """A stream or a large collection; None if it no longer exists."""
         if kind == b"stream":
             contents = await self._read_stream(name)
+        elif kind == b"list":
+            contents = await self._read_large_list(name)
         else:
-            contents = await self._read_large(name, kind)
+            contents = await self._scan_collection(name, kind)
 
         (ttl_ms,) = await self._send((b"PTTL", name))
-        keys = self._key(name, kind, contents, ttl_ms)
-        await self._find_expiring_fields(keys)
-        return keys
+        source_key = self._key(name, kind, contents, ttl_ms)
+        if source_key is not None:
+            await self._note_expiring_fields([source_key])
+        return source_key
 
     async def _read_small(self, kinds: dict[bytes, bytes]) -> list[SourceKey]:
         """Keys that are each read with one command."""
@@ -251,15 +269,14 @@ class RedisSource:
             commands += [(command, name, *arguments), (b"PTTL", name)]
 
         replies = await self._send(*commands)
-        keys = [
-            source_key
-            for (name, kind), reply, ttl_ms in zip(kinds.items(), replies[::2], replies[1::2], strict=True)
-            for source_key in self._key(name, kind, _elements(kind, reply), ttl_ms)
-        ]
-        await self._find_expiring_fields(keys)
+        keys = []
+        for (name, kind), contents, ttl_ms in zip(kinds.items(), replies[::2], replies[1::2], strict=True):
+            if source_key := self._key(name, kind, _elements(kind, contents), ttl_ms):
+                keys.append(source_key)
+        await self._note_expiring_fields(keys)
         return keys
 
-    async def _find_expiring_fields(self, keys: list[SourceKey]) -> None:
+    async def _note_expiring_fields(self, keys: list[SourceKey]) -> None:
         """Adds to `with_expiring_fields`. Hash fields can have a time to live since Redis 7.4 and Valkey 9."""
         if not self._shows_field_ttls:
             return
@@ -271,39 +288,49 @@ class RedisSource:
         ]
         for part, reply in zip(parts, await self._request(*commands), strict=True):
             if isinstance(reply, list):
-                if max(reply, default=_ABSENT_TTL) >= 0:
+                if any(ttl_ms >= 0 for ttl_ms in reply):  # negative for a field without a time to live
                     self.with_expiring_fields.add(part.key)
-            elif not isinstance(reply, WrongType):
+            elif not isinstance(reply, WrongType):  # the server lacks HPTTL, or refuses it
                 self._shows_field_ttls = False
                 if not _UNKNOWN_COMMAND.search(str(reply)):
                     self.unchecked.append(f"fields of hashes may have lost a time to live: HPTTL failed with {reply}")
                 return
 
-    def _key(self, name: bytes, kind: bytes, elements: list[Any] | None, ttl_ms: int) -> list[SourceKey]:
-        """A list of this one key; empty if it no longer exists."""
+    def _key(self, name: bytes, kind: bytes, elements: list[Any] | None, ttl_ms: int) -> SourceKey | None:
+        """The key with these contents and this reply of PTTL; None if it no longer exists."""
         key = self._renaming(name)
         if key is None or elements is None or ttl_ms == _ABSENT_TTL:
-            return []
+            return None
         part = KeyPart(key, cast(KeyType, kind.decode()), elements)
-        return [SourceKey(part, None if ttl_ms < 0 else now_ms() + ttl_ms, _where(name))]
+        expires_at_ms = None if ttl_ms < 0 else now_ms() + ttl_ms
+        return SourceKey(part, expires_at_ms, _where(name))
 
-    async def _read_large(self, name: bytes, kind: bytes) -> list[Any] | None:
-        """A collection in several commands, so that Redis is not blocked."""
-        flat: list[bytes] = []
+    async def _read_large_list(self, name: bytes) -> list[Any] | None:
+        """Reads a list in several commands, so that Redis is not blocked."""
+        values: list[bytes] = []
         count = limits.IMPORT_REDIS_ELEMENTS_MAX
-        cursor = b"0"
-        scan = _SCAN_COMMANDS.get(kind)
         while True:
-            if scan is None:  # a list, which is read by index
-                (chunk,) = await self._send((b"LRANGE", name, b"%d" % len(flat), b"%d" % (len(flat) + count - 1)))
-            else:
-                (reply,) = await self._send((scan, name, cursor, b"COUNT", b"%d" % count))
-                cursor, chunk = reply or (b"0", None)
+            first_index = len(values)
+            last_index = first_index + count - 1
+            (chunk,) = await self._send((b"LRANGE", name, b"%d" % first_index, b"%d" % last_index))
             if chunk is None:  # the key has changed its type
                 return None
+            values += chunk
+            if len(chunk) < count:
+                return _elements(b"list", values)
+
+    async def _scan_collection(self, name: bytes, kind: bytes) -> list[Any] | None:
+        """Reads a hash, set or sorted set in several commands, so that Redis is not blocked."""
+        flat: list[bytes] = []
+        count = b"%d" % limits.IMPORT_REDIS_ELEMENTS_MAX
+        cursor = b"0"
+        while True:
+            (reply,) = await self._send((_SCAN_COMMANDS[kind], name, cursor, b"COUNT", count))
+            if not reply:  # the key has changed its type
+                return None
+            cursor, chunk = reply
             flat += chunk
-            is_complete = (len(chunk) < count) if scan is None else (cursor == b"0")
-            if is_complete:
+            if cursor == b"0":
                 return _elements(kind, flat)
 
     async def _read_stream(self, name: bytes) -> list[Any] | None:
@@ -330,6 +357,7 @@ class RedisSource:
         return elements
 
     async def _read_consumers(self, name: bytes, group: bytes, existing: set[bytes]) -> list[Any]:
+        """The consumers of a group, and those of their pending events whose ids are in `existing`."""
         (consumers,) = await self._send((b"XINFO", b"CONSUMERS", name, group))
         pending = await self._by_id(b"XPENDING", name, group)
         read_at_ms = now_ms()
@@ -384,7 +412,9 @@ def _too_large(kind: bytes, length: int) -> str | None:
     if kind == b"string":
         limit = store_limits.VALUE_BYTES_MAX
         return f"a value above the limit of {limit:,} bytes" if length > limit else None
-    return f"more than {ELEMENTS_MAX:,} elements" if kind != b"stream" and length > ELEMENTS_MAX else None
+    if kind != b"stream" and length > ELEMENTS_MAX:
+        return f"more than {ELEMENTS_MAX:,} elements"
+    return None
 
 
 def _fields(flat: Sequence[Any]) -> dict[bytes, Any]:
@@ -397,6 +427,10 @@ def _elements(kind: bytes, reply: Any) -> list[Any] | None:
         return None if reply is None else [reply]
     if not reply:
         return None
-    if kind in (b"list", b"set"):
-        return list(reply if kind == b"list" else dict.fromkeys(reply))
-    return [(member, float(value) if kind == b"zset" else value) for member, value in _fields(reply).items()]
+    if kind == b"list":
+        return list(reply)
+    if kind == b"set":
+        return list(dict.fromkeys(reply))
+    if kind == b"zset":
+        return [(member, float(score)) for member, score in _fields(reply).items()]
+    return list(_fields(reply).items())  # a hash

@@ -54,6 +54,11 @@ def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) 
     _Run(directory, options, report).run(hosts)
 
 
+def _is_serving(host: Host, name: str) -> bool:
+    unready_reason = host.call("not_ready", name)
+    return unready_reason is None
+
+
 class _Run:
     """One run of `kv cluster apply`."""
 
@@ -76,7 +81,8 @@ class _Run:
         self._connect(hosts)
         self._check_history()
         # A restore needs every host from the start. Other changes are first applied to those that can be reached.
-        if not self._hosts or (self._restores() and self._state.restore is not None):
+        has_pending_restore = self._restores() and self._state.restore is not None
+        if not self._hosts or has_pending_restore:
             self._require_all_hosts()
         self._check_expiry()
         self._check_data()
@@ -112,9 +118,10 @@ class _Run:
         """Open sessions on the hosts of present and former members, lock them, and read what they have."""
         current = {(name, member.host) for name, member in self._members.items()}
         former_members = [member for member in self._state.former_members if (member.name, member.host) not in current]
-        sessions, machines = self._open_sessions(
-            hosts, {host for _, host in current}, {member.host for member in former_members}
-        )
+        current_addresses = {address for _, address in current}
+        former_addresses = {member.host for member in former_members}
+        sessions, machines = self._open_sessions(hosts, current_addresses, former_addresses)
+
         self._hosts = {name: sessions[member.host] for name, member in self._members.items() if member.host in sessions}
         for name, other in combinations(self._hosts, 2):
             if self._hosts[name] is self._hosts[other]:
@@ -130,7 +137,10 @@ class _Run:
             for host in machines:
                 with self._tolerating_former_host(host):
                     host.call("lock")
+        self._read_inventories()
 
+    def _read_inventories(self) -> None:
+        """Note which planned data directories exist, and forget the former members that are gone."""
         self._inventories = {name: self._read_inventory(name, host) for name, host in self._hosts.items()}
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for former, host in self._each_former():
@@ -139,14 +149,16 @@ class _Run:
                     del self._former[former]
 
     def _read_inventory(self, name: str, host: Host) -> Inventory:
+        """What `host` has of the node `name`. Also keeps its history, if that is of this cluster."""
         inventory = host.inventory(name)
         if (history := inventory.history).is_related(self._directory.history):
             self._histories[f"{name}={host.address}"] = history
         return inventory
 
     def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> tuple[dict[str, Host], list[Host]]:
-        """The sessions of the machines that can be reached: by address, of which a machine may have several, and in
-        the order in which every run locks them.
+        """Connect to the addresses of current and former members. The addresses of one machine share a session.
+
+        Returns the sessions by address, and each session once, in the order in which every run locks the machines.
         """
         sessions: dict[str, Host] = {}
         machines: dict[str, Host] = {}
@@ -157,7 +169,8 @@ class _Run:
                 host = hosts.connect(address, timeout_s)
                 sessions[address] = machines.setdefault(host.call("machine_id"), host)
             except InstallError as error:
-                if address in current and not isinstance(error, Unreachable):
+                is_tolerated = address not in current or isinstance(error, Unreachable)
+                if not is_tolerated:
                     raise
                 self._report(str(error))
         return sessions, [machines[machine_id] for machine_id in sorted(machines)]
@@ -184,9 +197,14 @@ class _Run:
         self._report(f"{former.host}: the former member {former.name} may still be installed; wipe that host")
 
     def _is_still_installed(self, former: FormerMember, inventory: Inventory) -> bool:
+        if not inventory.settings:
+            return False
+        if not inventory.data_id:
+            return True
+
         # After a restore or a replacement that was never applied, the host has earlier data than `former` names.
-        earlier = self._state.installed - {member.data_id for member in self._members.values()}
-        return bool(inventory.settings) and (not inventory.data_id or inventory.data_id in {former.data_id, *earlier})
+        earlier_ids = self._state.installed - {member.data_id for member in self._members.values()}
+        return inventory.data_id == former.data_id or inventory.data_id in earlier_ids
 
     def _require_all_hosts(self) -> None:
         if missing := [name for name in self._members if name not in self._hosts]:
@@ -244,6 +262,7 @@ class _Run:
             raise self._outdated(f"the hosts were changed without a generation, as by a kv before 0.13{changes}")
 
     def _outdated(self, difference: str, nodes: Sequence[str] = ()) -> InstallError:
+        """The error for an outdated directory. It suggests adopting `nodes`; by default, those with their data."""
         path = self._directory.path
         nodes = nodes or [f"{name}={host.address}" for name, host in self._hosts.items() if self._had_data(name)]
         command = self._directory.adopt_command(*nodes)
@@ -280,7 +299,7 @@ class _Run:
         serving = []
         for former, host in self._each_former():
             with self._tolerating_former_host(host):
-                if host.call("not_ready", former.name) is None:
+                if _is_serving(host, former.name):
                     serving.append(former.name)
         return serving
 
@@ -289,15 +308,17 @@ class _Run:
         if confirm is None or self._options.replace_data or not self._restores():
             return
 
-        serving = [name for name in filter(self._is_new, self._hosts) if not self._hosts[name].call("not_ready", name)]
+        serving = [name for name, host in self._hosts.items() if self._is_new(name) and _is_serving(host, name)]
         serving += self._serving_former_members()
         cluster = f"the cluster of {self._directory.path} ({', '.join(serving)})"
         if serving and not confirm(f"{cluster} is healthy. Replace its data with the backup?"):
             raise InstallError("nothing was changed. To cancel the restore, see docs/runbooks/restore.md")
 
     def _check_members(self) -> None:
-        """A change of members begins in the running cluster, before any host records it."""
-        view = None if self._restores() else self._directory.view()
+        """Refuse a plan with other members than the running cluster, which learns of a change before the hosts do."""
+        if self._restores():
+            return
+        view = self._directory.view()
         if view is None or view.leader is None:
             return
         if (names := {member.name for member in view.members}) != self._members.keys():
@@ -313,29 +334,31 @@ class _Run:
             if recorded_cas and not issuers <= recorded_cas:
                 continue  # it was down while its CA was dropped, so the others refuse it already
 
-            trusts_new = not inventory.ca or signer in {
-                authority.subject for authority in read_certificates(inventory.ca)
-            }
+            its_cas = read_certificates(inventory.ca) if inventory.ca else None
+            trusts_new = its_cas is None or any(authority.subject == signer for authority in its_cas)
             if not trusts_new or not self._has_trusted_certificate(name):
                 raise InstallError(
                     f"{name} and the nodes with new certificates would refuse each other. Apply each step of replacing "
                     "the CA (docs/operations/tls.md) before the next. 'kv cluster adopt HOST' makes them trust both CAs"
                 )
-            if issuers - {signer}:  # this run changes its CA, which a host that is not reached may not trust yet
+            # If this run moves the node to another CA, a host that cannot be reached may not trust that one yet.
+            if any(issuer != signer for issuer in issuers):
                 self._require_all_hosts()
 
     def _may_replace_data(self, name: str) -> bool:
         """Whether the directory calls for new data on this host, and the present data is from the same cluster."""
         origin = self._members[name].origin
         inventory = self._inventories[name]
-        # An uninstalled member has no certificate, and nor has a node that was set up without a bundle.
-        is_own = (
-            self._has_trusted_certificate(name) if inventory.certificate else inventory.data_id in self._state.installed
-        )
-        if origin == "first" or not self._is_new(name) or not is_own:
+        if inventory.certificate:
+            is_same_cluster = self._has_trusted_certificate(name)
+        else:  # the member was uninstalled, or the node was set up without a bundle
+            is_same_cluster = inventory.data_id in self._state.installed
+
+        is_founder = origin == "first"
+        if is_founder or not self._is_new(name) or not is_same_cluster:
             return False
         # A restore replaces the data of any node; a member that joins, only that of a node that does not serve.
-        return origin == "restore" or self._hosts[name].call("not_ready", name) is not None
+        return origin == "restore" or not _is_serving(self._hosts[name], name)
 
     # -- the comparison
 
@@ -347,16 +370,7 @@ class _Run:
         if request == "hold" and self._restores():  # a restored cluster would otherwise begin at the newest level
             upgraded = [name for name, inventory in self._inventories.items() if inventory.settings]
 
-        software_by_digest = {
-            software.digest: software for software in (directory.previous_software, directory.own_software) if software
-        }
-        member_by_digest = {self._inventories[name].wheel_digest: name for name in upgraded}
-        others = [
-            software_by_digest.get(digest) or self._software_of(name)
-            for digest, name in member_by_digest.items()
-            if digest not in ("", directory.own_software.digest)
-        ]
-
+        others = self._other_software(upgraded)
         holds = {name: upgrade.hold_of(inventory.settings) for name, inventory in self._inventories.items()}
         observed = upgrade.Observed(
             recorded=entries.to_upgrade(self._recorded().entries()),
@@ -365,6 +379,22 @@ class _Run:
             level=directory.feature_level() if request in ("hold", "rollback") else None,
         )
         upgrade.decide(directory, request, observed)
+
+    def _other_software(self, names: list[str]) -> list[Software]:
+        """The releases on the hosts of `names`, except that of this kv. One that the directory lacks is downloaded."""
+        previous = self._directory.previous_software
+        own = self._directory.own_software
+        member_by_digest = {self._inventories[name].wheel_digest: name for name in names}
+
+        others = []
+        for digest, name in member_by_digest.items():
+            if not digest or digest == own.digest:
+                continue
+            if previous and digest == previous.digest:
+                others.append(previous)
+            else:
+                others.append(self._software_of(name))
+        return others
 
     def _software_of(self, name: str) -> Software:
         files = msgspec.convert(self._hosts[name].call("export_software", name), dict[str, bytes])
@@ -384,7 +414,8 @@ class _Run:
             leaving = [former.name for former in self._former if self._former[former] is host]
             with tempfile.TemporaryFile(dir=self._directory.path) as file:
                 self._directory.write_bundle(file, name)
-                arguments = (file.tell(), replace_data, self._options.force, leaving)
+                bundle_bytes = file.tell()
+                arguments = (bundle_bytes, replace_data, self._options.force, leaving)
                 changes = Changes(*host.call("load", *arguments, upload=file))
             self._report_differences(name, changes.lines)
             if changes.lines:
@@ -418,10 +449,11 @@ class _Run:
         for former, host in self._each_former():
             self._report(f"{host.address}: uninstall {former.name}; its data stays in /var/lib/kvstore/{former.name}")
             with self._tolerating_former_host(host):
-                host.call("uninstall", former.name, host in self._hosts.values())
+                has_current_member = host in self._hosts.values()
+                host.call("uninstall", former.name, has_current_member)
         self._former.clear()
 
-        # All at once, so that a replaced cluster acknowledges no write after the new one has begun.
+        # These nodes all stop first, so that a replaced cluster acknowledges no write after the new one has begun.
         for name in names:
             if self._is_new(name) and self._inventories[name].data_id is not None:
                 self._report(f"{self._hosts[name].address}: stop the node whose data is replaced")
@@ -435,12 +467,18 @@ class _Run:
             self._activate(name)
 
     def _next_of(self, names: list[str]) -> str:
-        """A member that does not serve, else a follower. The leader may change at any time."""
-        reasons = {name: self._hosts[name].call("not_ready", name) for name in names}
-        view = self._directory.view() if len(names) > 1 and not any(reasons.values()) else None
-        leader = None if view is None else view.leader
-        # False sorts first: stopped nodes, then those that are not ready, then followers, and the leader last.
-        return min(names, key=lambda name: (reasons[name] != NOT_RUNNING, reasons[name] is None, name == leader))
+        """The member to activate next: a stopped one, else one that is not ready, else a follower, else the leader."""
+        unready_reasons = {name: self._hosts[name].call("not_ready", name) for name in names}
+        if stopped := [name for name in names if unready_reasons[name] == NOT_RUNNING]:
+            return stopped[0]
+        if unready := [name for name in names if unready_reasons[name] is not None]:
+            return unready[0]
+        if len(names) == 1:
+            return names[0]
+
+        view = self._directory.view()  # fetched each time, because the leader may change
+        followers = [name for name in names if view is None or name != view.leader]
+        return followers[0]
 
     def _activate(self, name: str) -> None:
         host = self._hosts[name]
@@ -453,8 +491,9 @@ class _Run:
         host.call("activate")
         # A node can be ready on its host, and yet closed to clients by its address or its TLS settings.
         if answered_before and self._directory.view(name, wait_s=limits.MAJORITY_WAIT_S) is None:
+            rollback_report = host.call("roll_back")
             raise InstallError(
-                f"{name} no longer answers this machine; if that is intended, add --force.\n{host.call('roll_back')}"
+                f"{name} no longer answers this machine; if that is intended, add --force.\n{rollback_report}"
             )
 
         self._state.installed.add(self._members[name].data_id)
@@ -469,6 +508,7 @@ class _Run:
             not_ready = {member.name: member.not_ready if member.reachable else UNREACHABLE for member in voters}
             unhealthy = unhealthy_members(view)
 
+        # What a voter's own host says overrides the cluster's view.
         not_ready |= {name: host.call("not_ready", name) for name, host in self._hosts.items() if name in not_ready}
         return {name: Health(why is None, why or unhealthy.get(name)) for name, why in not_ready.items()}
 
@@ -493,14 +533,16 @@ class _Run:
     def _finalize(self) -> None:
         """End the upgrade. If that removes a hold on the feature level, install the settings without it."""
         directory = self._directory
-        holds = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
+        holds_before = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
         if self._options.request == "finalize":
             # Reset the setting for the whole cluster (the name ""), and for each member.
             directory.plan.change_settings([f"{name}:{HOLD_SETTING}=" for name in ("", *self._members)])
-        elif any(holds):
+        elif any(holds_before):
             self._check_no_alarms()
+
         self._state.upgrade = "none"
-        if holds == [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]:
+        holds_after = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
+        if holds_after == holds_before:
             return
 
         self._report("all nodes are ready; finalize the upgrade")
