@@ -90,7 +90,7 @@ class Cluster:
         self._env = dict(env)
         self._program = program
         self._progress = progress
-        self._children: dict[str, subprocess.Popen[bytes]] = {}  # those that this object has started, and must reap
+        self._children: dict[str, subprocess.Popen[bytes]] = {}  # the processes that this object has started
 
     @classmethod
     def open(
@@ -114,7 +114,10 @@ class Cluster:
     def tls(self) -> Tls | None:
         """The TLS settings for clients, if the cluster uses TLS."""
         files = self.topology.tls
-        return None if files is None else Tls(str(files.ca), *map(str, files.client))
+        if files is None:
+            return None
+        cert, key = files.client
+        return Tls(str(files.ca), str(cert), str(key))
 
     @property
     def environment(self) -> dict[str, str]:
@@ -141,9 +144,13 @@ class Cluster:
     def state(self, name: str) -> State:
         """The state of the process `name`: "running", "paused" or "dead"."""
         process = self.process(name)
-        if name in self._children:
-            self._children[name].poll()  # reaps it, if it has exited
+        self._reap(name)
         return "dead" if process is None else processes.state(process)
+
+    def _reap(self, name: str) -> None:
+        """Collect the exit status of a child that has exited, so that it does not stay a zombie."""
+        if name in self._children:
+            self._children[name].poll()
 
     def condition(self, name: str) -> Condition:
         """Like `state`, but "stopped" for a node that was stopped on purpose or never started."""
@@ -179,7 +186,11 @@ class Cluster:
         Raises Unauthenticated; see `probe.leadership_view`.
         """
         views = [view for view in self._views().values() if view is not None and view["leader"] is not None]
-        return max(views, key=lambda view: int(view["term"]))["leader"] if views else None
+        if not views:
+            return None
+        newest_view = max(views, key=lambda view: int(view["term"]))
+        leader: str = newest_view["leader"]
+        return leader
 
     def wait_leader(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
         """Like `leader`, but waits for an election in progress. Raises NotReady at the deadline, or at once if too few
@@ -224,7 +235,8 @@ class Cluster:
     def start(self, name: str, *, alone: bool = False, join: Sequence[str] = ()) -> None:
         """Start a node unless it is already running. Does not wait until it is ready. Raises PortTaken.
 
-        An empty directory founds the cluster with all other nodes, or `alone`, or joins it at the URLs in `join`.
+        A node without data founds the cluster together with all other nodes. With `alone`, it is not told about them.
+        With `join`, it joins the running cluster at these URLs.
         """
         with lock_directory(self.topology.directory):
             self._start(name, alone=alone, join=join)
@@ -236,7 +248,7 @@ class Cluster:
             return False
         if not processes.wait_dead(process, STOP_TIMEOUT_S):
             raise NotReady(f"{name} (pid {process.pid}) does not die: it hangs in the kernel")
-        self.state(name)  # reaps it
+        self._reap(name)
         return True
 
     def pause(self, name: str) -> bool:
@@ -245,7 +257,9 @@ class Cluster:
 
     def resume(self, name: str) -> bool:
         """Send SIGCONT to a node. False if it was not paused."""
-        return self.state(name) == "paused" and self._signal_and_wait(name, signal.SIGCONT, "running")
+        if self.state(name) != "paused":
+            return False
+        return self._signal_and_wait(name, signal.SIGCONT, "running")
 
     def restart(self, name: str, timeout_s: float = START_TIMEOUT_S) -> None:
         """Stop the node if it runs, start it, wait until it is ready. Raises NotReady, NodeExited."""
@@ -309,7 +323,8 @@ class Cluster:
         return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]
 
     def _spawn(self, command: Sequence[str], home: Path, settings: Mapping[str, str]) -> "subprocess.Popen[bytes]":
-        module = command[2] if command[0] == sys.executable else None  # python -m MODULE
+        # The command is either `python -m MODULE ...`, or the `kv` executable of another release.
+        module = command[2] if command[0] == sys.executable else None
         with (home / LOG_FILE).open("ab") as log:
             return subprocess.Popen(
                 command,
@@ -326,17 +341,14 @@ class Cluster:
         for node in self.topology.nodes:
             process = self.process(node.name)
             alive = process is not None and processes.state(process) != "dead"
-            nodes.append(
-                {
-                    "name": node.name,
-                    "http": node.http,
-                    "peer": node.peer,
-                    **({} if node.redis is None else {"redis": node.redis}),
-                    **({} if node.etcd is None else {"etcd": node.etcd}),
-                    "pid": process.pid if process is not None and alive else None,
-                    "data_dir": str(self.topology.data_dir(node.name)),
-                }
-            )
+            entry: dict[str, Any] = {"name": node.name, "http": node.http, "peer": node.peer}
+            if node.redis is not None:
+                entry["redis"] = node.redis
+            if node.etcd is not None:
+                entry["etcd"] = node.etcd
+            entry["pid"] = process.pid if process is not None and alive else None
+            entry["data_dir"] = str(self.topology.data_dir(node.name))
+            nodes.append(entry)
 
         cluster_id = next((view["cluster_id"] for view in views.values() if view is not None), None)
         directory = str(self.topology.directory)
@@ -361,11 +373,13 @@ class Cluster:
             return {}
 
     def _views(self) -> dict[str, dict[str, Any] | None]:
+        """Like `views`, but raises Unauthenticated."""
         running = [node for node in self.topology.nodes if self.state(node.name) == "running"]
         if not running:
             return {}
         with ThreadPoolExecutor(len(running)) as pool:
-            return dict(zip((node.name for node in running), pool.map(probe.leadership_view, running), strict=True))
+            views = pool.map(probe.leadership_view, running)
+            return {node.name: view for node, view in zip(running, views, strict=True)}
 
     def _start(self, name: str, *, alone: bool = False, join: Sequence[str] = ()) -> None:
         if name != PROXIES_PROCESS and self.topology.links:
@@ -376,7 +390,7 @@ class Cluster:
         self._wait_for_ports(name)
         self.topology.home(name).mkdir(parents=True, exist_ok=True)
 
-        # Passed in a variable, because command lines are visible to all users.
+        # The token is passed in a variable, because command lines are visible to all users.
         settings = {"KV_CLUSTER_TOKEN": self.topology.token}
         if self.topology.links:
             settings["KV_PEERS_FIXED"] = "true"  # never bypass the proxies
@@ -407,16 +421,10 @@ class Cluster:
     def _command_line(self, name: str) -> list[str]:
         if name == PROXIES_PROCESS:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
+
         spec = self.topology.node(name)
-        command = [*self._kv_command(), "serve", "--name", name]
-        command += [
-            "--data-dir",
-            str(self.topology.data_dir(name)),
-            "--listen",
-            spec.listen,
-            "--listen-peer",
-            spec.peer,
-        ]
+        command = [*self._kv_command(), "serve", "--name", name, "--data-dir", str(self.topology.data_dir(name))]
+        command += ["--listen", spec.listen, "--listen-peer", spec.peer]
         if spec.redis is not None:
             command += ["--listen-redis", spec.redis]
         if spec.etcd is not None:
@@ -450,7 +458,7 @@ class Cluster:
             if not processes.wait_dead(process, deadline - time.monotonic()):
                 self._progress(f"{name} did not stop after SIGTERM; killing it")
                 self.kill(name)
-            self.state(name)  # reaps it
+            self._reap(name)
 
         for name in names:
             self.topology.pid_path(name).unlink(missing_ok=True)
@@ -475,22 +483,23 @@ class Cluster:
     def _exit_error(self, name: str) -> NodeExited:
         child = self._children.get(name)
         code = None if child is None else child.poll()
-        kind = NodeCorrupt if code == _EXIT_CORRUPT else NodeExited
-        how = "has ended" if code is None else f"ended with status {code}"
+        error_class = NodeCorrupt if code == _EXIT_CORRUPT else NodeExited
+        ending = "has ended" if code is None else f"ended with status {code}"
         log = f"{self.topology.log_path(name)} ends:\n{self.log_tail(name)}"
-        return kind(name, f"{name} {how} instead of becoming ready. {log}")
+        return error_class(name, f"{name} {ending} instead of becoming ready. {log}")
 
 
 def _has_another_home(process: Process, pid_file: Path) -> bool:
-    """Whether `pid_file` is a copy. A process works in the folder of its own pid file, also after a rename.
+    """Whether `pid_file` is a copy: the working directory of `process` is another folder, which has a pid file too.
 
-    If the original is gone, as after a move to another file system, the copy is all that can still stop the process.
+    A renamed folder is still the working directory, so its pid file is the original. If the original is gone, as after
+    a move to another file system, the copy counts as the original, because nothing else can stop the process.
     """
     home = processes.working_directory(process)
     try:
         return home is not None and (home / pid_file.name).exists() and not home.samefile(pid_file.parent)
     except OSError:
-        return False  # it has just ended, or it is another user's, and cannot be signalled
+        return False  # the process has just ended, or belongs to another user and cannot be signalled anyway
 
 
 def _node_environment(module: str | None) -> dict[str, str]:

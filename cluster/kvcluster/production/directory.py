@@ -103,9 +103,9 @@ class Directory:
         self._previous_software_file = path / "previous-software.json"
 
         self.state = _read_file(self._state_file, state.State, state.FORMAT) or state.State()
-        self.previous_software = _read_file(self._previous_software_file, Software, None)
+        self.previous_software = _read_file(self._previous_software_file, Software, known_format=None)
         self._history_file = path / manifest.HISTORY_FILE
-        self.history = History()
+        self.history = History()  # `open` and `open_for_update` load it
 
     @classmethod
     def create(cls, path: Path, plan: Plan) -> "Directory":
@@ -140,7 +140,7 @@ class Directory:
     def open_for_update(cls, path: Path, recorded: History, token: str) -> "Directory":
         """Load a directory that may lack files, for the cluster with this history and token. Raises PlanError."""
         plan = _read_file(path / PLAN_FILE, Plan, FORMAT)
-        directory = cls(path, plan or Plan({}))
+        directory = cls(path, plan or Plan(ports={}))  # a missing plan is rebuilt below
         directory._load_history()
         if not directory.history.is_related(recorded):
             raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
@@ -166,7 +166,8 @@ class Directory:
         try:
             return History.decode(self._history_file.read_text(encoding="utf-8-sig"))
         except FileNotFoundError:
-            # From before 0.13. Equal copies get the same generation, so that either can continue it.
+            # A directory from before 0.13 has no history. Its first generation is dated by the bundles, so that equal
+            # copies of the directory get the same one, and either can continue it.
             written_s = [bundled.written_s for name in self.plan.members if (bundled := self._bundled_manifest(name))]
             return History.starting_with(self.entries(), max(written_s, default=0.0))
         except ValueError as error:
@@ -225,7 +226,8 @@ class Directory:
             # The previous version would refuse settings that it does not know.
             return {key: value for key, value in settings.items() if key in previous.settings}
         # Hold the cluster at a level that the previous version supports, so that a rollback stays possible.
-        if previous.feature_level < (parse_settings(settings).feature_level_max or LEVEL):
+        planned_level = parse_settings(settings).feature_level_max or LEVEL
+        if previous.feature_level < planned_level:
             settings[HOLD_SETTING] = str(previous.feature_level)
         return settings
 
@@ -235,7 +237,7 @@ class Directory:
         current |= entries.from_authorities(self.authorities()) | entries.from_certificates(self.certificates())
         if self.previous_software is not None:
             current[entries.PREVIOUS_SOFTWARE] = self.previous_software.digest
-        elif digest := entries.previous_software(self.history):
+        elif digest := entries.previous_software(self.history):  # a missing file does not count as a change
             current[entries.PREVIOUS_SOFTWARE] = digest
         return current
 
@@ -275,11 +277,13 @@ class Directory:
         return self._issued("client")
 
     def _issued(self, kind: str) -> dict[str, authority.Certificate]:
-        return {
-            path.stem.removeprefix(f"{kind}-"): chain[0]
-            for path in sorted(self._ca.glob(f"{kind}-*.pem"))
-            if (chain := authority.read_certificates(path.read_text(errors="replace")))
-        }
+        """The certificates of one `kind`, "node" or "client", by name."""
+        certificates = {}
+        for path in sorted(self._ca.glob(f"{kind}-*.pem")):
+            chain = authority.read_certificates(path.read_text(errors="replace"))
+            if chain:  # empty for a key, or a damaged file
+                certificates[path.stem.removeprefix(f"{kind}-")] = chain[0]
+        return certificates
 
     def has_key_pair(self, stem: str) -> bool:
         """Whether the directory has both the certificate and the key of `node-NAME` or `client-NAME`."""
@@ -325,11 +329,15 @@ class Directory:
         return AsyncClient(endpoints or self.plan.endpoints(), tls=tls, timeout_s=timeout_s, sessions=False)
 
     def view(self, *names: str, wait_s: float = 0.0) -> ClusterView | None:
-        """The cluster as the most current of these members sees it, by default of all. None if none of them answers,
-        also when tried again for `wait_s`.
+        """The most current view of the cluster among the members `names`, or among all members if none is named.
+
+        None if no member answers, even after retrying for `wait_s`.
         """
         deadline_s = time.monotonic() + wait_s
-        while not (views := self._query(names, lambda client: client.cluster())) and time.monotonic() < deadline_s:
+        while True:
+            views = self._query(names, lambda client: client.cluster())
+            if views or time.monotonic() >= deadline_s:
+                break
             time.sleep(limits.POLL_S)
         return max(views, key=lambda view: (view.leader is not None, view.commit_index), default=None)
 
@@ -360,12 +368,13 @@ class Directory:
         await asyncio.gather(*queries, return_exceptions=True)
         if view is None:
             # A node's refusal says more than a failure to connect.
-            raise next((failure for failure in errors if isinstance(failure, KvError)), errors[0])
+            refusals = [failure for failure in errors if isinstance(failure, KvError)]
+            raise refusals[0] if refusals else errors[0]
         return view
 
     def feature_level(self) -> int | None:
         """The cluster's feature level; None without a quorum."""
-        answers = self._query((), lambda client: client.settings())
+        answers = self._query(list(self.plan.members), lambda client: client.settings())
         return max((int(answer["feature_level"]) for answer in answers), default=None)
 
     def _query(self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
@@ -413,10 +422,11 @@ class Directory:
         self.save_state()
         _write_file(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
 
-        # After the plan: an old plan with an adopted history would look like the intention to undo that history.
+        # The history is written after the plan. Otherwise a crash could leave an old plan next to an adopted history,
+        # which would look as if the operator wanted to undo that history.
         software = f"{self.software}, build {self.software.digest[:8]}"
         self.history = self.history.extended_to(self.entries() | {entries.SOFTWARE: software})
-        _write_file(self._history_file, self.history.encode().encode())
+        _write_file(self._history_file, self._history_bytes())
 
         for name in self.plan.members:
             with replacing(self.bundle(name), mode=0o600) as file:
@@ -424,8 +434,13 @@ class Directory:
         self._write_profile()
         self._write_prometheus()
 
+    def _history_bytes(self) -> bytes:
+        text = self.history.encode()
+        return text.encode()
+
     def _is_pending(self, restore: manifest.Restore) -> bool:
         """Whether a restore is not cancelled, expired, or known to be installed on every host."""
+        # A restore gives the plan a new token, so going back to the former plan cancels it.
         is_planned = restore.token_digest == summary.digest(self.plan.token)
         return is_planned and not restore.has_expired() and any(map(self._needs_backup, self.plan.members.values()))
 
@@ -446,7 +461,7 @@ class Directory:
             manifest.CA_FILE: self.ca_file,
             manifest.CERTIFICATE_FILE: certificate,
             manifest.KEY_FILE: key,
-            manifest.HISTORY_FILE: self.history.encode().encode(),
+            manifest.HISTORY_FILE: self._history_bytes(),
             manifest.TOKEN_FILE: f"{self.plan.token}\n".encode(),
         }
 
@@ -454,8 +469,8 @@ class Directory:
         if restore is not None:
             if not self._backup.exists():
                 raise PlanError(f"{self._backup} is missing; repeat: kv cluster restore BACKUP")
-            client = authority.paths(self._ca, f"client-{METRICS_USER}")
-            files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in client)
+            certificate_and_key = authority.paths(self._ca, f"client-{METRICS_USER}")
+            files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in certificate_and_key)
             files[manifest.BACKUP_FILE] = self._backup
 
         description = manifest.Manifest(
@@ -477,7 +492,11 @@ class Directory:
         restored.start_from_backup(hosts)
         present_hosts = {member.host for member in self.plan.members.values()}
         new_hosts = {member.host for member in restored.members.values()} - present_hosts
-        return len(new_hosts) > len(restored.members) // 2 and self.feature_level() is not None
+        new_hosts_are_majority = len(new_hosts) > len(restored.members) // 2
+        return new_hosts_are_majority and self._has_quorum()
+
+    def _has_quorum(self) -> bool:
+        return self.feature_level() is not None
 
     def prepare_restore(self, backup: Path, last_index: int, hosts: Sequence[str]) -> Path:
         """Write bundles that start a new cluster from `backup`, which ends at the log entry `last_index`. The new
@@ -487,21 +506,21 @@ class Directory:
         if self.state.restore is None and self._backup.exists():
             raise PlanError(f"{self._backup} would be replaced, and deleted after the restore; rename it first")
 
-        former = self.plan.members
+        former_members = self.plan.members
         self.plan.start_from_backup(hosts)
         self.plan.check()
 
-        copy = self.path / f"cluster-until-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
-        _write_file(copy, self.plan_file.read_bytes())
+        former_plan_file = self.path / f"cluster-until-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
+        _write_file(former_plan_file, self.plan_file.read_bytes())
         with backup.open("rb") as source, replacing(self._backup, mode=0o600) as target:
             shutil.copyfileobj(source, target)
 
-        for name, member in former.items():
+        for name, member in former_members.items():
             if name not in self.plan.members or self.plan.members[name].host != member.host:
                 self.retire(name, member)
         self.state.restore = manifest.Restore(time.time(), last_index, summary.digest(self.plan.token))
         self.write()
-        return copy
+        return former_plan_file
 
     def retire(self, name: str, member: Member) -> None:
         """Delete the bundle and the certificate of a former member, and note that it is to be uninstalled."""
@@ -548,7 +567,10 @@ class Directory:
 
 
 def _read_file(path: Path, kind: type[T], known_format: int | None) -> T | None:
-    """Read a JSON file of the directory; None if it does not exist. Raises PlanError."""
+    """Read a JSON file of the directory; None if it does not exist. Raises PlanError.
+
+    `known_format` is the expected value of its field `format`, or None for a file that has no such field.
+    """
     try:
         document = msgspec.json.decode(path.read_bytes(), type=dict)
         if document.get("format") != known_format:

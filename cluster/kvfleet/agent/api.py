@@ -26,6 +26,7 @@ import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
+from types import MethodType
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -56,6 +57,9 @@ log = structlog.get_logger("kvfleet")
 _JSON_CONTENT_TYPE: Final = "application/json"
 _WATCH_PROGRESS_S: Final = 5.0
 _POLL_S: Final = 0.02
+_DEFAULT_WAIT_S: Final = 60
+_NUMBER_DIGITS_MAX: Final = 19
+_ALL_SERVICES: Final = ""  # in place of a service's name, when waiting for a change
 
 T = TypeVar("T")
 
@@ -95,7 +99,7 @@ def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            if hdrs.ORIGIN in request.headers or request.headers.get("Sec-Fetch-Site", "none") != "none":
+            if _is_from_web_page(request):
                 raise Forbidden("the request comes from a web page; the agent's API is for programs")
             if not _is_allowed_host(request.host, allowed_names):
                 raise Forbidden(f"{request.host!r} is not a name of this host: add it to 'allowed_hosts' of the agent")
@@ -120,6 +124,11 @@ def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
     return guarded
 
 
+def _is_from_web_page(request: web.Request) -> bool:
+    # Browsers send these headers. Sec-Fetch-Site is "none" if the user has typed the address.
+    return hdrs.ORIGIN in request.headers or request.headers.get("Sec-Fetch-Site", "none") != "none"
+
+
 def _is_allowed_host(host: str, allowed_names: set[str]) -> bool:
     """Whether a request's Host header is allowed. Any IP address is allowed, but a name must match one of
     `allowed_names`.
@@ -142,9 +151,8 @@ async def wait_for_registry(agent: Agent) -> None:
     deadline = asyncio.get_running_loop().time() + limits.FLEET_FIRST_CONTACT_S
     while not agent.has_registry:
         if asyncio.get_running_loop().time() >= deadline:
-            raise Unavailable(
-                f"the agent has not reached the store yet: {next(iter(agent.problems.values()), 'no reply')}"
-            )
+            problems = list(agent.problems.values()) or ["no reply"]
+            raise Unavailable(f"the agent has not reached the store yet: {problems[0]}")
         await asyncio.sleep(_POLL_S)
 
 
@@ -160,7 +168,7 @@ class AgentApi:
             handler_args={"access_log": None},
         )
         for method, path, handler in ROUTES:
-            self.application.router.add_route(method, path, handler.__get__(self))  # binds the method to this object
+            self.application.router.add_route(method, path, MethodType(handler, self))
 
     # -- services
 
@@ -169,7 +177,7 @@ class AgentApi:
         # The agent knows its own instances even if it has never reached the store.
         if not self._agent.instances:
             await wait_for_registry(self._agent)
-        await self._block_on_index(request, "", registry.index)
+        await self._block_on_index(request, _ALL_SERVICES, registry.index)
 
         body = {}
         for name in registry.names():
@@ -179,7 +187,8 @@ class AgentApi:
 
     async def _get_service(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        if all(instance.service_name != name for instance in self._agent.instances):
+        has_own_instance = any(instance.service_name == name for instance in self._agent.instances)
+        if not has_own_instance:
             await wait_for_registry(self._agent)
         await self._block_on_index(request, name, self._agent.registry.service(name).index)
 
@@ -222,17 +231,10 @@ class AgentApi:
         service_name = request.query.get("service")
         tag = request.query.get("tag")
         registry = self._agent.registry
+        names = registry.names() if service_name is None else [service_name]
         body = [
-            {
-                "targets": [_host_and_port(registered.instance)],
-                "labels": {
-                    "service": name,
-                    "instance_id": registered.instance.id,
-                    "host": registered.host_name,
-                    "tags": f",{','.join(registered.instance.tags)}," if registered.instance.tags else "",
-                },
-            }
-            for name in ([service_name] if service_name is not None else registry.names())
+            _scrape_target(name, registered)
+            for name in names
             for registered in registry.service(name).instances
             if tag is None or tag in registered.instance.tags
         ]
@@ -250,6 +252,7 @@ class AgentApi:
             sent_indexes: dict[str, int] = {}
             while True:
                 index = registry.index
+                # The names that were sent before are included, so that a service that is gone is reported as empty.
                 for name in {*sent_indexes, *registry.names()}:
                     service = registry.service(name)
                     if sent_indexes.get(name) != service.index:
@@ -257,7 +260,7 @@ class AgentApi:
                         instances = [instance_to_json(registered, service) for registered in service.instances]
                         await response.write(_encode_event("service", {"service": name, "instances": instances}))
                 await response.write(_encode_event("progress", {"index": index, "age_ms": self._age_ms()}))
-                await registry.wait("", index, _WATCH_PROGRESS_S)
+                await registry.wait(_ALL_SERVICES, index, _WATCH_PROGRESS_S)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         body, content_type = agent_exposition(metric_readers(self._agent), request.headers.get(hdrs.ACCEPT, ""))
@@ -302,24 +305,26 @@ class AgentApi:
         return json_response(row_to_dict(await self._agent.maintain(request.match_info["id"], body.reason)))
 
     async def _delete_maintenance(self, request: web.Request) -> web.Response:
-        return json_response(row_to_dict(await self._agent.maintain(request.match_info["id"], "")))
+        return json_response(row_to_dict(await self._agent.maintain(request.match_info["id"], reason="")))
 
     # -- helpers
 
     def _age_ms(self) -> int:
-        return _age_ms(self._agent)
+        """The maximum staleness of the agent's copy of the registry; -1 if it has never reached the store."""
+        age_s = self._agent.age_s()
+        return -1 if age_s == float("inf") else int(1000 * age_s)
 
     def _respond(self, body: Any, index: int) -> web.Response:
         return json_response(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
 
     async def _block_on_index(self, request: web.Request, name: str, index: int) -> None:
         """Implement a blocking query. If the request's `index` parameter equals the current `index`, wait until the
-        index changes or the request's `wait` time has passed. `name` is a service, or "" for the whole registry.
+        index changes or the request's `wait` time has passed. `name` is a service, or _ALL_SERVICES.
         """
         if "index" not in request.query or _int_parameter(request, "index") != index:
             return
         with self._count_blocking_request():
-            wait_s = min(_int_parameter(request, "wait", 60), limits.FLEET_WAIT_S_MAX)
+            wait_s = min(_int_parameter(request, "wait", _DEFAULT_WAIT_S), limits.FLEET_WAIT_S_MAX)
             await self._agent.registry.wait(name, index, wait_s)
 
     @contextmanager
@@ -355,14 +360,6 @@ ROUTES: Final = (
 )
 
 
-def _age_ms(agent: Agent) -> int:
-    """The maximum staleness of the agent's copy of the registry, in milliseconds; -1 if the agent has never reached the
-    store.
-    """
-    age_s = agent.age_s()
-    return -1 if age_s == float("inf") else int(1000 * age_s)
-
-
 def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[str, Any]:
     """An instance as the API returns it. The field `healthy` says whether the instance should receive requests."""
     return {
@@ -370,6 +367,16 @@ def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[s
         "host_name": registered.host_name,
         "connected": registered.connected,
         "healthy": registered in service.healthy,
+    }
+
+
+def _scrape_target(service_name: str, registered: RegisteredInstance) -> dict[str, Any]:
+    instance = registered.instance
+    # With commas at both ends, a rule can match ",TAG," wherever the tag stands.
+    tags = f",{','.join(instance.tags)}," if instance.tags else ""
+    return {
+        "targets": [_host_and_port(instance)],
+        "labels": {"service": service_name, "instance_id": instance.id, "host": registered.host_name, "tags": tags},
     }
 
 
@@ -402,7 +409,7 @@ async def parse_body(request: web.Request, kind: type[T]) -> T:
 
 def _int_parameter(request: web.Request, name: str, default: int = 0) -> int:
     text = request.query.get(name, str(default))
-    if not (text.isascii() and text.isdecimal() and len(text) < 20):
+    if not (text.isascii() and text.isdecimal() and len(text) <= _NUMBER_DIGITS_MAX):
         raise BadRequest(f"{name} must be a whole number")
     return int(text)
 
@@ -415,4 +422,7 @@ def _bool_parameter(request: web.Request, name: str) -> bool:
 
 
 def _is_loopback(remote: str | None) -> bool:
-    return remote is not None and ipaddress.ip_address(remote.partition("%")[0]).is_loopback
+    if remote is None:
+        return False
+    address, _, _zone = remote.partition("%")  # as in fe80::1%eth0
+    return ipaddress.ip_address(address).is_loopback

@@ -69,7 +69,8 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.deploy.reports import proxy_check_problem
 
-_UNREPORTED_TASK_STATUS: Final = TaskStatus("", 0)
+_NO_RELEASE: Final = 0  # releases are numbered from 1
+_UNREPORTED_TASK_STATUS: Final = TaskStatus("", _NO_RELEASE)
 _PREPARED: Final = ""  # the value in `HostStatus.prepared` for success; any other is the reason for a failure
 _ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 
@@ -187,7 +188,9 @@ class _StepPlan:
         replaced elsewhere. `only_removed`: leave alone the hosts that are still part of the fleet.
         """
         for host_name, host in self.hosts.items():
-            if host.lost and (host.removed or not only_removed):
+            if only_removed and not host.removed:
+                continue
+            if host.lost:
                 self.unassign_all_from_host(host_name)
 
     def unassign_all_from_host(self, host: str) -> None:
@@ -219,19 +222,20 @@ class _StepPlan:
                 self.runs[host] = msgspec.structs.replace(run, jobs=jobs)
 
     def cancel_preparations(self) -> None:
-        self.request_preparation((), "")
+        self.request_preparation(chosen=(), key="")
 
     def cancel_release_commands(self) -> None:
-        self.assign_release_command("", "")
+        self.assign_release_command(chosen="", key="")
 
     def _of_other_services(self, release_keys: Iterable[str]) -> tuple[str, ...]:
+        """The keys, each of the form SERVICE/NUMBER, that belong to other services."""
         return tuple(key for key in release_keys if key.rpartition("/")[0] != self.name)
 
 
 def releases_needed(service: Service, rollout: Rollout, now_ms: int) -> set[int]:
     """The numbers of the releases that `step` may look up for this service."""
-    previous = rollout.previous if _on_probation(service, rollout, now_ms) else 0
-    return {service.release, rollout.good, previous} - {0}
+    previous = rollout.previous if _on_probation(service, rollout, now_ms) else _NO_RELEASE
+    return {service.release, rollout.good, previous} - {_NO_RELEASE}
 
 
 def step(
@@ -251,29 +255,34 @@ def step(
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
     tasks = _assigned_tasks(name, hosts, routed)
 
-    if not rollout.deployments or rollout.deployments[-1].release != service.release:
+    is_new_release = not rollout.deployments or rollout.deployments[-1].release != service.release
+    if is_new_release:
         rollout = _start_deployment(rollout, service.release, release, now_ms)
-        rollout = trials.begin(service, rollout, release, rollout.good in routed, {task.release for task in tasks})
+        old_has_route = rollout.good in routed
+        assigned_releases = {task.release for task in tasks}
+        rollout = trials.begin(service, rollout, release, old_has_route, assigned_releases)
     elif any(task.release > service.release for task in tasks):  # the store was restored from a backup: change nothing
         return rollout, {}
 
     if rollout.latest.status in _ACTIVE_STATUSES:
         rollout = _skip_unprepared_hosts(rollout, release, plan, now_ms)
-    target = _replica_targets(service, rollout, release)[0].release  # the newest release that should run, or 0
-    if target:
+    target = _replica_targets(service, rollout, release)[0].release  # the newest release that should run
+    if target != _NO_RELEASE:
         plan.skipped = rollout.latest.skipped if target == service.release else {}
         rollout = _mark_crashing_tasks_to_move(rollout, target, release_of(target), tasks, plan)
 
     if (failure := _find_failure(service, rollout, release, tasks, plan, now_ms)) is not None:
         rollout = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, failure.reason, failure.log)
         plan.skipped = {}
-        if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
-            return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
+        had_succeeded = rollout.good == service.release
+        if had_succeeded:
+            # The caller may not have loaded the previous release, so the rollback to it begins in the next step.
+            return msgspec.structs.replace(rollout, good=rollout.previous, previous=_NO_RELEASE), {}
 
     # No instance starts or stops while the deployment is pending (rules 1 and 8).
     if rollout.latest.status is DeploymentStatus.PENDING:
         rollout = _advance_pending_deployment(rollout, release, desired_replicas(service, rollout), plan, now_ms)
-    if rollout.latest.status is DeploymentStatus.PENDING:
+    if rollout.latest.status is DeploymentStatus.PENDING:  # it could not advance yet
         plan.assign_release_command(rollout.latest.job_host, release_key(name, service.release))
         return rollout, plan.runs
 
@@ -306,8 +315,9 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
 
     must_wait = False
     for host_name, host in hosts.items():
-        if host.removed and not host.lost and any(task.service_name == name for task in host.run.tasks.values()):
-            must_wait = True  # it may still run on this host, which does not report
+        has_instances = any(task.service_name == name for task in host.run.tasks.values())
+        if has_instances and host.removed and not host.lost:
+            must_wait = True  # they may still run, and a removed host does not report
         else:
             plan.unassign_all_from_host(host_name)
             if not host.acknowledged and not host.lost:
@@ -328,7 +338,7 @@ def _start_deployment(rollout: Rollout, number: int, release: Release, now_ms: i
 
     deployment = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
     history = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]  # leaves room for the new one
-    return msgspec.structs.replace(rollout, deployments=(*history, deployment), given_up={}, previous=0)
+    return msgspec.structs.replace(rollout, deployments=(*history, deployment), given_up={}, previous=_NO_RELEASE)
 
 
 def _with_status(
@@ -388,7 +398,7 @@ def _replica_targets(service: Service, rollout: Rollout, release: Release) -> li
     serving, serving_replicas = serving_target(service, rollout)
     if rollout.on_trial:
         return [
-            ReplicaTarget(service.release, trials.trial_replicas(service, rollout, release), 0),
+            ReplicaTarget(service.release, trials.trial_replicas(service, rollout, release), serving_replicas=0),
             ReplicaTarget(serving, serving_replicas, serving_replicas),
         ]
     if rollout.latest.status in _ACTIVE_STATUSES:
@@ -398,10 +408,9 @@ def _replica_targets(service: Service, rollout: Rollout, release: Release) -> li
 
 def _proxy_reports(plan: _StepPlan) -> trials.ProxyReports:
     proxies = {name: host.status.proxy for name, host in sorted(plan.hosts.items()) if host.status.proxy is not None}
-    return trials.ProxyReports(
-        {name: proxy.trials[plan.name] for name, proxy in proxies.items() if plan.name in proxy.trials},
-        [name for name in proxies if not plan.hosts[name].alive],
-    )
+    reports = {name: proxy.trials[plan.name] for name, proxy in proxies.items() if plan.name in proxy.trials}
+    silent_hosts = [name for name in proxies if not plan.hosts[name].alive]
+    return trials.ProxyReports(reports, silent_hosts)
 
 
 def _stop_excluded_releases(
@@ -472,7 +481,8 @@ def _advance_pending_deployment(
     has_command = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
     if has_command:
         replicas = max(replicas, 1)  # the command needs a prepared host, even if no instance will run
-    if not _prepare_on_hosts(latest.release, release, replicas, plan):
+    is_prepared = _prepare_on_hosts(latest.release, release, replicas, plan)
+    if not is_prepared:
         return _update_deployment(rollout, stage=Stage.WORKING)
 
     if plan.peers:
@@ -483,9 +493,10 @@ def _advance_pending_deployment(
     if has_command and not latest.job_host:
         if _is_release_command_running(plan):
             return rollout
-        return _update_deployment(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
+        (job_host,) = _choose_hosts(release, count=1, plan=plan, tasks=())
+        return _update_deployment(rollout, job_host=job_host, updated_at_ms=now_ms)
     if has_command and _release_command_status(latest.job_host, key, plan).code != 0:
-        return rollout  # it still runs; `_find_failure` handles a failure
+        return rollout  # the command still runs, or has failed, which `_find_failure` handles
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
@@ -509,7 +520,7 @@ def _release_command_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
 
 def _prepare_on_hosts(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
     """Ask the hosts that will run the release to prepare it. Returns True once all of them have prepared it."""
-    chosen = _choose_hosts(release, replicas, plan, ())
+    chosen = _choose_hosts(release, replicas, plan, tasks=())
     key = release_key(plan.name, number)
     prepared_hosts = {name for name, host in plan.hosts.items() if host.status.prepared.get(key) == _PREPARED}
 
@@ -566,7 +577,8 @@ def _deadline_failure(
 ) -> Failure | None:
     """A failure if the deadline has passed. If no host may run the release, FLEET_LEASE_S is long enough to wait."""
     waited_s = (now_ms - rollout.latest.updated_at_ms - trials.watch_elapsed_ms(rollout, now_ms)) / 1000
-    if desired_replicas(service, rollout) and not plan.eligible_hosts(release) and waited_s >= limits.FLEET_LEASE_S:
+    lacks_hosts = desired_replicas(service, rollout) > 0 and not plan.eligible_hosts(release)
+    if lacks_hosts and waited_s >= limits.FLEET_LEASE_S:
         live_hosts = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
         return Failure(no_eligible_host_message(plan.name, release, live_hosts))
     if _waits_for_peer_services(rollout.latest, release, plan):  # they have deadlines of their own
@@ -601,11 +613,16 @@ def _release_command_failure(latest: Deployment, release: Release, plan: _StepPl
         return None
 
     job = _release_command_status(latest.job_host, release_key(plan.name, latest.release), plan)
-    problem = job.problem or (f"ended with status {job.code}" if job.code else "")
     deadline_s = release.spec.strategy.deadline_s
     if job.code is None and now_ms - latest.updated_at_ms >= 1000 * deadline_s:
         problem = f"has not finished within {deadline_s:g} s"
-    return Failure(f"the release command on {latest.job_host} {problem}", job.log) if problem else None
+    elif job.problem:
+        problem = job.problem
+    elif job.code:
+        problem = f"ended with status {job.code}"
+    else:
+        return None
+    return Failure(f"the release command on {latest.job_host} {problem}", job.log)
 
 
 def _task_failure(task: AssignedTask) -> Failure:
@@ -620,7 +637,7 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
         return None
 
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible_hosts(release)}
-    remaining = [problem for name, problem in results.items() if name not in plan.skipped]
+    remaining = [result for name, result in results.items() if name not in plan.skipped]
     failed = {name: problem for name, problem in results.items() if problem}
     is_probably_broken = _PREPARED not in remaining and len(plan.skipped) >= limits.FLEET_PREPARE_FAILURES_MAX
     if remaining and not is_probably_broken:
@@ -629,8 +646,9 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
         return None  # a host is still working on it, and may succeed
 
     # Prefer a host that reports a failure, because its report includes the log.
-    host = min(failed or plan.skipped)
-    first_line, *log = (failed.get(host) or plan.skipped[host]).splitlines()
+    problems = failed or plan.skipped
+    host = min(problems)
+    first_line, *log = problems[host].splitlines()
     return Failure(f"{host} cannot prepare it: {first_line}", tuple(log))
 
 
@@ -753,7 +771,7 @@ def _converge(
     enough instances ready. Returns True if the goal is reached.
     """
     target, replicas, serving_replicas = goal
-    if not target:  # no release of this service was ever complete
+    if target == _NO_RELEASE:  # no release of this service was ever complete
         for task in tasks:
             plan.unassign_task(task)
         return not tasks
@@ -766,7 +784,7 @@ def _converge(
     moving = {*plan.given_up, *_tasks_to_move(target, release, tasks, plan)}
     new = [task for task in tasks if task.release == target and task.task_id not in moving]
     old = [task for task in tasks if task.release != target or task.task_id in moving]
-    if release.spec.single:
+    if release.spec.single:  # a lost host has stopped its instance already (rule 4)
         plan.unassign_from_lost_hosts()
 
     if release.spec.one_at_a_time:
@@ -787,8 +805,12 @@ def _converge(
     for host in _choose_hosts(release, start_count, plan, new):
         plan.assign_task(host, target)
 
-    surplus = _most_crowded_first(new, new)[: len(new) - replicas] if len(new) > replicas else []
-    for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _tasks_blocking_ports(old, new):
+    surplus_count = len(new) - replicas
+    surplus = _most_crowded_first(new, new)[:surplus_count] if surplus_count > 0 else []
+    to_stop = _tasks_to_stop(old, surplus, tasks, min_ready)
+    if not to_stop:  # the exception of rule 2
+        to_stop = _tasks_blocking_ports(old, new)
+    for task in to_stop:
         plan.unassign_task(task)
     return not old and len(new) == replicas and all(task.ready for task in new)
 
@@ -807,13 +829,14 @@ def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], pla
     if not returning or any(task.release != target for task in tasks):
         return []
 
-    ready = [task for task in tasks if task.ready]  # only these, so that the choice holds while its successor starts
+    # Only ready instances count, so that the same one stays chosen while its successor starts.
+    ready = [task for task in tasks if task.ready]
     if not ready:
         return []
     counts = Counter(task.host for task in ready)
     most_crowded = _most_crowded_first(ready, ready)[0]
     imbalance = counts[most_crowded.host] - min(counts[host] for host in returning)
-    return [most_crowded.task_id] if imbalance >= 2 else []
+    return [most_crowded.task_id] if imbalance >= 2 else []  # a move would only reverse an imbalance of 1
 
 
 def _tasks_to_stop(
@@ -862,7 +885,8 @@ def _tasks_on_unfit_hosts(
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
     }
-    if not {*plan.eligible_hosts(release)} - refusing:
+    has_fit_host = any(host not in refusing for host in plan.eligible_hosts(release))
+    if not has_fit_host:
         return []
     return [task for task in tasks if task.release == target and not task.status.ready and task.host in refusing]
 

@@ -7,6 +7,8 @@
 
 Each step first checks whether it is needed, so a run can be repeated, also after an interruption. Data is never
 deleted: the data directory of an earlier member is renamed.
+
+A step under `if self._announce(...)` is printed, and is carried out unless this is a dry run.
 """
 
 import hashlib
@@ -51,6 +53,9 @@ MEMBER_LIST_SETTINGS: Final = ("peers", "join")
 """A running node learns its members from the log, so a change of these needs no restart."""
 
 _TLS_FILES: Final = (CA_FILE, KEY_FILE, CERTIFICATE_FILE)
+_SAME_USER: Final = -1  # as in chown
+
+# Two shell scripts that systemd runs before it starts the node.
 # `$0` is the script `kv`, whose first line names its interpreter. systemd would only report that `kv` does not exist.
 _CHECK_INTERPRETER: Final = (
     'read -r line < "$0"; test -x "${line#??}" && exit; '
@@ -59,6 +64,7 @@ _CHECK_INTERPRETER: Final = (
 # Founders that all start empty would found a second cluster. `$0` is the installer's mark in the data directory, `$1`
 # the node's identity file, and `$2` the refusal.
 _CHECK_DATA: Final = 'test -e "$0" || test -e "$1" || { echo "$2"; exit 1; }'
+# How a new data directory is filled, by the member's origin.
 _NEW_DATA: Final = {
     "first": "start a new, empty cluster",
     "join": "join the cluster as a new member",
@@ -84,9 +90,12 @@ class Installation:
         self._manifest = bundle.manifest
         # The stamp of the release to install; empty if the node runs an existing installation of kvstore.
         self._release = "" if options.kv else stamp_of(bundle)
-        self._command = [*(options.kv or [str(node.releases.kv)]), "serve", "--config", str(node.config)]
+        kv_command = options.kv or [str(node.releases.kv)]
+        self._command = [*kv_command, "serve", "--config", str(node.config)]
         self._previous: dict[str, Any] | None = None  # what `roll_back` restores; see `_record_previous`
+
         self._settings = self._settings_with_paths()
+        # The content that each file should have.
         self._files = {
             node.etc / TOKEN_FILE: bundle.text(TOKEN_FILE),
             node.config: _render_settings(self._settings),
@@ -101,8 +110,9 @@ class Installation:
         node = self._node
         running = self._node.is_running()
         if not self._has_data():
-            aside = [] if node.data_id() is None else [f"move the present {node.data} aside"]
-            return Changes([*aside, f"install the node, and {_NEW_DATA[self._manifest.origin]}"], running)
+            steps = [] if node.data_id() is None else [f"move the present {node.data} aside"]
+            steps.append(f"install the node, and {_NEW_DATA[self._manifest.origin]}")
+            return Changes(steps, stops_node=running)
 
         lines = []
         if self._changes_release():
@@ -125,15 +135,19 @@ class Installation:
             lines.append("enable the service")
 
         restarts = running and self._is_outdated()
-        if restarts or not running:
-            lines.append("restart the node" if running else "start the node")
-        return Changes(lines, restarts)
+        if restarts:
+            lines.append("restart the node")
+        elif not running:
+            lines.append("start the node")
+        return Changes(lines, stops_node=restarts)
 
     def _has_data(self) -> bool:
+        """Whether the node has the bundle's data directory, and not none or that of an earlier member."""
         return self._node.data_id() == self._manifest.data_id
 
     def _changes_release(self) -> bool:
-        return self._release not in ("", self._node.releases.current())
+        current = self._node.releases.current()
+        return bool(self._release) and self._release != current
 
     def _has_new_certificates(self) -> bool:
         return any(read_text(self._node.etc / file) != self._bundle.text(file) for file in _TLS_FILES)
@@ -146,9 +160,9 @@ class Installation:
         node = self._node
         wanted_digest = self._digest(self._settings)
         return (
-            read_text(node.started_file) != wanted_digest
-            or self._digest(node.settings()) != wanted_digest
-            or any(path != node.config for path in self._changed_files())
+            read_text(node.started_file) != wanted_digest  # what the node was last started with
+            or self._digest(node.settings()) != wanted_digest  # what it would be started with now
+            or any(path != node.config for path in self._changed_files())  # the digests cover the settings file
             or self._changes_release()
         )
 
@@ -168,12 +182,33 @@ class Installation:
         if lacks_release and self._announce(f"install {self._manifest.wheel} in {node.releases.path}"):
             node.releases.install(self._bundle, self._report)
 
-        if node.on_host and node.owner() == CURRENT_USER and self._announce(f"create the user {SERVICE_USER}"):
+        self._create_service_user()
+        self._create_folders()
+        if self._has_data():
+            return
+
+        check_free_space(node, self._bundle)  # the guards did so too, but the new software may be on the same disk
+        # This host may lack the backup's encryption key. That must show before its node is stopped.
+        if self._bundle.has_backup and self._announce("verify the bundle's backup"):
+            key_flags = [
+                f"--{name.replace('_', '-')}={value}"
+                for name, value in self._settings.items()
+                if name.startswith("encryption_key_")
+            ]
+            self._run_on_backup("verify", *key_flags)
+
+    def _create_service_user(self) -> None:
+        node = self._node
+        is_missing = node.on_host and node.owner() == CURRENT_USER
+        if is_missing and self._announce(f"create the user {SERVICE_USER}"):
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(node.data.parent), "--shell", "/usr/sbin/nologin"]
             run([useradd, "--system", "--user-group", *home, SERVICE_USER])
+
+    def _create_folders(self) -> None:
+        node = self._node
         _, group = node.owner()
-        self._create_folder(node.etc, 0o750, (-1, group))  # as in chown, -1 keeps the user
+        self._create_folder(node.etc, 0o750, (_SAME_USER, group))
         self._create_folder(node.drop_in.parent, 0o755, CURRENT_USER)
         for folder in self._writable_folders():
             self._create_folder(folder, 0o700, node.owner())
@@ -181,22 +216,17 @@ class Installation:
                 advice = f"The user {SERVICE_USER} cannot write there. Allow it, or name a new folder"
                 run(["test", "-w", str(folder)], advice, node.owner())
 
-        if not self._has_data():
-            check_free_space(node, self._bundle)  # again, because the software may be on the same disk
-        # This host may lack the backup's encryption key. That must show before its node is stopped.
-        if self._bundle.has_backup and not self._has_data() and self._announce("verify the bundle's backup"):
-            keys = {name: value for name, value in self._settings.items() if name.startswith("encryption_key_")}
-            self._run_on_backup("verify", *(f"--{name.replace('_', '-')}={value}" for name, value in keys.items()))
-
     def install_certificates(self) -> None:
         """Replace the certificates of an installed member, and wait until its running node presents the new one."""
         node = self._node
         if not self._has_data():
             return
 
-        responds = node.service is not None and node.settings() and node.probe(node.settings()).certificate()
+        old_certificate = None  # stays None if the node does not respond
+        if node.service is not None and node.settings():
+            old_certificate = node.probe(node.settings()).certificate()
         self._write_certificates()
-        if node.service is None or not responds or self._options.dry_run:
+        if node.service is None or not old_certificate or self._options.dry_run:
             return
 
         node.service.reload()
@@ -250,7 +280,7 @@ class Installation:
 
         node.rollback_file.unlink(missing_ok=True)
         write_text(node.started_file, self._digest(self._settings))
-        if previous is not None and self._release not in ("", previous["release"]):
+        if previous is not None and self._release and self._release != previous["release"]:
             node.releases.prune(self._release, previous["release"])
 
     def _switch(self) -> None:
@@ -279,8 +309,8 @@ class Installation:
     # -- the rollback
 
     def _record_previous(self) -> dict[str, Any] | None:
-        """The release and the files to go back to; None for a new member, and if they stay the same. After an
-        interrupted run, they are those from before that run.
+        """Save the present release and files for a rollback, and return them. A record that an interrupted run has
+        left is kept. Returns None if there is nothing to go back to: the member is new, or nothing changes.
         """
         node = self._node
         if not self._has_data() or not node.config.exists():
@@ -323,7 +353,8 @@ class Installation:
         data = self._node.data
         aside = data.with_name(f"{data.name}.replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
         if not self._options.dry_run:
-            self._node.stop()  # also for a reboot before the end, which would start it in an empty directory
+            # This also disables the service. Otherwise a reboot could start the node in an empty directory.
+            self._node.stop()
         if self._node.data_id() is not None and self._announce(f"move {data} to {aside}"):
             data.rename(aside)
 
@@ -344,7 +375,7 @@ class Installation:
         folder = node.data.with_name(f".{node.name}.restore")
         shutil.rmtree(folder, ignore_errors=True)
         _, group = node.owner()
-        create_folder(folder, 0o750, (-1, group))
+        create_folder(folder, 0o750, (_SAME_USER, group))
         try:
             backup = self._bundle.archive.extract(BACKUP_FILE, folder)
             os.chown(backup, *node.owner())
@@ -383,8 +414,10 @@ class Installation:
         return settings | {name: str(path) for name, path in paths.items()}
 
     def _writable_folders(self) -> list[Path]:
-        audit_log = self._settings.get("audit_log")
-        return [Path(self._settings["backup_dir"]), *([Path(audit_log).parent] if audit_log else [])]
+        folders = [Path(self._settings["backup_dir"])]
+        if audit_log := self._settings.get("audit_log"):
+            folders.append(Path(audit_log).parent)
+        return folders
 
     def _render_drop_in(self) -> str:
         command = " ".join(map(_quote_for_unit, self._command))
@@ -399,8 +432,8 @@ class Installation:
         if self._release:
             scripts.append([_CHECK_INTERPRETER, str(node.releases.kv)])
         for script in scripts:
-            check = ["/bin/sh", "-c", *script]
-            lines.append(f"ExecStartPre={' '.join(map(_quote_for_unit, check)).replace('$', '$$')}")
+            check = " ".join(map(_quote_for_unit, ["/bin/sh", "-c", *script]))
+            lines.append("ExecStartPre=" + check.replace("$", "$$"))  # systemd itself would expand a single $
         return "\n".join(lines) + "\n"
 
 
