@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 _CONTROLS_OF_JSON: Final = re.compile(r"[\x7f-\x9f]")
+_COLUMN_GAP: Final = "  "
+_DESCRIPTION_WIDTH_MIN: Final = 20
+_UNLIMITED_WIDTH: Final = 10_000
 
 
 class _BrokenOutput(NamedTuple):
@@ -69,10 +72,16 @@ def write_value(value: bytes, mode: Mode) -> None:
     """Write a value: unchanged in raw mode and to files and pipes, escaped on a terminal. A terminal or `kv shell` also
     gets a final newline.
     """
-    if mode is not Mode.RAW and sys.stdout.isatty():
+    if mode is Mode.RAW:
+        write_bytes(value)
+        return
+
+    is_terminal = sys.stdout.isatty()
+    if is_terminal:
         value = visible(value.decode("utf-8", "backslashreplace")).encode()
     write_bytes(value)
-    if mode is not Mode.RAW and (_separates_values or sys.stdout.isatty()) and not value.endswith(b"\n"):
+    wants_newline = is_terminal or _separates_values
+    if wants_newline and not value.endswith(b"\n"):
         write_bytes(b"\n")
 
 
@@ -131,8 +140,7 @@ def deferring_output_errors() -> Iterator[None]:
     try:
         yield
         flush()
-        if _broken is not None and _broken.stream is sys.stdout:
-            error = _broken.error
+        if (error := _stdout_error()) is not None:
             message(f"{error.filename}: {error.strerror}. The operation succeeded, but its output is lost.")
     finally:
         _defers_errors = before
@@ -179,10 +187,10 @@ def write_explained(columns: Sequence[str], rows: Sequence[Sequence[str]], mode:
         write_rows(columns, rows, mode)
         return
 
-    room = shutil.get_terminal_size().columns - max(len(name) for name, _ in rows) - 2
+    room = shutil.get_terminal_size().columns - max(len(name) for name, _ in rows) - len(_COLUMN_GAP)
     wrapped_rows = []
     for name, description in rows:
-        for index, line in enumerate(textwrap.wrap(description, max(room, 20))):
+        for index, line in enumerate(textwrap.wrap(description, max(room, _DESCRIPTION_WIDTH_MIN))):
             wrapped_rows.append((name if index == 0 else "", line))
     write_rows(columns, wrapped_rows, mode)
 
@@ -191,7 +199,11 @@ def aligned(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Rows of text as lines with aligned columns."""
     all_rows = [columns, *rows]
     widths = [max(len(row[i]) for row in all_rows) for i in range(len(columns))]
-    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in all_rows]
+    lines = []
+    for row in all_rows:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append(_COLUMN_GAP.join(cells).rstrip())
+    return lines
 
 
 def message(text: str) -> None:
@@ -219,7 +231,7 @@ def write_stderr(text: str) -> None:
     URLs are hidden, since many errors repeat an argument.
     """
     text = without_passwords(text)
-    with contextlib.suppress(ValueError):
+    with contextlib.suppress(ValueError):  # standard output is closed
         _flush_quietly()
     try:
         print(visible(text) if sys.stderr.isatty() else text, file=sys.stderr, flush=True)
@@ -232,7 +244,7 @@ def write_stderr(text: str) -> None:
 def printable(data: bytes, width: int | None = None) -> str:
     """Bytes as one printable line, with escapes, cut to `width` characters."""
     if width is not None:
-        data = data[: 4 * width + 4]  # a character has at most four bytes
+        data = data[: 4 * (width + 1)]  # a character has at most four bytes; one more character shows that it is cut
     text = data.decode("utf-8", "backslashreplace")
     escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
     return escaped if width is None or len(escaped) <= width else escaped[: width - 1] + "…"
@@ -261,14 +273,21 @@ def flush() -> None:
 
 
 def abandon_stdout() -> None:
-    """After a failure: nothing more can be written, and the interpreter must not try at exit."""
+    """Discard all further output after a failure, so that the interpreter's flush at exit does not fail too."""
     _abandon(sys.stdout)
+
+
+def _stdout_error() -> OSError | None:
+    """The error with which the present standard output has failed, if it has."""
+    if _broken is not None and _broken.stream is sys.stdout:
+        return _broken.error
+    return None
 
 
 def _flush_quietly() -> None:
     """Flush standard output. An error is kept for `flush` to raise."""
     global _unreported
-    if _broken is None or _broken.stream is not sys.stdout:
+    if _stdout_error() is None:
         try:
             _write_unless_broken(sys.stdout.flush)
         except OSError as error:
@@ -278,15 +297,17 @@ def _flush_quietly() -> None:
 def _write_unless_broken(write: Callable[[], object]) -> None:
     """Call `write`, unless standard output has failed. Raises that failure, unless errors are being deferred."""
     global _broken
-    if _broken is None or _broken.stream is not sys.stdout:
+    failure = _stdout_error()
+    if failure is None:
         try:
             write()
             return
         except OSError as error:
-            _broken = _BrokenOutput(sys.stdout, OSError(error.errno, error.strerror, "standard output"))
+            failure = OSError(error.errno, error.strerror, "standard output")
+            _broken = _BrokenOutput(sys.stdout, failure)
             abandon_stdout()
     if not _defers_errors:
-        raise _broken.error
+        raise failure
 
 
 def _write_all(data: bytes) -> None:
@@ -323,7 +344,7 @@ def console(width: int, file: IO[str] | None = None) -> "Console":
                 yield segment if segment.control else segment._replace(text=visible(segment.text))
 
         def on_broken_pipe(self) -> None:
-            # Rich would end with code 1, which means "key absent" here.
+            # Rich calls this while it handles BrokenPipeError. It would exit with 1, which means "key absent" here.
             raise
 
     terminal = sys.stdout.isatty()
@@ -341,10 +362,9 @@ def _draw(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    # Files and pipes have no width, and cutting cells would lose data.
     table = Table(box=ROUNDED if sys.stdout.isatty() else ASCII2)
     for column in columns:
         table.add_column(column)
     for row in rows:
         table.add_row(*(Text(visible(cell)) for cell in row))
-    write_drawn(table, 10_000)
+    write_drawn(table, _UNLIMITED_WIDTH)  # files and pipes have no width, and cutting cells would lose data

@@ -45,9 +45,9 @@ NODES: Final = 3
 
 _DOWN_PROBABILITY: Final = 0.1
 _PREFIX: Final = "python-{}.{}.{}".format(*sys.version_info[:3])
-_IN_FLIGHT: Final = 2  # batches; with many, all files would be sent before the kill
+_IN_FLIGHT: Final = 2  # concurrent batches; with many, all files would be sent before the kill
 _GIVE_UP_S: Final = 30.0
-_HEAD_START_S: Final = 0.005  # of the puts without retries, before the kill
+_HEAD_START_S: Final = 0.005  # the puts without retries begin this long before the kill
 _NOT_LIBRARY: Final = (b"site-packages/", b"dist-packages/")
 _FINDINGS_SHOWN_MAX: Final = 10
 _OUTCOME_WORDS: Final = {"acknowledged": "served", "refused": "refused", "unknown": "unknown"}
@@ -87,7 +87,10 @@ def _show(lines: Iterable[str]) -> None:
 
 
 class _LeaderKiller(Progress):
-    """Kills the leader once `after_keys` are acknowledged, and measures how long writes then pause."""
+    """Kills the leader once `after_keys` are acknowledged, and measures how long writes then pause.
+
+    It learns the number of keys by serving as the importer's progress display.
+    """
 
     def __init__(self, cluster: Cluster, leader: str, after_keys: int) -> None:
         super().__init__("imported")
@@ -120,7 +123,7 @@ class _LeaderKiller(Progress):
 
 
 async def _import_and_kill_leader(trials: RealCluster, ledger: Ledger) -> tuple[list[bytes], InFlightWrites]:
-    """Return the prefix of each pass of the import, and the other writes that met the kill."""
+    """Return the prefix of each pass of the import, and the puts without retries that were in flight at the kill."""
     tree = Tree(sysconfig.get_path("stdlib"), ["*.py"], skip_too_large=True)
     tree.files = [(path, relative) for path, relative in tree.files if not relative.startswith(_NOT_LIBRARY)]
     tree.problems = []
@@ -128,7 +131,7 @@ async def _import_and_kill_leader(trials: RealCluster, ledger: Ledger) -> tuple[
     cluster = trials.cluster
     leader = await asyncio.to_thread(cluster.wait_leader)
     followers = [name for name in trials.names if name != leader]
-    with _LeaderKiller(cluster, leader, len(tree.files) // 2) as killer, Tasks("quickstart") as tasks:
+    with _LeaderKiller(cluster, leader, after_keys=len(tree.files) // 2) as killer, Tasks("quickstart") as tasks:
         in_flight = InFlightWrites(trials.put_once, followers, "import", tasks)
         killing = tasks.start(killer.kill_during(in_flight), awaited=True)
         prefixes = await _import(cluster, tree, ledger, killer)
@@ -148,9 +151,11 @@ async def _import(cluster: Cluster, tree: Tree, ledger: Ledger, killer: _LeaderK
     client = RecordingClient(cluster.endpoints, ledger, timeout_s=_GIVE_UP_S, on_acknowledged=killer.acknowledged)
     async with client:
         while killer.pause_s is None:
-            prefixes.append(f"{_PREFIX}/{len(prefixes) + 1}/".encode())
+            pass_number = len(prefixes) + 1
+            prefix = f"{_PREFIX}/{pass_number}/".encode()
+            prefixes.append(prefix)
             importer = Importer(client, level="quorum", in_flight=_IN_FLIGHT, give_up_s=_GIVE_UP_S, progress=killer)
-            summary = await importer.run(tree.items(prefixes[-1]))
+            summary = await importer.run(tree.items(prefix))
             if summary.fatal is not None:
                 raise summary.fatal
             if not summary.keys:
@@ -255,9 +260,11 @@ def mismatches(observations: Sequence[Observation]) -> Iterator[str]:
             yield f"not as predicted: {level.upper()} was {observation.outcomes[level]} with {down} down"
 
     predicted = formulas(Layout(NODES), _DOWN_PROBABILITY)
-    expected = [*((level, predicted[level]) for level in LEVELS), ("quorum", predicted["documented"])]
+    expected = [(level, predicted[level]) for level in LEVELS]
+    expected.append(("quorum", predicted["documented"]))  # for three nodes, both formulas must hold
     for level, share in expected:
-        if not math.isclose(weighted := _weighted(observations, level), share):
+        weighted = _weighted(observations, level)
+        if not math.isclose(weighted, share):
             yield f"not as predicted: {level.upper()} is served {weighted:.1%} of the time, not {share:.1%}"
 
 

@@ -32,6 +32,7 @@ from kvstore.util.tasks import Tasks
 State = Literal["open", "stalled", "reset"]
 Address = tuple[str, int]
 
+_END_OF_STREAM: Final = b""  # queued like data, so that a close is delayed and stalled too
 _NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, for 0 s: a close then sends a reset
 
 
@@ -44,14 +45,17 @@ class Link:
         `cut_after` is called for each direction of a new connection. It returns how many bytes to forward before the
         connection is reset.
         """
+        # The faults.
         self.state: State = "open"
         self.cut_after = cut_after
-        self.cuts_total = 0
-        self.resets_total = 0
-        self.held_bytes_total = 0
         self.delay_s = 0.0
         self.bytes_per_s = math.inf
         self._busy_until = 0.0  # when a throttled link will have sent all that is reserved
+
+        self.cuts_total = 0
+        self.resets_total = 0
+        self.held_bytes_total = 0
+
         self.target = target
         self.pipes: set[_ProxiedConnection] = set()
         self._listen = listen
@@ -95,7 +99,8 @@ class Link:
         """Reserve the bandwidth to send `size` bytes on a throttled link, after the data that is already queued.
         Returns the time at which they will have been sent.
         """
-        self._busy_until = max(self._busy_until, now - limits.LINK_BURST_S_MAX) + size / self.bytes_per_s
+        starts_at = max(self._busy_until, now - limits.LINK_BURST_S_MAX)  # an idle link has saved up a short burst
+        self._busy_until = starts_at + size / self.bytes_per_s
         return self._busy_until
 
     def heal(self) -> None:
@@ -116,8 +121,8 @@ class _ProxiedConnection:
         self.link = link
         self.client = _Endpoint(self)
         self.upstream = _Endpoint(self)
-        self.client.flow = _ForwardingQueue(self, self.client, self.upstream)
-        self.upstream.flow = _ForwardingQueue(self, self.upstream, self.client)
+        self.client.flow = _ForwardingQueue(self, source=self.client, target=self.upstream)
+        self.upstream.flow = _ForwardingQueue(self, source=self.upstream, target=self.client)
         self._tasks = Tasks("link")
         self._dialing: asyncio.Task[None] | None = None
 
@@ -188,7 +193,7 @@ class _Endpoint(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
-        self.flow.push(b"")
+        self.flow.push(_END_OF_STREAM)
         self._pipe.on_endpoint_closed()
 
     def pause_writing(self) -> None:
@@ -234,6 +239,7 @@ class _ForwardingQueue:
         self._link = pipe.link
         self._source = source
         self._target = target
+
         self._chunks: deque[tuple[float, bytes]] = deque()
         self._queued_bytes = 0
         self._reading_paused = False
@@ -262,7 +268,8 @@ class _ForwardingQueue:
         """Forward the queued chunks whose delay has passed."""
         loop = asyncio.get_running_loop()
         while self._chunks and self._link.state == "open" and not self._target.write_paused:
-            if self._link.bytes_per_s < math.inf and not self._reserved:
+            is_throttled = self._link.bytes_per_s < math.inf
+            if is_throttled and not self._reserved:
                 self._reserve_bandwidth(loop.time())
             due, data = self._chunks[0]
             wait_s = due - loop.time()
@@ -293,7 +300,9 @@ class _ForwardingQueue:
         rest = data[limits.LINK_THROTTLE_CHUNK_BYTES :]
         if rest:
             self._chunks.appendleft((due, rest))
-        self._chunks.appendleft((max(due, self._link.reserve(len(head), now)), head))
+
+        sent_at = self._link.reserve(len(head), now)
+        self._chunks.appendleft((max(due, sent_at), head))
         self._reserved = True
 
     def _on_timer(self) -> None:

@@ -101,7 +101,8 @@ class NodeSpec:
     @property
     def http(self) -> str:
         """URL of its HTTP listener."""
-        return f"http{'' if self.tls is None else 's'}://{self.listen}"
+        scheme = "http" if self.tls is None else "https"
+        return f"{scheme}://{self.listen}"
 
     @property
     def peer(self) -> str:
@@ -167,7 +168,7 @@ class Topology:
 
         names = [f"n{i + 1}" for i in range(count)]
         pairs = list(itertools.permutations(names, 2)) if proxy else []
-        ports_per_node = 2 + redis + etcd  # HTTP and peer, and one for each optional listener
+        ports_per_node = 2 + int(redis) + int(etcd)  # HTTP and peer, and one for each optional listener
         ports = iter(free_ports(ports_per_node * count + len(pairs)))
         certificates = Certificates(directory.absolute() / _TLS_DIR_NAME) if tls else None
         nodes = tuple(
@@ -197,13 +198,8 @@ class Topology:
         return _parse_topology(document, path)
 
     def save(self) -> None:
-        """Write cluster.json atomically."""
-        nodes = [
-            {"name": node.name, "http_port": node.http_port, "peer_port": node.peer_port}
-            | ({} if node.redis_port is None else {"redis_port": node.redis_port})
-            | ({} if node.etcd_port is None else {"etcd_port": node.etcd_port})
-            for node in self.nodes
-        ]
+        """Write cluster.json atomically, and reserve the cluster's ports."""
+        nodes = [_node_to_json(node) for node in self.nodes]
         links = [{"from": link.source, "to": link.target, "port": link.port} for link in self.links]
         document: dict[str, Any] = {"version": _FORMAT_VERSION, "token": self.token, "nodes": nodes, "links": links}
         if self.tls is not None:
@@ -223,8 +219,8 @@ class Topology:
         """The certificates and keys that are made with the cluster."""
         if self.tls is None:
             return []
-        of_nodes = [path for name in self.names for path in self.tls.node(name)]
-        return [self.tls.ca, self.tls.directory / "ca-key.pem", *self.tls.client, *of_nodes]
+        node_files = [path for name in self.names for path in self.tls.node(name)]
+        return [self.tls.ca, self.tls.directory / "ca-key.pem", *self.tls.client, *node_files]
 
     def node(self, name: str) -> NodeSpec:
         """The node called `name`. Raises UnknownNode."""
@@ -365,6 +361,15 @@ def _candidate_ports() -> list[int]:
     return random.SystemRandom().sample(pool, min(len(pool), 4 * limits.MEMBERS_MAX**2))
 
 
+def _node_to_json(node: NodeSpec) -> dict[str, Any]:
+    stored: dict[str, Any] = {"name": node.name, "http_port": node.http_port, "peer_port": node.peer_port}
+    if node.redis_port is not None:
+        stored["redis_port"] = node.redis_port
+    if node.etcd_port is not None:
+        stored["etcd_port"] = node.etcd_port
+    return stored
+
+
 def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
     redis = None if stored.get("redis_port") is None else int(stored["redis_port"])
     etcd = None if stored.get("etcd_port") is None else int(stored["etcd_port"])
@@ -384,8 +389,9 @@ def _parse_topology(document: Any, path: Path) -> Topology:
         links = tuple(
             LinkSpec(str(link["from"]), str(link["to"]), int(link["port"])) for link in document.get("links", [])
         )
-        names = [node.name for node in nodes]
-        if links and sorted((link.source, link.target) for link in links) != sorted(itertools.permutations(names, 2)):
+        node_pairs = sorted(itertools.permutations([node.name for node in nodes], 2))
+        linked_pairs = sorted((link.source, link.target) for link in links)
+        if links and linked_pairs != node_pairs:
             raise ValueError("its links are not those of its nodes")
         return Topology(directory, str(document["token"]), nodes, links, tuple(document.get("certificate_digests", [])))
     except (AttributeError, KeyError, TypeError, ValueError) as error:

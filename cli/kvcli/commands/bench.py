@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+_DEFAULT_S = 5.0
+_SPARE_OPEN_FILES = 256
+
 _LEVEL = click.option("--level", type=Choice(["one", "quorum", "all"]), default="quorum", show_default=True)
 _CLIENTS = click.option(
     "--clients",
@@ -232,11 +235,11 @@ def failover(directory: Path, kills: int, pauses: int, writers: int, attempt_s: 
         return
 
     columns = ["rounds", "median_s", "p90_s", "worst_s"]
-    rows = [
-        [f"{fault}{suffix}", *(_format(result[fault][name]) for name in columns)]
-        for suffix, result in (("", document), (", one client", document["client"]))
-        for fault in ("kills", "pauses")
-    ]
+    rows = []
+    for suffix, outages in (("", document), (", one client", document["client"])):
+        for fault in ("kills", "pauses"):
+            cells = [_format(outages[fault][name]) for name in columns]
+            rows.append([fault + suffix, *cells])
     output.write_rows(["FAULT", *(name.upper() for name in columns)], rows, output_mode())
     output.message(
         f"{document['writers']} writers, each connected to one node. An attempt times out after {attempt_s / 2:g} to "
@@ -245,6 +248,7 @@ def failover(directory: Path, kills: int, pauses: int, writers: int, attempt_s: 
 
 
 def _measure(workload: str, **options: Any) -> int:
+    """Run a workload, and return the exit code. `options` are named after the fields of `Plan`."""
     import uvloop
 
     from kvcli.bench.fanout import FanOut
@@ -253,12 +257,13 @@ def _measure(workload: str, **options: Any) -> int:
     from kvstore.runtime.open_files import raise_limit
 
     client_settings = settings()
+    # Only the addresses of the chosen protocol are parsed and used.
     for protocol in ("redis", "etcd"):
         name = f"{protocol}_endpoints"
         options[name] = _addresses(protocol, options[name]) if options["protocol"] == protocol else ()
     client_settings.check()
 
-    default_seconds = 5.0 if options["count"] is None else limits.BENCH_S_MAX
+    default_seconds = _DEFAULT_S if options["count"] is None else limits.BENCH_S_MAX
     seconds = options.pop("seconds") or default_seconds
     connection = {
         "timeout_s": client_settings.timeout_s,
@@ -275,7 +280,7 @@ def _measure(workload: str, **options: Any) -> int:
         raise click.UsageError("--protocol etcd supports only --level quorum.")
 
     connections = plan.watches + plan.clients * len(plan.endpoints)
-    raise_limit(connections + 256)  # of open files, with some to spare
+    raise_limit(connections + _SPARE_OPEN_FILES)
     run = FanOut(plan) if plan.workload == "watch" else Run(plan)
     uvloop.run(run.run_all(Live(plan)))
     return _print_result(run, client_settings.output)
@@ -284,10 +289,10 @@ def _measure(workload: str, **options: Any) -> int:
 def _addresses(protocol: str, text: str) -> tuple[str, ...]:
     from kvstore.redis.client import parsed
 
-    addresses = tuple(filter(None, (address.strip() for address in text.split(","))))
+    addresses = tuple(address.strip() for address in text.split(",") if address.strip())
     try:
         for address in addresses:
-            parsed(address)
+            parsed(address)  # only to validate it
     except ValueError as error:
         raise click.UsageError(f"--{protocol}-endpoints: {error}") from None
     if not addresses:
@@ -312,7 +317,7 @@ def _print_result(run: "Run", mode: Mode) -> int:
             f"the keys under {run.remaining_prefix!r} {reason}. To delete them: kv delete --prefix "
             f"{run.remaining_prefix}"
         )
-    if run.tally.last_error is not None and not run.tally.total:
+    if run.tally.last_error is not None and not run.tally.total:  # no request has succeeded
         raise run.tally.last_error
     return 0
 

@@ -83,8 +83,9 @@ def up(nodes: int | None, proxy: bool, redis: bool, etcd: bool, tls: bool, direc
     output.message(f'to connect: eval "$(kv cluster env --dir {shlex.quote(str(directory))})"')
     output.message(f"web page: {document['endpoints'][0]}/ui")
     if address := document["nodes"][0].get("redis"):
-        # Database 0 holds the keys of the other protocols, too.
-        output.message(f"Redis URL: {'rediss' if 'tls' in document else 'redis'}://{address}/1")
+        # Database 1 is suggested, because database 0 also holds the keys of the other protocols.
+        scheme = "rediss" if "tls" in document else "redis"
+        output.message(f"Redis URL: {scheme}://{address}/1")
 
 
 @cluster.command()
@@ -99,14 +100,15 @@ def env(directory: Path) -> None:
     local_cluster = _open(directory)
     document = local_cluster.describe()
     variables = {"KV_CLUSTER_DIR": document["dir"], **local_cluster.environment}
-    tls_files = {name.upper(): path for name, path in document.get("tls", {}).items()}
-    for protocol in ("redis", "etcd"):
-        if addresses := [node[protocol] for node in document["nodes"] if node.get(protocol)]:
-            variables[f"KV_{protocol.upper()}_ENDPOINTS"] = ",".join(addresses)
-            if protocol == "etcd":
-                scheme = "https" if tls_files else "http"
-                variables["ETCDCTL_ENDPOINTS"] = ",".join(f"{scheme}://{address}" for address in addresses)
-                variables |= {f"ETCDCTL_{name}": path for name, path in tls_files.items()}
+
+    if redis_addresses := [node["redis"] for node in document["nodes"] if node.get("redis")]:
+        variables["KV_REDIS_ENDPOINTS"] = ",".join(redis_addresses)
+    if etcd_addresses := [node["etcd"] for node in document["nodes"] if node.get("etcd")]:
+        tls_files = document.get("tls", {})
+        scheme = "https" if tls_files else "http"
+        variables["KV_ETCD_ENDPOINTS"] = ",".join(etcd_addresses)
+        variables["ETCDCTL_ENDPOINTS"] = ",".join(f"{scheme}://{address}" for address in etcd_addresses)
+        variables |= {f"ETCDCTL_{name.upper()}": path for name, path in tls_files.items()}
 
     if output_mode() is Mode.JSON:
         output.write_json(variables)
@@ -207,7 +209,7 @@ def down(directory: Path, purge: bool) -> None:
     """Stop every node; its data stays, unless --purge is given."""
     from kvcluster import lifecycle
 
-    local_cluster = _open(directory, "nothing was stopped or deleted. Check --dir.")
+    local_cluster = _open(directory, advice="nothing was stopped or deleted. Check --dir.")
     was_running = lifecycle.purge(local_cluster) if purge else local_cluster.down()
     _print_nodes(local_cluster, local_cluster.topology.names)
 
@@ -226,8 +228,8 @@ def down(directory: Path, purge: bool) -> None:
         output.message(f"{state}; {advice}")
 
 
-def _open(directory: Path, otherwise: str | None = None) -> "Cluster":
-    """Open the cluster. Raises BadClusterDirectory with the hint `otherwise`, by default how to start one."""
+def _open(directory: Path, advice: str | None = None) -> "Cluster":
+    """Open the cluster. If there is none, raises BadClusterDirectory with `advice`, by default on how to start one."""
     from kvcluster.supervisor import Cluster
     from kvcluster.topology import FILE_NAME, BadClusterDirectory
 
@@ -236,8 +238,8 @@ def _open(directory: Path, otherwise: str | None = None) -> "Cluster":
     except BadClusterDirectory as error:
         if (directory / FILE_NAME).exists():
             raise  # unreadable: 'up' would not help
-        start = f"'kv cluster up --dir {shlex.quote(str(directory))}' starts one"
-        raise BadClusterDirectory(f"{error}; {otherwise or start}") from error
+        how_to_start = f"'kv cluster up --dir {shlex.quote(str(directory))}' starts one"
+        raise BadClusterDirectory(f"{error}; {advice or how_to_start}") from error
 
 
 def _apply_to_nodes(
@@ -246,7 +248,10 @@ def _apply_to_nodes(
     action: Callable[["Cluster", str], object],
     leader_message: str | None = None,
 ) -> None:
-    """Apply `action` to each node. `leader_message` is printed for a node that was given as 'leader'."""
+    """Apply `action` to each node.
+
+    `leader_message` is printed if a node was given as 'leader', and `action` returned True for it.
+    """
     local_cluster = _open(directory)
     resolved = {name: _resolve(local_cluster, name) for name in names}
     targets = list(dict.fromkeys(resolved.values()))
@@ -257,6 +262,7 @@ def _apply_to_nodes(
 
 
 def _resolve(local_cluster: "Cluster", name: str) -> str:
+    """The node that `name` stands for. Raises UnknownNode, or NotReady for 'leader' if there is none."""
     from kvcluster.supervisor import NotReady
 
     if name != LEADER:
@@ -282,10 +288,11 @@ def _print_cluster(document: dict[str, Any]) -> None:
     rows = [["-" if node[name] is None else str(node[name]) for name in columns] for node in document["nodes"]]
     output.write_rows([name.upper() for name in columns], rows, mode)
 
-    if document.get("links", []) is None:
+    faulty_links = document.get("links", [])  # see `Cluster.status`
+    if faulty_links is None:
         output.message("the link proxies do not respond")
-    elif document.get("links"):
-        _write_links(document["links"], mode)
+    elif faulty_links:
+        _write_links(faulty_links, mode)
 
 
 def _print_links(local_cluster: "Cluster") -> None:

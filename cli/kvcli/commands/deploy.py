@@ -40,7 +40,8 @@ class _Deploy(Group):
         return None if cmd_name.startswith("-") else self.commands[_NEW]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and not any(word in self.commands or word in ("-h", "--help") for word in args):
+        names_command_or_help = any(word in self.commands or word in ("-h", "--help") for word in args)
+        if args and not names_command_or_help:
             args = [_NEW, *args]
         return super().parse_args(ctx, args)
 
@@ -97,9 +98,11 @@ def new(
     from kvcli.fleet import deploy_request
 
     flags = {"command": program, "from": source} | other_flags
+    # For an option that was not given, click passes None, or () if it is repeatable.
     options = {key: value for key, value in flags.items() if value not in (None, ())}
     request = deploy_request.parse(what, path, name, options)
-    return report(request.name, with_deployments(request.submit), detach)
+    release_number = with_deployments(request.submit)
+    return report(request.name, release_number, detach)
 
 
 @asynccontextmanager
@@ -171,7 +174,7 @@ async def _follow_release(
             if deployment.superseded:
                 successor = await deployments.successor(name, number, changed_settings)
                 if successor:
-                    continue
+                    continue  # the successor's outcome is reported instead
             _print_changes(name, number, latest, deployment)
             latest = deployment
 
@@ -192,7 +195,8 @@ def _print_changes(name: str, number: int, previous: "Deployment | None", curren
 
     if previous is None and current.change:
         output.write_line(f"{visible(name)} release {number}: {visible(current.change)}")
-    if current.job_host and (previous is None or not previous.job_host):
+    had_job_host = previous is not None and previous.job_host
+    if current.job_host and not had_job_host:
         output.write_line(f"{visible(name)}: the release command runs on {visible(current.job_host)}")
     if previous is None or previous.status is not current.status:
         reason = f": {current.reason}" if current.reason else ""
@@ -219,7 +223,7 @@ def status() -> None:
 
 def _status_row(name: str, service: "ServiceOverview") -> list[str]:
     reason = service.canary_progress or service.latest.reason
-    serving = f"{service.good} {service.serving}" if service.good else "nothing"
+    serving = f"{service.good} {service.serving}" if service.good else "nothing"  # the release's number and version
     return [
         name,
         f"{service.replicas} {service.scaling}".strip(),
@@ -245,6 +249,7 @@ def history(name: str) -> None:
 
 
 def _row(deployment: "Deployment") -> list[str]:
+    """The cells for _COLUMNS."""
     from datetime import datetime
 
     when = datetime.fromtimestamp(deployment.updated_at_ms / 1000).astimezone()
@@ -326,14 +331,15 @@ def scale(name: str, replicas: str) -> None:
     if (match := re.fullmatch(r"\s*\+?([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", replicas)) is None:
         raise click.UsageError(f"{replicas!r} is neither a number of instances, such as 5, nor a range, such as 2-12")
 
-    minimum = int(match[1])
+    minimum_text, maximum_text = match.groups()
+    minimum = int(minimum_text)
     document: dict[str, Any] = {"service": name}
-    if match[2] is None:
+    if maximum_text is None:
         with_deployments(lambda deployments: deployments.scale(name, minimum))
         document["replicas"] = minimum
         text = f"{plural(minimum, 'instance is', 'instances are')} wanted"
     else:
-        maximum = int(match[2])
+        maximum = int(maximum_text)
         with_deployments(lambda deployments: deployments.autoscale(name, minimum, maximum))
         document |= {"min_replicas": minimum, "max_replicas": maximum}
         text = f"{minimum} to {maximum} instances, as the load needs"

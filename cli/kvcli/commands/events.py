@@ -25,8 +25,12 @@ _AFTER: Final = "Start after this ID or time: 'yesterday 17:00'."
 
 def _after(text: str | None) -> str | datetime | None:
     """Parse --after: an event ID, or else a time."""
-    if text is None or text.replace("-", "", 1).isdigit():
+    if text is None:
+        return None
+    is_event_id = text.replace("-", "", 1).isdigit()  # such as 0 or 1795472243071-0
+    if is_event_id:
         return text
+
     try:
         return parse_past(text, datetime.now())
     except ValueError as error:
@@ -65,9 +69,13 @@ def publish(
     Exit code 4 if the stream is full and a group still needs its oldest event.
     """
     values = pairs(fields)
-    values |= {name: value for name, value in (("type", kind), ("data", data)) if value is not None}
+    if kind is not None:
+        values["type"] = kind
+    if data is not None:
+        values["data"] = data
     if not values:
         raise click.UsageError("The event is empty. Give DATA or a --field.")
+
     event_id = run_with_client(lambda client: client.publish(stream, values, idempotency_key=idempotency_key))
     output.write_result({"id": event_id}, event_id, settings().output)
 
@@ -179,7 +187,8 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
     Exit code 1 if one of the events no longer exists.
     """
     position = _after(after)
-    if (position is None) == (not ids):
+    has_position = position is not None
+    if has_position == bool(ids):  # both or neither
         raise click.UsageError("Give either event IDs or --after.")
 
     if position is not None:
@@ -213,7 +222,8 @@ def dead(stream: str, limit: int) -> int:
     from kvfleet.events.webhooks import DEAD_LETTER_SUFFIX
 
     letters = run_with_client(lambda client: client.events(stream + DEAD_LETTER_SUFFIX, limit=limit, reverse=True))
-    rows = [[visible(event.text(f"dead{name}")) for name in ("id", "group", "tries", "reason")] for event in letters]
+    fields = ("deadid", "deadgroup", "deadtries", "deadreason")
+    rows = [[visible(event.text(field)) for field in fields] for event in letters]
     document = [event.to_json() for event in letters]
     output.write_listing(document, ("ID", "GROUP", "TRIES", "REASON"), rows, settings().output)
     return Exit.OK
@@ -285,9 +295,8 @@ def list_webhooks() -> None:
             except StreamNotFound:
                 groups = []
 
-            hook_group: dict[str, Any] = next(
-                (info for info in groups if info["name"] == consumer_group_name(entry.key)), {}
-            )
+            groups_by_name = {info["name"]: info for info in groups}
+            hook_group = groups_by_name.get(consumer_group_name(entry.key), {})
             row = {"name": entry.key, "stream": entry.row.stream, "url": entry.row.url}
             backlog = {"waiting": hook_group.get("lag"), "pending": hook_group.get("pending")}
             hooks.append({**row, **backlog, "signed": bool(entry.row.secret)})

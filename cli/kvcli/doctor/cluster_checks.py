@@ -3,7 +3,7 @@
 import time
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
@@ -13,6 +13,8 @@ from kvstore.model.member_health import NOT_WRITABLE, unhealthy_members
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.util.plurals import plural
+
+_FAULT: Final = Exit.ABSENT  # exit code 1; a finding with Exit.OK is only advice
 
 _DATABASE_ADVICE: Final = (
     "delete keys ('kv du --database N'), raise the bound, or let it evict: docs/runbooks/store-full.md"
@@ -41,7 +43,7 @@ _ADVICE: Final = {
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
     "encryption_keys": "repair the key file before the node restarts",
 }
-# Parts of the reasons for which a node refuses a peer: another data directory, another cluster, an expired certificate.
+# Phrases that identify the reason for which a node refuses a peer.
 ANOTHER_DIRECTORY: Final = "remove the member and add it again"
 _ANOTHER_CLUSTER: Final = "another cluster id"
 _ANOTHER_FOUNDING: Final = "founded twice"
@@ -50,16 +52,24 @@ _EXPIRED: Final = "expired"
 _FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")  # the alarms that bar a node from serving
 # Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
 _NOT_READY_REMEDIES: Final = {
-    "is full": ("make room on its disk: docs/runbooks/disk-full.md", Exit.ABSENT),
-    "does not respond": (_DISK_ADVICE, Exit.ABSENT),
+    "is full": ("make room on its disk: docs/runbooks/disk-full.md", _FAULT),
+    "does not respond": (_DISK_ADVICE, _FAULT),
     "after its start": ("wait; kv status --watch shows the progress", Exit.OK),
     "has not registered": ("wait a moment", Exit.OK),
 }
 _CHECK_MEMBER: Final = (
     "check its CPU and its disk, and that it reaches the others at their peer addresses",
-    Exit.ABSENT,
+    _FAULT,
 )
 _NO_RESPONSE: Final = Outcome(None, skipped="no endpoint answers")
+
+
+class _Voters(NamedTuple):
+    """How many voters are reachable, how many there are, and how many more may fail."""
+
+    alive: int
+    total: int
+    margin: int
 
 
 def endpoints(evidence: Evidence) -> Outcome:
@@ -70,7 +80,7 @@ def endpoints(evidence: Evidence) -> Outcome:
     for scrape in requested:
         if isinstance(scrape.view, Exception):
             # A node that does not answer is one fault among others, unless none answers.
-            code = Exit.ABSENT if answered else Exit.CANNOT_CONNECT
+            code = _FAULT if answered else Exit.CANNOT_CONNECT
             reason = str(scrape.view).removeprefix(f"{scrape.endpoint}: ")
             detail = f"{scrape.endpoint} does not answer ({reason})"
             todo = evidence.todos.get(
@@ -88,17 +98,17 @@ def identity(evidence: Evidence) -> Outcome:
     if not ids:
         return _NO_RESPONSE
 
-    seen = f"cluster {', '.join(ids)}"
+    description = f"cluster {', '.join(ids)}"
     if len(ids) > 1:
         detail = f"the endpoints belong to different clusters: {', '.join(ids)}"
         todo = "use the endpoints of only one of them; a restore or a recovery makes a new cluster"
-        return Outcome(seen, [Finding("different_clusters", detail, todo)])
+        return Outcome(description, [Finding("different_clusters", detail, todo)])
 
     if restored_s := max(evidence.values("kv_restored_seconds").values(), default=0):
         revision = max(evidence.values("kv_restored_from_revision").values())
         date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(restored_s))
-        seen += f", restored on {date} from revision {revision:.0f}"
-    return Outcome(seen, [])
+        description += f", restored on {date} from revision {revision:.0f}"
+    return Outcome(description, [])
 
 
 def leader(evidence: Evidence) -> Outcome:
@@ -131,8 +141,8 @@ def leader(evidence: Evidence) -> Outcome:
 
     fenced = _fenced(views)
     # The quorum check reports the members that are unreachable, or that know why they cannot serve.
-    reachable = {name for name, member in members.items() if member.reachable and not _remedy_for(member.not_ready)}
-    should_follow = reachable - fenced
+    serving = {name for name, member in members.items() if member.reachable and not _remedy_for(member.not_ready)}
+    should_follow = serving - fenced
     behind = sorted(view.node for view in views if view.node in should_follow and view.leader not in current_leaders)
     if behind:
         detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(current_leaders))}"
@@ -148,7 +158,7 @@ def quorum(evidence: Evidence) -> Outcome:
         return _NO_RESPONSE
 
     view = best(list(evidence.views.values()))
-    alive, voters, margin = _margin(view)
+    alive, voters, margin = _count_voters(view)
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
     findings += _not_ready(evidence, view)
     findings += [
@@ -157,7 +167,7 @@ def quorum(evidence: Evidence) -> Outcome:
         if member.ready and member.writable is False
     ]
 
-    fragile_code = Exit.ABSENT if evidence.production else Exit.OK
+    fragile_code = _FAULT if evidence.production else Exit.OK
     add_command = "kv member add" if evidence.directory is None else "kv cluster add"
     if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
@@ -170,7 +180,8 @@ def quorum(evidence: Evidence) -> Outcome:
         )
     elif margin <= 0:
         detail = "one more failure, and writes are refused"
-        todo = f"add members: {add_command}" if voters == majority(voters) else "bring back the other members"
+        is_too_small = voters == majority(voters)
+        todo = f"add members: {add_command}" if is_too_small else "bring back the other members"
         findings.append(Finding("no_margin", detail, todo, fragile_code))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
 
@@ -191,7 +202,11 @@ def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
 
 
 def _remedy_for(reason: str | None) -> tuple[str, Exit] | None:
-    return next((remedy for part, remedy in _NOT_READY_REMEDIES.items() if part in (reason or "")), None)
+    """The remedy and exit code for a known reason why a node cannot serve."""
+    for phrase, remedy in _NOT_READY_REMEDIES.items():
+        if reason and phrase in reason:
+            return remedy
+    return None
 
 
 def _fenced(views: Iterable[ClusterView]) -> set[str | None]:
@@ -203,10 +218,14 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
     """Why `member` is unreachable. It may be running, and refused by its peers."""
     detail = f"{view.node} cannot reach {member.name} ({member.peer})"
     own_view = next((other for other in evidence.views.values() if other.node == member.name), None)
-    own_refusals = [] if own_view is None else [other.refusal for other in own_view.members if other.name == view.node]
 
     # Either side may know why the connection is refused.
-    if refusal := member.refusal or next(filter(None, own_refusals), None):
+    refusal = member.refusal
+    if not refusal and own_view is not None:
+        refusals_by_peer = {peer.name: peer.refusal for peer in own_view.members}
+        refusal = refusals_by_peer.get(view.node)
+
+    if refusal:
         detail += f": {refusal}"
         todo = _refusal_remedy(view, member.name, refusal)
     elif own_view is not None:
@@ -219,8 +238,8 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
 
 def _replacement(view: ClusterView, name: str) -> str:
     """How to replace a member. A change of the membership needs a majority."""
-    alive, voters, _ = _margin(view)
-    if alive < majority(voters):
+    voters = _count_voters(view)
+    if voters.alive < majority(voters.total):
         return _MAJORITY_LOST_ADVICE
     return (
         f"kv member remove {name} --force; then kv member add, and start it with --join "
@@ -252,10 +271,10 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
 
 
 def size(evidence: Evidence) -> Outcome:
-    """Even numbers of voters."""
+    """Whether the number of voters is even."""
     if not evidence.views:
         return _NO_RESPONSE
-    _, voters, _ = _margin(best(list(evidence.views.values())))
+    voters = _count_voters(best(list(evidence.views.values()))).total
     advice = even_size(voters)
     todo = "add or remove one: kv member"
     return Outcome(f"{voters} voters", [] if advice is None else [Finding("even_size", advice, todo, Exit.OK)])
@@ -300,8 +319,9 @@ def contents(evidence: Evidence) -> Outcome:
             detail = f"contents differ at index {index}: {sides}"
             findings.append(Finding("divergence", detail, _ADVICE["divergence"], Exit.INTERNAL))
 
-    names = {name for digests in members_by_digest[max(members_by_digest)].values() for name in digests}
-    return Outcome(f"compared on {', '.join(sorted(names))} at index {max(members_by_digest)}", findings)
+    newest_index = max(members_by_digest)
+    compared = {name for names in members_by_digest[newest_index].values() for name in names}
+    return Outcome(f"compared on {', '.join(sorted(compared))} at index {newest_index}", findings)
 
 
 def alarms(evidence: Evidence) -> Outcome:
@@ -319,11 +339,11 @@ def alarms(evidence: Evidence) -> Outcome:
             "alarm",
             f"{code} on {node}: {detail}",
             _ADVICE.get(code, ""),
-            Exit.INTERNAL if code == "divergence" else Exit.ABSENT,
+            Exit.INTERNAL if code == "divergence" else _FAULT,
         )
         for code, node, detail in sorted(distinct_alarms)
     ]
-    return Outcome(f"{len(findings) or 'no'} alarm{'s' * (len(findings) != 1)}", findings)
+    return Outcome(plural(len(findings), "alarm") if findings else "no alarms", findings)
 
 
 def summary(evidence: Evidence) -> str:
@@ -331,7 +351,7 @@ def summary(evidence: Evidence) -> str:
     if not evidence.views:
         return "no endpoint answers"
     view = best(list(evidence.views.values()))
-    alive, voters, margin = _margin(view)
+    alive, voters, margin = _count_voters(view)
     return (
         f"leader {view.leader or 'none'}, term {view.term}, revision {view.revision}, "
         f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail"
@@ -351,9 +371,9 @@ def _members(views: Iterable[ClusterView]) -> list[MemberView]:
     return [member for view in views for member in view.members]
 
 
-def _margin(view: ClusterView) -> tuple[int, int, int]:
-    """Voters that are reachable, all voters, and how many more may fail. An unhealthy one has failed already."""
+def _count_voters(view: ClusterView) -> _Voters:
+    """For the margin, an unhealthy voter has failed already, even if it is reachable."""
     voters = [member for member in view.members if member.voter]
     alive = sum(member.reachable for member in voters)
     healthy = {member.name for member in voters} - unhealthy_members(view).keys()
-    return alive, len(voters), len(healthy) - majority(len(voters))
+    return _Voters(alive, total=len(voters), margin=len(healthy) - majority(len(voters)))

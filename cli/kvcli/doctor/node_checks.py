@@ -1,5 +1,5 @@
 """Checks of each node, by its metrics. A node whose metrics cannot be read, or that is too old to export one, is
-left out; if all are, the check is skipped.
+left out; if all are, the check is skipped. A finding with Exit.OK is only advice; any other is a fault.
 """
 
 import math
@@ -22,18 +22,18 @@ ROOM_SHARE_MIN: Final = 0.1
 ROOM_BYTES_MIN: Final = 1 << 30  # with less free space, a disk gets advice
 ROOM_BYTES_FEW: Final = 128 << 20  # with less, it counts as full
 SYNC_S_SLOW: Final = 0.1
-SYNC_SHARE: Final = 0.99  # the quantile of the durations
+SYNC_SHARE: Final = 0.99  # the quantile of the sync durations that is judged
 LOOP_LAG_S_LONG: Final = 0.25
-CLOCK_SHARE_MAX: Final = 0.5  # of the setting clock_drift_ms_max
+CLOCK_SHARE_MAX: Final = 0.5  # a clock may be off by this share of the setting clock_drift_ms_max
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
 CA_S_SOON: Final = 90 * 86_400.0
 FILES_SHARE_MAX: Final = 0.8
 FILES_MIN: Final = 1_024
 LAG_ENTRIES_MANY: Final = 10_000
-GROWTH_SHARE: Final = 0.9
+GROWTH_SHARE: Final = 0.9  # a table gets advice above this share of its bound
 FULL_BYTES_SHARE: Final = 0.99
 WATCHES_MANY: Final = 10_000
-UNCOVERED_TIMES: Final = 3.0  # times the size of log at which a snapshot is due
+UNCOVERED_TIMES: Final = 3.0  # the log may reach this multiple of the size at which a snapshot is due
 
 # Metric, the replicated setting that bounds it, what it counts, and the remedy.
 _TABLES: Final = (
@@ -52,11 +52,10 @@ _TABLES: Final = (
 def metrics(evidence: Evidence) -> Outcome:
     """Which nodes' metrics can be read."""
     readable = evidence.nodes()
-    unreadable = {
-        scrape.name: scrape.metrics
-        for scrape in evidence.scrapes
-        if scrape.name is not None and isinstance(scrape.metrics, Exception)
-    }
+    unreadable: dict[str, Exception] = {}
+    for scrape in evidence.scrapes:
+        if scrape.name is not None and isinstance(scrape.metrics, Exception):
+            unreadable[scrape.name] = scrape.metrics
     known = {member.name for view in evidence.views.values() for member in view.members if member.reachable}
     if not known:
         return Outcome(None, skipped="no endpoint answers")
@@ -69,7 +68,6 @@ def metrics(evidence: Evidence) -> Outcome:
             Exit.OK,
         )
         for name, reason in sorted(unreadable.items())
-        if name is not None
     ]
 
     unseen = sorted(known - set(readable) - set(unreadable))
@@ -125,6 +123,7 @@ def sync(evidence: Evidence) -> Outcome:
     for name, samples in evidence.nodes("kv_journal_sync_seconds_bucket").items():
         if (seconds := samples.buckets("kv_journal_sync_seconds").quantile(SYNC_SHARE)) is not None:
             slowest[name] = seconds
+    # Each newer metric overrides the older ones, for the nodes that have it.
     slowest |= evidence.values("kv_journal_sync_recent_p99_seconds")
     slowest |= evidence.values("kv_journal_sync_latest_max_seconds")
 
@@ -160,7 +159,8 @@ def event_loop(evidence: Evidence) -> Outcome:
 def _unreported_turns(evidence: Evidence) -> list[Finding]:
     findings = []
     for name, samples in evidence.nodes("kv_busy_reporter_supported").items():
-        missing = sorted(labels["member"] for labels, value in samples.rows("kv_busy_reporter_connected") if not value)
+        connections = samples.rows("kv_busy_reporter_connected")
+        missing = sorted(labels["member"] for labels, is_connected in connections if not is_connected)
         if not samples.get("kv_busy_reporter_supported"):
             problem = "cannot run on its platform"
             advice = "run the node on Linux, with /proc mounted"
@@ -195,9 +195,8 @@ def clocks(evidence: Evidence) -> Outcome:
         for name, offset in deviations.items()
         if abs(offset) > allowed_s
     ]
-    return Outcome(
-        f"{_names(deviations)} within {duration(max(deviations.values()) - min(deviations.values()))}", findings
-    )
+    spread_s = max(deviations.values()) - min(deviations.values())
+    return Outcome(f"{_names(deviations)} within {duration(spread_s)}", findings)
 
 
 def versions(evidence: Evidence) -> Outcome:
@@ -224,7 +223,8 @@ def certificates(evidence: Evidence) -> Outcome:
     for name, end_s in ends.items():
         left_s = end_s - evidence.now_s
         todo = f"kv cluster renew, or kv cert node {name} --host HOST --force; the node reloads the new files"
-        if end_s >= evidence.values("kv_tls_ca_expires_seconds").get(name, math.inf):
+        ca_end_s = evidence.values("kv_tls_ca_expires_seconds").get(name, math.inf)
+        if end_s >= ca_end_s:
             todo = "it ends with its CA, so renewing it does not help: docs/operations/tls.md#replace-the-ca"
 
         if left_s <= 0:
@@ -244,14 +244,14 @@ def certificate_authority(evidence: Evidence) -> Outcome:
 
     left_s = end_s - evidence.now_s
     date = time.strftime("%Y-%m-%d", time.gmtime(end_s))
-    seen = f"expires on {date}, in {duration(left_s)}" if left_s > 0 else f"expired on {date}"
+    validity = f"expires on {date}, in {duration(left_s)}" if left_s > 0 else f"expired on {date}"
     if left_s >= CA_S_SOON:
-        return Outcome(seen)
+        return Outcome(validity)
 
-    detail = f"the CA {seen}, and all its certificates with it"
+    detail = f"the CA {validity}, and all its certificates with it"
     todo = "replace it: docs/operations/tls.md#replace-the-ca"
     exit_code = Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT
-    return Outcome(seen, [Finding("ca_expires", detail, todo, exit_code)])
+    return Outcome(validity, [Finding("ca_expires", detail, todo, exit_code)])
 
 
 def files(evidence: Evidence) -> Outcome:
@@ -274,7 +274,7 @@ def lag(evidence: Evidence) -> Outcome:
     if not evidence.views:
         return Outcome(None, skipped="no endpoint answers")
 
-    behind: dict[str, int] = {}  # entries, by member: the fewest that any view reports
+    behind: dict[str, int] = {}  # how many entries each member lacks, in the view that is most favourable to it
     catching_up: dict[str, dict[str, int]] = {}
     for view in evidence.views.values():
         if isinstance(view, ClusterView):
@@ -310,14 +310,14 @@ def _catching_up(name: str, catch_up: dict[str, int]) -> Finding:
 def growth(evidence: Evidence) -> Outcome:
     """Tables and logs that approach their bounds."""
     findings = []
-    seen = []
+    table_sizes = []
     for metric, setting, unit, todo in _TABLES:
         bound = evidence.setting(setting)
         values = evidence.values(metric)
         if not values:
             continue
         largest = max(values.values())
-        seen.append(f"{largest:,.0f} {unit}")
+        table_sizes.append(f"{largest:,.0f} {unit}")
         # No event fits exactly, so the last bytes below the bound are never used.
         full_at = bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound
         if largest >= full_at:
@@ -329,7 +329,7 @@ def growth(evidence: Evidence) -> Outcome:
 
     snapshot_at = evidence.values("kv_snapshot_log_limit_bytes")
     for name, size in evidence.values("kv_journal_since_snapshot_bytes").items():
-        if size > UNCOVERED_TIMES * snapshot_at.get(name, size):
+        if name in snapshot_at and size > UNCOVERED_TIMES * snapshot_at[name]:
             detail = f"{name} has {human_bytes(int(size))} of log that no snapshot covers"
             todo = "its snapshots fail or are slow: check its log and its free disk space"
             findings.append(Finding("log_uncovered", detail, todo))
@@ -339,9 +339,9 @@ def growth(evidence: Evidence) -> Outcome:
             detail = f"{count:,.0f} watches are open on {name}"
             findings.append(Finding("growth", detail, "look for a client that does not close its watches", Exit.OK))
 
-    if not seen:
+    if not table_sizes:
         return Outcome(None, skipped="no node reports its sizes")
-    return Outcome(", ".join(seen), findings)
+    return Outcome(", ".join(table_sizes), findings)
 
 
 def _info(evidence: Evidence, label: str) -> dict[str, list[str]]:

@@ -126,16 +126,17 @@ def similar_words(word: str, words: Iterable[str]) -> list[str]:
     """The `words` that `word` may be a misspelling of, the most similar first."""
     import difflib
 
-    known = {other.casefold(): other for other in words}
-    matches = difflib.get_close_matches(word.casefold(), known, n=_SUGGESTIONS_MAX, cutoff=_SIMILARITY_MIN)
-    ratios = {other: difflib.SequenceMatcher(None, other, word.casefold()).ratio() for other in matches}
-    matches = [other for other in matches if ratios[other] > ratios[matches[0]] - _SIMILARITY_GAP_MAX]
+    typed = word.casefold()
+    spellings = {known.casefold(): known for known in words}
+    matches = difflib.get_close_matches(typed, spellings, n=_SUGGESTIONS_MAX, cutoff=_SIMILARITY_MIN)
+    similarities = {match: difflib.SequenceMatcher(a=match, b=typed).ratio() for match in matches}
+    best_similarity = max(similarities.values(), default=0.0)
+    matches = [match for match in matches if similarities[match] > best_similarity - _SIMILARITY_GAP_MAX]
 
     # Similarity is unreliable for short words, so prefixes match too.
-    prefixed = [
-        other for other in known if len(word) > 1 and other.startswith(word.casefold()) and other not in matches
-    ]
-    return [known[other] for other in (*matches, *prefixed)][:_SUGGESTIONS_MAX]
+    if len(word) > 1:
+        matches += [known for known in spellings if known.startswith(typed) and known not in matches]
+    return [spellings[match] for match in matches[:_SUGGESTIONS_MAX]]
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
@@ -147,27 +148,27 @@ def did_you_mean(word: str, words: Iterable[str]) -> str:
 
 def suggest_command(name: str, known: Collection[str]) -> str:
     """Like `did_you_mean`, for a command; also knows the names of other tools."""
-    equivalents = CALLED_ELSEWHERE.get(name.casefold(), ())
-    # An option is suggested only at the top level, which is recognized by its command "serve".
-    existing = [
-        equivalent
-        for equivalent in equivalents
-        if equivalent.split()[0] in known or (equivalent.startswith("--") and "serve" in known)
-    ]
-    return f" Did you mean '{existing[0]}'?" if existing else did_you_mean(name, known)
+    is_top_level = "serve" in known
+    for equivalent in CALLED_ELSEWHERE.get(name.casefold(), ()):
+        is_command_here = equivalent.split()[0] in known
+        is_option_here = is_top_level and equivalent.startswith("--")  # kv --version
+        if is_command_here or is_option_here:
+            return f" Did you mean '{equivalent}'?"
+    return did_you_mean(name, known)
 
 
 def suggest_option(name: str, known: Collection[str]) -> str:
     """Like `did_you_mean`, for an option."""
     for option in OPTIONS_ELSEWHERE.get(name, ()):
         if option.split()[0] in known:
-            return f' Did you mean "{option}"?' if "'" in option else f" Did you mean '{option}'?"
+            return f" Did you mean {option!r}?"
     if not name.startswith("--"):
         return ""
+
     # The names are compared without their dashes, which would make all of them alike.
     bare_names = [option.removeprefix("--") for option in known if option.startswith("--")]
     suggestion = did_you_mean(name.removeprefix("--"), bare_names)
-    return suggestion.replace(" '", " '--")
+    return suggestion.replace(" '", " '--")  # puts the dashes back, after each opening quote
 
 
 def unknown_command_message(name: str, known: Collection[str]) -> str:
@@ -203,7 +204,8 @@ def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.Us
         if ctx is not None and _was_taken_for_output_mode(error, arguments):
             return click.UsageError(_unknown_option_message("-o", ctx, suggest=False), ctx)
         message = _number_message(error) + _alternative_hint(error, arguments)
-        chars_max = _PATH_CHARS_MAX if isinstance(getattr(error.param, "type", None), click.Path) else _ECHOED_CHARS_MAX
+        is_path = error.param is not None and isinstance(error.param.type, click.Path)
+        chars_max = _PATH_CHARS_MAX if is_path else _ECHOED_CHARS_MAX
     else:
         message = error.message
         chars_max = _ECHOED_CHARS_MAX
@@ -224,7 +226,7 @@ def _with_message(error: click.UsageError, message: str) -> click.UsageError:
 
 def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     """The message for extra arguments. They are not echoed, because they may be parts of a value."""
-    trailing = getattr(ctx.command, "trailing", "")
+    trailing = _trailing(ctx)
     if trailing:
         return f"Put the command to run after --: {ctx.command_path} {_arguments(ctx)[0]} -- {trailing}"
     if words[0] in _SHELL_OPERATORS:
@@ -258,7 +260,7 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
 
     path = ctx.command_path
     arguments = " ".join(_arguments(ctx))
-    if trailing := getattr(ctx.command, "trailing", ""):
+    if trailing := _trailing(ctx):
         if suggestion:
             return message
         return f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
@@ -268,6 +270,11 @@ def _unknown_option_message(name: str, ctx: click.Context, *, suggest: bool = Tr
     if arguments and not suggestion:
         return f"{message} An argument that begins with a dash needs -- before it: {path} -- {arguments}"
     return message
+
+
+def _trailing(ctx: click.Context) -> str:
+    """What follows `--` in the usage of a command that runs another one, such as `kv lock`. Otherwise empty."""
+    return getattr(ctx.command, "trailing", "")
 
 
 def _options(ctx: click.Context) -> list[str]:
@@ -293,7 +300,7 @@ def _accepts_stdin(ctx: click.Context) -> bool:
 def _was_taken_for_output_mode(error: click.BadParameter, arguments: Sequence[str]) -> bool:
     """Whether a word that begins with -o, as -oh-my-secret does, was taken for an output mode."""
     name = None if error.param is None else error.param.name
-    return name == "output" and any(word.startswith("-o") and len(word) > 2 for word in arguments)
+    return name == "output" and any(word.startswith("-o") and word != "-o" for word in arguments)
 
 
 def _alternative_hint(error: click.BadParameter, arguments: Sequence[str]) -> str:
@@ -310,15 +317,17 @@ def _alternative_hint(error: click.BadParameter, arguments: Sequence[str]) -> st
 
     kind = error.param.type
     names_directory = any(map(os.path.isdir, arguments))
-    if isinstance(kind, click.Path) and not kind.dir_okay and names_directory and "--tree" in _options(error.ctx):
+    wants_file = isinstance(kind, click.Path) and not kind.dir_okay
+    if wants_file and names_directory and "--tree" in _options(error.ctx):
         return f" To import a directory: {path} --tree DIR"
     return ""
 
 
 def _without_values(message: str, arguments: Sequence[str], chars_max: int) -> str:
     """`message` with '…' in place of each argument, or value of a --NAME=VALUE, that is too long or unprintable."""
-    for word in sorted(arguments, key=len, reverse=True):
-        for value in (word, word.partition("=")[2]):
+    for word in sorted(arguments, key=len, reverse=True):  # the longest first, because it may contain another
+        _, _, option_value = word.partition("=")
+        for value in (word, option_value):
             if len(value) > chars_max or not value.isprintable():
                 for spelling in (repr(value), f"'{value}'", value):
                     message = message.replace(spelling, "'…'")
@@ -327,12 +336,17 @@ def _without_values(message: str, arguments: Sequence[str], chars_max: int) -> s
 
 def show_usage(error: click.UsageError, *, in_shell: bool) -> None:
     """Print the usage error, and how to get help."""
-    if error.ctx is None or isinstance(error, click.exceptions.NoArgsIsHelpError):
-        output.write_stderr(error.format_message() if error.ctx else f"Error: {error.format_message()}")
+    if error.ctx is None:
+        output.write_stderr(f"Error: {error.format_message()}")
         return
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):  # its message is the help page
+        output.write_stderr(error.format_message())
+        return
+
     path = error.ctx.command_path
-    typed = " ".join(["help", *path.split()[1:]]) if in_shell else f"{path} --help"
-    output.write_stderr(f"{error.ctx.get_usage()}\nTry '{typed}' for help.\n\nError: {error.format_message()}")
+    subcommands = path.split()[1:]
+    help_command = " ".join(["help", *subcommands]) if in_shell else f"{path} --help"
+    output.write_stderr(f"{error.ctx.get_usage()}\nTry '{help_command}' for help.\n\nError: {error.format_message()}")
 
 
 def _number_message(error: click.BadParameter) -> str:

@@ -36,10 +36,11 @@ _LOST_GRACE_S: Final = 1.0
 _LEASE_MARGIN_SHARE: Final = 0.2
 _POLL_S: Final = 0.1
 _REPORT_LINGERING_S: Final = 1.0
-_META: Final = "kvcli.process.child"
+_META: Final = "kvcli.process.child"  # the key of the command in click's `Context.meta`
 # The exit codes that shells use.
 _NOT_RUN: Final = 126
 _NOT_FOUND: Final = 127
+_KILLED_BY_SIGNAL: Final = 128  # plus the signal's number
 
 _FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
 _PR_SET_PDEATHSIG: Final = 1
@@ -92,9 +93,10 @@ async def run_and_release(command: Sequence[str], held: Held, release: Callable[
     finally:
         await release_or_warn(release)
 
-    if held.lost and code != Exit.UNKNOWN:
+    is_loss_reported = code == Exit.UNKNOWN
+    if held.lost and not is_loss_reported:
         output.message(f"{what} was lost before it was released; {command[0]} may have run without it")
-        return code or Exit.UNKNOWN
+        return Exit.UNKNOWN if code == Exit.OK else code
     return code
 
 
@@ -117,10 +119,10 @@ async def run_with_input(command: Sequence[str], environment: Mapping[str, str],
     """
     read_end, write_end = os.pipe()
     pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, os.fdopen(write_end, "wb"))
-    job = _Job(None, stdin=read_end)
+    job = _Job(held=None, stdin=read_end)
     try:
         pipe.write(data)
-        pipe.close()  # once the data is written
+        pipe.close()  # takes effect once the data is written
         code = await _run(job, command, environment, "the next change")
     finally:
         if pipe.get_write_buffer_size():  # the command has not read all of it
@@ -152,7 +154,7 @@ async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, st
         lost = asyncio.Future[None]() if held is None else tasks.start(_wait_until_nearly_lost(held))
         terminating = tasks.start(job.terminating.wait())
 
-        grace_s = CHILD_GRACE_S_MAX
+        grace_s = CHILD_GRACE_S_MAX  # how long `finish` waits before SIGKILL
         try:
             await asyncio.wait((ended, lost, terminating), return_when=asyncio.FIRST_COMPLETED)
             if terminating.done():
@@ -185,8 +187,8 @@ class _Job:
         self._group = 0
         self._terminal: Terminal | None = None
 
-        self.signals_received: set[int] = set()  # by this process
-        self._forwarded: set[int] = set()  # to the group
+        self.signals_received: set[int] = set()  # the signals that this process has got
+        self._forwarded: set[int] = set()  # the signals that it has passed on to the group
         self._resumed = False  # `_stop` has resumed the group, so `on_continue` skips the next SIGCONT
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -203,17 +205,22 @@ class _Job:
     async def wait(self, lingering_message: str) -> int:
         """The exit code, once the whole group has exited. The message is printed if the group outlives the command."""
         await self._command_exited.wait()
-        code: int = self._command.returncode
-        if code < 0:  # killed by the signal -code
+        fatal_signal = self._fatal_signal()
+        if fatal_signal is not None:
             self.terminate()
 
         report_at = time.monotonic() + _REPORT_LINGERING_S
         while is_group_running(self._group):
             if time.monotonic() > report_at and not self.terminating.is_set():
                 _message(lingering_message)
-                report_at = float("inf")
+                report_at = float("inf")  # report it only once
             await asyncio.sleep(_POLL_S)
-        return code if code >= 0 else 128 - code
+        return int(self._command.returncode) if fatal_signal is None else _KILLED_BY_SIGNAL + fatal_signal
+
+    def _fatal_signal(self) -> int | None:
+        """The signal that has killed the command; None if it has exited by itself."""
+        code: int = self._command.returncode
+        return -code if code < 0 else None
 
     def terminate(self) -> None:
         """Send SIGTERM, but only once: many programs skip their cleanup on a second one."""
@@ -245,12 +252,14 @@ class _Job:
     def suspend(self) -> None:
         """Forward Ctrl-Z to a group that is in a pipeline or in the background."""
         self._send(signal.SIGTSTP)
-        if self._command_exited.is_set():
+        if self._command_exited.is_set():  # no SIGCHLD will report the stop
             self._stop(signal.SIGTSTP)
 
     def on_continue(self) -> None:
-        """Handle SIGCONT. If it ended our own stop, it is delivered late: the group has been resumed already, and may
-        have been stopped again, which must not be undone.
+        """Handle SIGCONT by resuming the group.
+
+        The SIGCONT that ends a stop in `_stop` is skipped. By the time it is handled here, `_stop` has resumed the
+        group, and a new stop of the group must not be undone.
         """
         if self._resumed:
             self._resumed = False
@@ -268,12 +277,14 @@ class _Job:
             return
 
         pid, status = os.waitpid(self._group, os.WNOHANG | os.WUNTRACED)
-        if pid and os.WIFSTOPPED(status):
+        if not pid:  # the command has neither stopped nor exited
+            return
+        if os.WIFSTOPPED(status):
             self._stop(os.WSTOPSIG(status))
-        elif pid:
+        else:
             self._command.returncode = os.waitstatus_to_exitcode(status)
             self._command_exited.set()
-            self._take_terminal_back(-self._command.returncode)
+            self._take_terminal_back()
 
     def _stop(self, number: int) -> None:
         """Handle the stop of the group by signal `number`: give it the terminal, or stop this process with it."""
@@ -283,10 +294,13 @@ class _Job:
             return
 
         was_foreground = terminal.is_foreground(self._group)
+        if number == signal.SIGSTOP and not was_foreground:
+            return  # a manual SIGSTOP is resumed manually
+
         wants_terminal = number in _WANTS_TERMINAL
         if wants_terminal and (was_foreground or terminal.is_foreground(own_group)):
-            terminal.set_foreground(self._group)  # it needs the terminal
-        elif was_foreground or number != signal.SIGSTOP:
+            terminal.set_foreground(self._group)  # this job has the terminal, so it can hand it over
+        else:
             # Stop too, so that the shell sees a stopped job.
             if was_foreground:
                 terminal.set_foreground(own_group)
@@ -296,19 +310,21 @@ class _Job:
                 terminal.set_foreground(self._group)
             if wants_terminal and not resumed:
                 self._send(signal.SIGHUP)  # orphaned: it will never get the terminal
-        else:
-            return  # a manual SIGSTOP is resumed manually
         self._continue()
 
-    def _take_terminal_back(self, number: int) -> None:
-        """The command has exited; `number` is the signal that killed it, if any."""
+    def _take_terminal_back(self) -> None:
+        """Return to the foreground after the command has exited."""
         if self._terminal is None or not self._terminal.is_foreground(self._group):
             return
         self._terminal.set_foreground(os.getpgrp())
-        if number > 0:
-            self._terminal.restore()
-        if number in (signal.SIGINT, signal.SIGQUIT) and number not in self._forwarded:
-            os.killpg(0, number)  # Ctrl-C must also reach our caller, such as make
+
+        fatal_signal = self._fatal_signal()
+        if fatal_signal is None:
+            return
+        self._terminal.restore()
+        came_from_keyboard = fatal_signal in (signal.SIGINT, signal.SIGQUIT) and fatal_signal not in self._forwarded
+        if came_from_keyboard:
+            os.killpg(0, fatal_signal)  # 0 is our own group: Ctrl-C must also reach our caller, such as make
 
     def _send(self, number: int) -> None:
         with suppress(ProcessLookupError, PermissionError):
@@ -338,7 +354,8 @@ def _handling_signals(handlers: Mapping[signal.Signals, Callable[[], None]], rec
     handled = [number for number in handlers if previous[number] != signal.SIG_IGN or number == signal.SIGCHLD]
     for number in handled:
         loop.add_signal_handler(number, handlers[number])
-        signal.signal(number, lambda got, _frame: received.add(got))  # the loop learns of it from its wakeup descriptor
+        # This replaces only asyncio's empty handler. The loop still learns of the signal from its wakeup descriptor.
+        signal.signal(number, lambda signum, _frame: received.add(signum))
 
     try:
         yield

@@ -49,9 +49,11 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
     survey = _Survey(hosts, report)
     survey.start_at(addresses)
     if (path / PLAN_FILE).exists() or (path / HISTORY_FILE).exists():
-        directory = Directory.open_for_update(path, survey.history(), survey.own_nodes()[0].inventory.token)
+        history = survey.history()
+        token = survey.own_nodes()[0].inventory.token
+        directory = Directory.open_for_update(path, history, token)
     else:
-        directory = Directory.create(path, Plan({}))
+        directory = Directory.create(path, Plan(ports={}))  # the adoption fills in the plan
     with directory.lock():
         return _Adoption(directory, survey, report).run()
 
@@ -70,7 +72,7 @@ class _Survey:
         self._report = report
         self._visited: set[tuple[str, str]] = set()  # each (name, address) that `visit` has tried, even in vain
         self.nodes: dict[tuple[str, str], _Node] = {}
-        """By name and address; also those of other clusters, and those that are not installed."""
+        """Every node that was read, by name and address, even if it is of another cluster or not installed."""
 
     def start_at(self, addresses: Sequence[str]) -> None:
         """Read these hosts, each given as HOST or NAME=HOST, and those of all members that they know."""
@@ -86,10 +88,11 @@ class _Survey:
                 raise InstallError(
                     f"{name} lacks its data, or the hosts belong to different clusters; name one healthy host"
                 )
-        self.visit(set())
+        self.visit(members=set())
 
     def visit(self, members: set[tuple[str, str]]) -> None:
         """Also read the hosts of these members, and of all members that they know."""
+        # Each host that is read may reveal further members.
         while pending := (members | self._known_members()) - self._visited - self.nodes.keys():
             name, address = min(pending)
             self._visited.add((name, address))
@@ -100,6 +103,7 @@ class _Survey:
                 self._report(str(error))
 
     def _known_members(self) -> set[tuple[str, str]]:
+        """The name and address of each member: from the histories or, before 0.13, from the nodes' settings."""
         if recorded := self.recorded():
             return {(name, member.host) for name, member in entries.to_members(recorded.entries()).items()}
         return {member for node in self.own_nodes() for member in member_hosts(node.inventory.settings).items()}
@@ -123,6 +127,11 @@ class _Survey:
         if recorded := self.recorded():
             return recorded | takeover.unrecorded_changes(recorded, inventories)
         return takeover.history_of(inventories)
+
+
+def _hosts_of(view: ClusterView) -> dict[str, str]:
+    """The host of each member, by name."""
+    return {member.name: split_address(member.peer)[0] for member in view.members}
 
 
 def _only_node(host: Host) -> str:
@@ -153,9 +162,9 @@ class _Adoption:
     def run(self) -> Adopted:
         directory = self._directory
         self._update(view=None)
-        # Only now can a directory with a new CA, or with expired certificates, query the cluster.
+        # A directory with a new CA, or with expired certificates, can query the cluster only after that first update.
         if (view := self._view()) is not None:
-            self._survey.visit({(member.name, split_address(member.peer)[0]) for member in view.members})
+            self._survey.visit(set(_hosts_of(view).items()))
             self._update(view)
 
         members = self._installed_members(directory.plan)
@@ -164,9 +173,10 @@ class _Adoption:
             for node in members.values()
             for certificate in read_certificates(node.inventory.certificate)
         }
-        has_new_ca = bool(issuers - {self._signer.subject})
+        has_new_ca = any(issuer != self._signer.subject for issuer in issuers)
         for name, member in directory.plan.members.items():
-            if name not in members and (has_new_ca or member.data_id == takeover.UNKNOWN_DATA_ID):
+            needs_its_host = has_new_ca or member.data_id == takeover.UNKNOWN_DATA_ID
+            if needs_its_host and name not in members:
                 self._report(
                     f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
                 )
@@ -178,8 +188,10 @@ class _Adoption:
         """The cluster's own list of its members, if it can be relied on."""
         plan = self._directory.plan
         nodes = [self._survey.nodes.get((name, member.host)) for name, member in plan.members.items()]
-        if any(node and node.inventory.token not in ("", plan.token) for node in nodes):
+        installed_tokens = {node.inventory.token for node in nodes if node and node.inventory.token}
+        if any(token != plan.token for token in installed_tokens):
             return None  # during a restore, the replaced cluster may answer
+
         view = self._directory.view(wait_s=limits.MAJORITY_WAIT_S)
         if view is None or view.leader is None:
             self._report("warning: no node with a leader answers this machine, so the members are taken from the hosts")
@@ -196,7 +208,9 @@ class _Adoption:
         wanted = with_changes(wanted, dict.fromkeys(entries.dropped_authorities(history)))  # None removes an entry
 
         signer = entries.authority_name(self._signer)
-        if wanted.get(entries.SIGNER) != signer or signer not in wanted:
+        is_still_signer = wanted.get(entries.SIGNER) == signer
+        is_still_trusted = signer in wanted
+        if not (is_still_signer and is_still_trusted):
             raise InstallError(
                 f"the CA of {directory.path} has been replaced, and the key of the new one is on no host. Use a copy "
                 "of the directory that has it. If that is lost, move this one away, and repeat this command"
@@ -243,7 +257,8 @@ class _Adoption:
         # The entry CLUSTER is the digest of the token. Undo restores, the newest first, until the token is known.
         while wanted[CLUSTER] not in tokens:
             members = {(name, member.host) for name, member in entries.to_members(wanted).items()}
-            if not restores or not members <= self._survey.nodes.keys():
+            has_read_all_members = members <= self._survey.nodes.keys()
+            if not restores or not has_read_all_members:
                 addresses = ", ".join(sorted(address for _, address in members))
                 raise InstallError(
                     f"no present member was found; repeat this command when ssh reaches {addresses}", exit_code=3
@@ -262,6 +277,7 @@ class _Adoption:
         """
         if not self._old_history:  # a rebuilt directory, whose only change is its new CA
             return dict(entries.from_authorities([self._signer]))
+
         base = entries.common_base(self._old_history, history)
         kinds = ["CA", entries.SIGNER]
         if self._old_entries[CLUSTER] == wanted[CLUSTER]:  # no restore lies between the two
@@ -271,14 +287,15 @@ class _Adoption:
         for name, value in changes_between(base, self._old_entries).items():
             kind = entries.kind_of(name)
             drops_ca = kind == "CA" and value is None
-            if kind in kinds and not drops_ca and wanted.get(name) == base.get(name):
+            is_changed_elsewhere = wanted.get(name) != base.get(name)
+            if kind in kinds and not drops_ca and not is_changed_elsewhere:
                 kept_changes[name] = value
         return kept_changes
 
     def _complete_members(self, plan: Plan, view: ClusterView | None) -> None:
         """Give `plan` the members of `view`, and read from their hosts those that no history describes."""
         if view is not None:
-            hosts = {member.name: split_address(member.peer)[0] for member in view.members}
+            hosts = _hosts_of(view)
             plan.members = {name: member for name, member in plan.members.items() if hosts.get(name) == member.host}
             for member in view.members:
                 if member.name not in plan.members:
@@ -336,7 +353,8 @@ class _Adoption:
             chain = read_certificates(pem)
             if not chain or chain[0].issuer != self._signer.subject:
                 return False
-            return entries.from_certificates({name: chain[0]}).items() <= wanted.items()
+            its_entries = entries.from_certificates({name: chain[0]})
+            return all(entry in wanted.items() for entry in its_entries.items())
 
         own = directory.certificates().get(name)
         if own is not None and is_wanted(own.pem) and directory.has_key_pair(f"node-{name}"):

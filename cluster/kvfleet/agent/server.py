@@ -118,18 +118,9 @@ async def serve(
         assignments = await _start_service_components(stack, client, agent, runner, settings, local)
         await _start_event_components(stack, client, agent, settings, assignments)
 
-        application = AgentApi(agent, settings.allowed_hosts).application
         caller_client = client_for_token or (lambda token: AsyncClient(client.endpoints, token=token))
-        DeployApi(runner, assignments, settings.user, caller_client).add_to(application)
-        listeners = {"name": agent.name, "address": agent.address}
-        listeners["http"] = await _start_http(stack, application, "listen", settings.listen)
-        if settings.listen_consul:
-            from kvfleet.agent.consul import ConsulApi
-
-            application = ConsulApi(agent, settings.datacenter, settings.allowed_hosts).application
-            listeners["consul"] = await _start_http(stack, application, "listen_consul", settings.listen_consul)
-        if settings.listen_dns:
-            listeners["dns"] = await _start_dns(stack, agent, settings)
+        deploy_api = DeployApi(runner, assignments, settings.user, caller_client)
+        listeners = await _start_listeners(stack, agent, settings, deploy_api)
 
         ready(listeners)
         await stop_requested.wait()
@@ -171,8 +162,10 @@ async def _start_service_components(
     settings: Settings,
     local: dict[str, Assignment],
 ) -> AssignmentSync:
-    """Start the components that run services and HAProxy. The services come from the agent's configuration file, or are
-    assigned through the store.
+    """Start the components that run services and HAProxy. The services come from the agent's configuration file
+    (`local`), or are assigned through the store.
+
+    The agent shows the problems of `agent.components`, and each of `assignments.reporters` adds to the host's status.
     """
     directory = Path(settings.data_dir)
     proxy = None
@@ -220,8 +213,9 @@ async def _start_service_components(
     await assignments.start(local)
     stack.push_async_callback(assignments.stop)
 
-    # By default (None), every host that may run services stands for election.
-    if settings.controller or (settings.controller is None and settings.services):
+    # By default, every host that may run services stands for election.
+    stands_for_election = bool(settings.services) if settings.controller is None else settings.controller
+    if stands_for_election:
         controller = Controller(client, agent.name, agent.registry)
         agent.components.append(controller)
         await controller.start()
@@ -338,7 +332,27 @@ async def _register_external_services(agent: Agent, settings: Settings, services
             raise InvalidSettings(f"[service.{instance.service_name}]: {error}") from None
 
 
+async def _start_listeners(
+    stack: AsyncExitStack, agent: Agent, settings: Settings, deploy_api: DeployApi
+) -> dict[str, str]:
+    """Start the HTTP API, and Consul's API and DNS if they are enabled. Returns what `serve` passes to `ready`."""
+    application = AgentApi(agent, settings.allowed_hosts).application
+    deploy_api.add_to(application)
+    listeners = {"name": agent.name, "address": agent.address}
+    listeners["http"] = await _start_http(stack, application, "listen", settings.listen)
+
+    if settings.listen_consul:
+        from kvfleet.agent.consul import ConsulApi
+
+        consul = ConsulApi(agent, settings.datacenter, settings.allowed_hosts).application
+        listeners["consul"] = await _start_http(stack, consul, "listen_consul", settings.listen_consul)
+    if settings.listen_dns:
+        listeners["dns"] = await _start_dns(stack, agent, settings)
+    return listeners
+
+
 async def _start_http(stack: AsyncExitStack, application: web.Application, setting: str, text: str) -> str:
+    """Listen at `text`, the value of `setting`. Returns HOST:PORT, with the port that was actually bound."""
     address = parse_listener(setting, text)
     if address is None:
         raise InvalidSettings(f"{setting}: an address is required")
@@ -362,6 +376,7 @@ async def _start_dns(stack: AsyncExitStack, agent: Agent, settings: Settings) ->
     )
     stack.push_async_callback(server.close)
     try:
-        return f"{address.host}:{await server.start(address.host, address.port)}"
+        port = await server.start(address.host, address.port)
     except OSError as error:
         raise InvalidSettings(f"listen_dns: {address}: {error.strerror or error}") from None
+    return f"{address.host}:{port}"

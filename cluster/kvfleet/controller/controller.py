@@ -74,7 +74,7 @@ class Controller(ElectedWorker):
         self._statuses: Cache[HostStatus] = statuses_table(client).cache()
         self._drains: Cache[Drain] = drains_table(client).cache()
 
-        # keyed by the service's creation revision too: a re-created service reuses release numbers
+        # The key includes the revision that created the service, because a re-created service reuses release numbers.
         self._releases: dict[tuple[int, str], Release] = {}
         self._silent_since: dict[str, float] = {}
         self.autoscaler = Autoscaler()
@@ -147,6 +147,7 @@ class Controller(ElectedWorker):
                         log.warning("cannot deploy", service=name, problem=f"{error}; deploy it again")
                     self.unreadable_services[name] = str(error)
 
+            # A rollout without a service is left from a removed one. A damaged row still counts as present.
             deployed = {*self._services, *self._services.unreadable}
             for name in sorted({*self._rollouts, *self._rollouts.unreadable} - deployed):
                 await self._remove_service(name, election)
@@ -172,7 +173,8 @@ class Controller(ElectedWorker):
         """
         now = asyncio.get_running_loop().time()
         stored = {*self._statuses, *self._runs}
-        silent = stored - (self._registry.hosts.keys() & self._statuses.keys())
+        alive = self._registry.hosts.keys() & self._statuses.keys()
+        silent = stored - alive
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
 
     def _hosts(self) -> dict[str, HostState]:
@@ -192,8 +194,11 @@ class Controller(ElectedWorker):
         status = self._statuses.get(name)
         now = asyncio.get_running_loop().time()
         silent_since = self._silent_since.get(name)
-        # A host is not waited for if it has no assignments, or does not report which ones it has received (`heard`).
-        is_behind = run is not None and status is not None and 0 < status.row.heard < run.revision
+
+        # `heard` is the revision of the assignments that the host has received, or 0 if it does not report that.
+        is_behind = False
+        if run is not None and status is not None and status.row.heard > 0:
+            is_behind = status.row.heard < run.revision
         return HostState(
             HostRun() if run is None else run.row,
             HostStatus() if status is None else status.row,
@@ -217,8 +222,12 @@ class Controller(ElectedWorker):
                 tasks = {key: Assigned(task.service_name, task.release) for key, task in status.row.tasks.items()}
                 runs[name] = HostRun(tasks)
 
+        if not runs:
+            return
+
         # If the cache of these rows is merely behind, the comparison of their revisions fails.
-        if runs and await self._commit_step(election, [], [], runs, []):
+        committed = await self._commit_step(election, compare=[], steps=[], runs=runs, events=[])
+        if committed:
             log.warning("the store is older than the hosts; see 'kv deploy status'", hosts=sorted(runs))
 
     async def _reconcile_service(self, name: str, election: AsyncElection) -> None:
@@ -247,9 +256,10 @@ class Controller(ElectedWorker):
             return
 
         rollouts = rollouts_table(self._client)
+        cached_revision = 0 if stored is None else stored.revision  # 0 requires that the row does not exist
         compare = [
             services_table(self._client).unchanged(entry),  # start nothing for a service that has been removed
-            txn.mod_revision(rollouts.key(name)) == (0 if stored is None else stored.revision),
+            txn.mod_revision(rollouts.key(name)) == cached_revision,
         ]
         steps: list[txn.Step] = [] if updated == rollout else [rollouts.step(name, updated)]
         events = [*_status_change_events(name, rollout, updated), *scaling_events(name, service, rollout, updated)]
@@ -258,11 +268,13 @@ class Controller(ElectedWorker):
 
     def _peer_deployments(self, name: str, release: Release) -> dict[str, Deployment | None]:
         """The deployments of the other services in the release's application, by service name. Services that were
-        removed, or that already have a newer release, are left out.
+        removed, or that already have a newer release, are left out. None stands for a deployment that has not begun.
         """
         peers = {}
         for member, number in release.members.items():
-            if member != name and member in self._services and self._services[member].row.release == number:
+            if member == name or member not in self._services:
+                continue
+            if self._services[member].row.release == number:
                 deployments = self._rollout(member).deployments
                 peers[member] = next((deployment for deployment in deployments if deployment.release == number), None)
         return peers
@@ -279,7 +291,8 @@ class Controller(ElectedWorker):
         compare = [~txn.exists(services_table(self._client).key(name)), txn.exists(key)]
         steps: list[txn.Step] = [txn.Delete(key)] if done else []
         events = [txn.Append(DEPLOYMENTS_STREAM, {"type": "deployment.removed", "subject": name})] if done else []
-        if await self._commit_step(election, compare, steps, runs, events) and done:
+        committed = await self._commit_step(election, compare, steps, runs, events)
+        if committed and done:
             log.info("removed", service=name)
 
     async def _commit_step(
@@ -308,10 +321,10 @@ class Controller(ElectedWorker):
             return False
 
         # The write may have changed only one of the two tables, so one cache is enough.
-        while max(cache.revision for cache in (self._rollouts, self._runs)) < result.revision and not election.lost:
+        while max(self._rollouts.revision, self._runs.revision) < result.revision and not election.lost:
             self._changed.clear()
             if not await self._wait_for_change(limits.FLEET_CONTROLLER_STEP_S):
-                return True
+                return True  # the wait has timed out, but the write is committed
         self._changed.set()  # makes `_lead` take the next step at once
         return True
 
