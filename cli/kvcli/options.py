@@ -6,7 +6,7 @@ Precedence: the option nearest to the command, then the `KV_*` variable, then KV
 
 import os
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
@@ -36,13 +36,28 @@ class Common(click.Option):
     """A global option. `kv help options` explains them."""
 
 
+class _GlobalOption(NamedTuple):
+    """`declarations` are click's, the flag first. `name` is the option's name in the environment and the profile."""
+
+    declarations: tuple[str, ...]
+    metavar: str
+    help: str
+    name: str
+    parse: Callable[[str], Any]
+
+
 def global_options(command: F) -> F:
     """Decorator: adds the options to a command or group."""
-    for names, metavar, text, name, parse in reversed(_COMMON):
-        completes = _COMPLETIONS.get(metavar)
-        command = click.option(
-            *names, cls=Common, metavar=metavar, help=text, shell_complete=completes, **_stored(name, parse)
-        )(command)
+    for option in reversed(_COMMON):  # click lists the option that was added last first
+        add_option = click.option(
+            *option.declarations,
+            cls=Common,
+            metavar=option.metavar,
+            help=option.help,
+            shell_complete=_COMPLETIONS.get(option.metavar),
+            **_stored(option.name, option.parse),
+        )
+        command = add_option(command)
     return command
 
 
@@ -51,10 +66,11 @@ def settings() -> Settings:
     tls = _tls()
     meta = click.get_current_context().meta
     flags = {name: meta[_META + name] for name in ("user", "token_file", "password_file") if meta.get(_META + name)}
+    scheme = "http" if tls is None else "https"
     return Settings(
-        _resolve("endpoints", _endpoints, f"http{'' if tls is None else 's'}://{DEFAULT_ENDPOINT}"),
-        _resolve("output", _mode, None),
-        _resolve("timeout", _timeout, DEFAULT_TIMEOUT_S),
+        _resolve("endpoints", _endpoints, default=f"{scheme}://{DEFAULT_ENDPOINT}"),
+        _resolve("output", _mode, default=None),
+        _resolve("timeout", _timeout, default=DEFAULT_TIMEOUT_S),
         tls,
         Identity(**profile.identity(flags)),
     )
@@ -62,7 +78,7 @@ def settings() -> Settings:
 
 def output_mode() -> Mode:
     """The output mode alone, for commands that connect to no node: a mistake in KV_ENDPOINTS must not stop them."""
-    mode: Mode | None = _resolve("output", _mode, None)
+    mode: Mode | None = _resolve("output", _mode, default=None)
     return mode or Mode.SIMPLE
 
 
@@ -92,15 +108,17 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
             return await run_and_diagnose(client)
 
     pool = current_pool()
-    return asyncio.run(run_with_own_client()) if pool is None else pool.run(options, credentials, run_and_diagnose)
+    if pool is not None:  # in `kv shell`, which keeps its clients between commands
+        return pool.run(options, credentials, run_and_diagnose)
+    return asyncio.run(run_with_own_client())
 
 
 def common_flags(ctx: click.Context) -> list[str]:
     """The global options on the command line of `ctx`, except --endpoints and -o."""
     words = []
-    for flags, _, _, name, _ in _COMMON:
-        if name not in ("endpoints", "output") and _META + name in ctx.meta:
-            words += [flags[0], str(ctx.meta[_META + name])]
+    for option in _COMMON:
+        if option.name not in ("endpoints", "output") and _META + option.name in ctx.meta:
+            words += [option.declarations[0], str(ctx.meta[_META + option.name])]
     return words
 
 
@@ -155,7 +173,7 @@ def _is_set(name: str) -> bool:
 
 
 def _tls() -> "Tls | None":
-    cacert, cert, key = (_resolve(name, _path, None) for name in ("cacert", "cert", "key"))
+    cacert, cert, key = (_resolve(name, _path, default=None) for name in ("cacert", "cert", "key"))
     if cacert is None and cert is None and key is None:
         return None
 
@@ -192,9 +210,8 @@ def _timeout(text: str) -> float:
     return parse_timeout(text)
 
 
-# Flags, metavar, help, name in the environment and the file, parser.
-_COMMON: Final[tuple[tuple[tuple[str, ...], str, str, str, Callable[[str], Any]], ...]] = (
-    (
+_COMMON: Final[tuple[_GlobalOption, ...]] = (
+    _GlobalOption(
         ("--endpoints",),
         "URL,...",
         f"Nodes to connect to; KV_URL can name them with credentials. "
@@ -202,44 +219,44 @@ _COMMON: Final[tuple[tuple[tuple[str, ...], str, str, str, Callable[[str], Any]]
         "endpoints",
         _endpoints,
     ),
-    (
+    _GlobalOption(
         ("-o", "--output"),
         "MODE",
         "simple, table, json or raw. [env: KV_OUTPUT; default: simple]",
         "output",
         _mode,
     ),
-    (
+    _GlobalOption(
         ("--timeout",),
         "SECONDS",
         f"Time limit per operation, including retries. [env: KV_TIMEOUT; default: {DEFAULT_TIMEOUT_S:g}]",
         "timeout",
         _timeout,
     ),
-    (
+    _GlobalOption(
         ("--cacert", "cacert_path"),
         "FILE",
         "CA certificates for https:// nodes, PEM. [env: KV_CACERT; default: the system's]",
         "cacert",
         _path,
     ),
-    (
+    _GlobalOption(
         ("--cert", "client_cert_path"),
         "FILE",
         "Client certificate, PEM. [env: KV_CERT]",
         "cert",
         _path,
     ),
-    (("--key", "client_key_path"), "FILE", "Key of --cert, PEM. [env: KV_KEY]", "key", _path),
-    (("--user",), "NAME", "User name, if authentication is enabled. [env: KV_USER]", "user", str),
-    (
+    _GlobalOption(("--key", "client_key_path"), "FILE", "Key of --cert, PEM. [env: KV_KEY]", "key", _path),
+    _GlobalOption(("--user",), "NAME", "User name, if authentication is enabled. [env: KV_USER]", "user", str),
+    _GlobalOption(
         ("--token-file",),
         "FILE",
         "File with a token; overrides KV_TOKEN. [env: KV_TOKEN_FILE]",
         "token_file",
         str,
     ),
-    (
+    _GlobalOption(
         ("--password-file",),
         "FILE",
         "File with the password of --user, - for standard input. Default: KV_PASSWORD, or a prompt. "

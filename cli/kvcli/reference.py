@@ -100,7 +100,7 @@ def page() -> str:
     current_group = ""
     described_at: dict[_Option, str] = {}
     for path, command, ctx in walk():
-        if not path:
+        if not path:  # `kv` itself
             continue
         if path in COMMANDS and COMMANDS[path].group != current_group:
             current_group = COMMANDS[path].group
@@ -141,7 +141,8 @@ def _shapes() -> Iterator[str]:
 
 
 def _command(path: str, command: click.Command, ctx: click.Context, described_at: dict[_Option, str]) -> Iterator[str]:
-    level = "####" if " " not in path else "#####"
+    is_subcommand = " " in path
+    level = "#####" if is_subcommand else "####"
     yield f"{level} kv {path}\n"
 
     formatter = ctx.make_formatter()
@@ -168,17 +169,19 @@ def _option_rows(path: str, options: list[_Option], described_at: dict[_Option, 
     for option in options:
         first_command = described_at.setdefault(option, path)
         by_command.setdefault(first_command, []).append(option)
-    linked = {
-        other: shared
-        for other, shared in by_command.items()
-        if other != path and sum(len(text.split()) for _, text in shared) > _REPEATED_WORDS_MAX
-    }
+
+    linked = {}
+    for other, shared in by_command.items():
+        repeated_words = sum(len(text.split()) for _, text in shared)
+        if other != path and repeated_words > _REPEATED_WORDS_MAX:
+            linked[other] = shared
 
     for usage, text in options:
         if described_at[usage, text] not in linked:
             yield f"| {_code(usage)} | {_cell(text)} |"
     for other, shared in linked.items():
-        names = ", ".join(_code(re.findall(r"--[\w-]+", usage)[0]) for usage, _ in shared)
+        long_flags = [re.findall(r"--[\w-]+", usage)[0] for usage, _ in shared]
+        names = ", ".join(map(_code, long_flags))
         yield f"| {names} | As for [kv {other}](#kv-{other.replace(' ', '-')}). |"
 
 

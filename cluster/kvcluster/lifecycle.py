@@ -51,14 +51,18 @@ def bring_up(
     """
     directory.mkdir(parents=True, exist_ok=True)
     # Another program may take a port between its choice and the node's start. A new cluster then tries other ports.
-    for _ in range(_START_ATTEMPTS - 1):
+    attempts_left = _START_ATTEMPTS
+    while True:
+        attempts_left -= 1
         cluster, created = _open_or_create(
             directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls
         )
         try:
             start(cluster, timeout_s)
         except NodeExited as error:
-            taken_port = _port_taken_by_other_program(cluster, error.name) if created else None
+            if not created or not attempts_left:
+                raise
+            taken_port = _port_taken_by_other_program(cluster, error.name)
             if taken_port is None:
                 raise
             progress(f"port {taken_port} was taken before {error.name} could listen on it; trying others")
@@ -66,10 +70,6 @@ def bring_up(
             _delete_homes(cluster.topology)
         else:
             return cluster
-
-    cluster, _ = _open_or_create(directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
-    start(cluster, timeout_s)
-    return cluster
 
 
 def purge(cluster: Cluster) -> bool:
@@ -82,8 +82,9 @@ def purge(cluster: Cluster) -> bool:
 
 
 def destroy(directory: Path, *, keep: bool = False) -> None:
-    """Kill the processes of the cluster in `directory`, if there is one. Unless `keep` is set, then delete its files
-    as `purge` does, and also replaced certificates, and what the caller has put into the folders of its processes.
+    """Kill the processes of the cluster in `directory`, if there is one, and delete its files unless `keep` is set.
+
+    Unlike `purge`, this also deletes certificates that were replaced, and foreign files in the processes' folders.
     """
     if (directory / FILE_NAME).exists():
         cluster = Cluster.open(directory)
@@ -139,7 +140,7 @@ def _open_or_create(
             try:
                 _make_certificates(topology.tls, topology.names)
             except BaseException:
-                # The next attempt would take them for the user's.
+                # The next attempt would take leftover certificates for the user's, and refuse the directory.
                 _delete_certificates(topology, even_if_replaced=True)
                 raise
             topology = replace(topology, certificate_digests=tuple(map(_digest, topology.certificate_files)))
@@ -181,6 +182,7 @@ def _digest(path: Path) -> str:
 
 
 def _delete_certificates(topology: Topology, *, even_if_replaced: bool = False) -> None:
+    """Delete the certificates that were made with the cluster. By default, one that the user has replaced stays."""
     for path in topology.certificate_files:
         with suppress(FileNotFoundError, NotADirectoryError):
             if even_if_replaced or _digest(path) in topology.certificate_digests:

@@ -76,11 +76,12 @@ def agent(
         return Exit.OK
 
     # The release process of a Procfile is not a service: it runs once, before the others start.
-    procfile_services = services_from_commands(procfile, ())
+    procfile_services = services_from_commands(procfile, commands=())
     if (release := procfile_services.pop(RELEASE_PROCESS_TYPE, None)) is not None:
         assignments = local_assignments(procfile_services)
         asyncio.run(run_release(release, assignments, Path(agent_settings.data_dir), agent_settings.user))
-    services |= procfile_services | services_from_commands(None, commands)
+    services |= procfile_services
+    services |= services_from_commands(path=None, commands=commands)
 
     if dev:
         from kvfleet.agent.dev import run as run_dev
@@ -97,7 +98,7 @@ def agent(
     options = settings()
 
     def client_of(token: str | None) -> AsyncClient:
-        # Without the agent's own certificate, which identifies the agent.
+        # This client acts for a caller, so it must not present the certificate that identifies the agent.
         tls = None if options.tls is None else dataclasses.replace(options.tls, cert=None, key=None)
         return AsyncClient(options.endpoints, timeout_s=options.timeout_s, token=token, tls=tls)
 

@@ -54,7 +54,9 @@ def set_(
     from kvfleet.deploy.configuration import Value
     from kvstore.util.text_files import NotText, read_text
 
-    values: dict[str, Value | None] = {} if env_file is None else {**_read_env_file(name, env_file)}
+    values: dict[str, Value | None] = {}
+    if env_file is not None:
+        values.update(_read_env_file(name, env_file))
     for setting, value in map(_split_assignment, assignments):
         values[setting] = Value(value)
     for setting, path in map(_split_assignment, files):
@@ -62,8 +64,9 @@ def set_(
             values[setting] = Value(read_text(path), encrypted=True, file=True)
         except NotText as error:
             raise click.UsageError(f"{path}: {error}") from None
+    may_use_stdin = len(secrets) == 1 and env_file != "-"
     for setting in secrets:
-        values[setting] = Value(_read_secret(setting, alone=len(secrets) == 1 and env_file != "-"), encrypted=True)
+        values[setting] = Value(_read_secret(setting, may_use_stdin=may_use_stdin), encrypted=True)
 
     if not values:
         raise click.UsageError("missing setting: give NAME=VALUE, --secret NAME, --file NAME=PATH or --env-file FILE")
@@ -83,7 +86,7 @@ def _read_env_file(name: str, path: str) -> "dict[str, Value]":
         output.warn("PORT is left out: each instance gets its own")
 
     try:
-        plain = {setting for setting, value in _version(name, None).values.items() if not value.encrypted}
+        plain = {setting for setting, value in _version(name).values.items() if not value.encrypted}
     except NotFound:
         plain = set()
     return {setting: Value(value, encrypted=setting not in plain) for setting, value in variables.items()}
@@ -96,11 +99,11 @@ def _split_assignment(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _read_secret(setting: str, *, alone: bool) -> str:
-    """Read the value of a secret. `alone`: it is the only value to read, so it may come from standard input."""
+def _read_secret(setting: str, *, may_use_stdin: bool) -> str:
+    """Read the value of a secret: from a prompt on a terminal, else from standard input or the environment."""
     if sys.stdin.isatty():
         return str(click.prompt(setting, hide_input=True, err=True))
-    if alone:
+    if may_use_stdin:
         value = sys.stdin.read().removesuffix("\n") or os.environ.get(setting, "")
         if not value:
             output.warn(f"standard input is empty, so {setting} is empty")
@@ -117,7 +120,7 @@ def _read_secret(setting: str, *, alone: bool) -> str:
 @global_options
 def unset(name: str, setting_names: tuple[str, ...], detach: bool) -> int:
     """Remove settings of a service, and wait until it runs without them."""
-    return _report_change(name, dict.fromkeys(setting_names), detach)
+    return _report_change(name, dict.fromkeys(setting_names, None), detach)
 
 
 def _report_change(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
@@ -126,8 +129,11 @@ def _report_change(name: str, values: "dict[str, Value | None]", detach: bool, *
     if release:
         return report(name, release, detach, values.keys())
 
-    text = "will get these settings when it is deployed" if version else "has these settings already"
-    version = version or with_deployments(lambda deployments: deployments.configured(name))
+    if version:
+        text = "will get these settings when it is deployed"
+    else:  # nothing has changed, so no version was made
+        text = "has these settings already"
+        version = with_deployments(lambda deployments: deployments.configured(name))
     output.write_result({"service": name, "config": version}, f"{visible(name)} {text}", settings().output)
     return Exit.OK
 
@@ -191,7 +197,7 @@ def export(name: str, number: int | None) -> None:
             output.write_line(f"# {setting} is a secret")
 
 
-def _version(name: str, number: int | None) -> "Configuration":
+def _version(name: str, number: int | None = None) -> "Configuration":
     """Return version `number` of the settings, or the current one for None. Raises NotFound."""
     from kvstore.errors import NotFound
 

@@ -21,6 +21,8 @@ from kvstore.util.plurals import plural
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, LevelName, WriteResult
 
+_KEY_CHARS_MAX = 200  # in messages
+
 
 class _Range(NamedTuple):
     prefix: bytes | None
@@ -68,7 +70,7 @@ def delete(
     """
     key, prefix = key_and_prefix(key, prefix)
     is_range = prefix is not None or start is not None or end is not None
-    if (key is not None) == is_range:
+    if (key is not None) == is_range:  # both or neither
         raise click.UsageError("Give either a KEY or a range (--prefix, or --start and --end).")
     if dry_run and not is_range:
         raise click.UsageError("--dry-run requires a range.")
@@ -89,8 +91,9 @@ def delete(
             return run_with_client(lambda client: _delete_key_of_any_type(client, target, level, missing_ok))
         return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
 
-    deletes_everything = not (prefix or start or end or dry_run)
-    if deletes_everything and not yes and sys.stdin.isatty() and not _confirmed(all_types):
+    deletes_everything = not (prefix or start or end) and not dry_run
+    must_ask = deletes_everything and not yes and sys.stdin.isatty()
+    if must_ask and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
 
@@ -105,8 +108,8 @@ def delete(
 def _delete_string(
     key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None, missing_ok: bool
 ) -> int:
-    # The errors to ignore while looking up the key's type. With --missing-ok, ignoring one means success, so only
-    # the expected ones are: deleting needs no permission to read, and old nodes lack the route.
+    # If there is no such string, the key's type is looked up. That only improves the error message, so it may fail.
+    # With --missing-ok it decides the exit code, so it may fail only for lack of a permission, or on an old node.
     tolerated = (Forbidden, RouteNotFound) if missing_ok else (KvError, LocalError)
 
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
@@ -121,7 +124,7 @@ def _delete_string(
             with suppress(*tolerated):
                 other_types = [info.type async for info in client.list_keys(key=key) if info.type != "string"]
             if other_types:
-                error.detail = f"'{printable(key, 200)}' is a {other_types[0]}; --all-types deletes it"
+                error.detail = f"'{printable(key, _KEY_CHARS_MAX)}' is a {other_types[0]}; --all-types deletes it"
             elif missing_ok:
                 return None
             raise
@@ -129,7 +132,7 @@ def _delete_string(
     with idempotent(idempotency_key) as name:
         removed = run_with_client(lambda client: remove(client, name))
     if removed is None:
-        _show(0, None, dry_run=False)
+        _show(deleted=0)
     else:
         output.write_acknowledgement(removed, settings().output)
     return Exit.OK
@@ -138,9 +141,9 @@ def _delete_string(
 async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName", missing_ok: bool) -> int:
     deleted, _ = await client.delete_keys(key=key, level=level)
     if deleted or missing_ok:
-        _show(deleted, None, dry_run=False)
+        _show(deleted)
         return Exit.OK
-    output.message(f"key '{printable(key, 200)}' does not exist.")
+    output.message(f"key '{printable(key, _KEY_CHARS_MAX)}' does not exist.")
     return Exit.ABSENT
 
 
@@ -150,8 +153,11 @@ def _confirmed(all_types: bool) -> bool:
         count = sum(run_with_client(lambda client: client.count_keys(b"")))
     else:
         count = run_with_client(lambda client: client.delete_range(prefix=b"", dry_run=True)).deleted
+    if not count:
+        return True
+
     try:
-        return not count or click.confirm(f"kv: delete {_all(count)}?", err=True)
+        return click.confirm(f"kv: delete {_all(count)}?", err=True)
     except click.Abort:
         output.write_stderr("")  # ends the prompt's line
         return False
@@ -188,7 +194,8 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
 
     prefix, start, end = bounds
     if dry_run:
-        _show(sum(await client.count_keys(prefix, start=start, end=end)), None, dry_run=True)
+        counts_by_type = await client.count_keys(prefix, start=start, end=end)
+        _show(sum(counts_by_type), dry_run=True)
         return
 
     deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
@@ -203,17 +210,19 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
             progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
             raise
 
-    _show(progress.keys, None, dry_run=False)
+    _show(progress.keys)
     if left:
         output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")
 
 
-def _show(deleted: int, revision: int | None, *, dry_run: bool) -> None:
+def _show(deleted: int, revision: int | None = None, *, dry_run: bool = False) -> None:
     mode = settings().output
     if mode is Mode.JSON:
         output.write_json({"deleted": deleted, "revision": revision, "dry_run": dry_run})
     elif mode is Mode.RAW:
         output.write_line(str(deleted))
     else:
-        keys = f"{deleted} key{'' if deleted == 1 else 's'} {'would be removed' if dry_run else 'removed'}"
-        output.write_line(keys if revision is None else f"{keys}, revision {revision}")
+        noun = "key" if deleted == 1 else "keys"
+        verb = "would be removed" if dry_run else "removed"
+        line = f"{deleted} {noun} {verb}"
+        output.write_line(line if revision is None else f"{line}, revision {revision}")

@@ -114,10 +114,12 @@ def manifest(name: str | None, path: str | None, image: str | None, secrets: str
     from kvfleet.kubernetes.manifest import render_objects, render_secret
 
     name, workload, variables = _source(name, path, image, secrets)
-    secret = [render_secret(name, variables)] if variables else []
-    if secret:
-        workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
-    document = as_list([*secret, *render_objects(name, workload)])
+    objects = []
+    if variables:
+        secret = render_secret(name, variables)
+        objects.append(secret)
+        workload = msgspec.structs.replace(workload, secret=secret["metadata"]["name"])
+    document = as_list([*objects, *render_objects(name, workload)])
     output.write_result(document, json.dumps(document, indent=2), output_mode())
 
 
@@ -166,7 +168,8 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
 
     python = spec.python or PYTHON
-    requirements = asyncio.run(lock(spec.package, python=python)) if spec.package and not spec.image else ""
+    installs_package = spec.package and not spec.image
+    requirements = asyncio.run(lock(spec.package, python=python)) if installs_package else ""
     return name, Workload(spec, python, requirements)
 
 
@@ -188,11 +191,16 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     from kvstore.errors import NotFound
 
     missing = NotFound(f"{name!r} is not deployed; give its table with -f")
-    if (deployed := (await Deployments(client).services()).get(name)) is None:
+    deployed = await Deployments(client).services()
+    if name not in deployed:
         raise missing
-    service = with_serving_replicas(*deployed)
-    number, replicas = serving_target(*deployed)
-    if (release := await find_release(client, release_key(name, number or service.release))) is None:
+    stored_service, rollout = deployed[name]
+    service = with_serving_replicas(stored_service, rollout)
+    serving_number, replicas = serving_target(stored_service, rollout)
+
+    number = serving_number or service.release  # the newest release, if none serves yet
+    release = await find_release(client, release_key(name, number))
+    if release is None:
         raise missing
     if release.bundle is not None and not (image or release.spec.image):
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))

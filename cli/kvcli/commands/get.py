@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from kvstore.model.results import Record
 
 _CELL_CHARS = 60
+_KEY_CHARS_MAX = 200  # in messages
 _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value"]
 
 
@@ -70,26 +71,29 @@ def get(
     values, without separators). Long lists are read in pages, all at one revision. They hold only strings, unless
     --all-types is given; with -o json that prints the lines of 'kv export'.
     """
+    past = revision is not None or at is not None
+    asks_for_freshness = level == "all" or max_staleness_ms is not None or min_revision is not None
     if not prefix and (limit is not None or keys_only or count_only):
         raise click.UsageError("--limit, --keys-only and --count-only require --prefix.")
     if prefix and default is not None:
         raise click.UsageError("--default cannot be combined with --prefix.")
-    if all_types and (not prefix or revision is not None or at is not None):
+    if all_types and (past or not prefix):
         raise click.UsageError("--all-types requires --prefix, and cannot be combined with --revision or --at.")
     if count_only and (limit is not None or keys_only):
         raise click.UsageError("--count-only cannot be combined with --limit or --keys-only.")
-    if prefix and (level == "all" or max_staleness_ms is not None or min_revision is not None):
+    if prefix and asks_for_freshness:
         raise click.UsageError("--level all, --max-staleness-ms and --min-revision cannot be combined with --prefix.")
     if max_staleness_ms is not None and level != "one":
         raise click.UsageError("--max-staleness-ms requires --level one; the other levels are never stale.")
-    past = revision is not None or at is not None
-    if past and (level == "all" or max_staleness_ms is not None or min_revision is not None):
+    if past and asks_for_freshness:
         raise click.UsageError(
             "--revision and --at cannot be combined with --level all, --max-staleness-ms or --min-revision."
         )
+    if at is not None and revision is not None:
+        raise click.UsageError("--at and --revision cannot be combined.")
 
     if at is not None:
-        revision = _revision_at(at, revision)
+        revision = _revision_at(at)
     name = key_bytes(key)
     mode = settings().output
 
@@ -135,11 +139,12 @@ async def _show_other_type(
     if info is None:
         return _show_absent(key, mode, default)
 
+    label = printable(key, _KEY_CHARS_MAX)
     if past:
-        output.message(f"'{printable(key, 200)}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
+        output.message(f"'{label}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
         return Exit.ABSENT
     if level == "all":
-        output.message(f"'{printable(key, 200)}' is a {info.type}, which is read at level one or quorum.")
+        output.message(f"'{label}' is a {info.type}, which is read at level one or quorum.")
         return Exit.INVALID
     await typed.contents(info)
     return Exit.OK
@@ -154,19 +159,17 @@ def _show_absent(key: bytes, mode: Mode, default: str | None) -> int:
         show_record(key, record, mode)
         return Exit.OK
 
-    output.message(f"key '{printable(key, 200)}' does not exist.")
+    output.message(f"key '{printable(key, _KEY_CHARS_MAX)}' does not exist.")
     if key.endswith(b"*"):
         output.continued("Wildcards are not supported. To list keys, use --prefix without the *.")
     return Exit.ABSENT
 
 
-def _revision_at(at: str, revision: int | None) -> int:
+def _revision_at(at: str) -> int:
     from datetime import datetime
 
     from kvcli.parsing.dates import parse_past
 
-    if revision is not None:
-        raise click.UsageError("--at and --revision cannot be combined.")
     try:
         moment = parse_past(at, datetime.now())
     except ValueError as error:
@@ -211,8 +214,10 @@ async def show_pages(pages: "AsyncIterator[RangePage]", keys_only: bool, mode: M
                 rows.append(_row(key, record, keys_only))
             elif mode is Mode.RAW:
                 output.write_bytes(key + b"\n" if keys_only else record.value)
+            elif keys_only:
+                output.write_line(printable(key))
             else:
-                output.write_line(printable(key) + ("" if keys_only else "\t" + printable(record.value)))
+                output.write_line(f"{printable(key)}\t{printable(record.value)}")
     if mode is Mode.TABLE:
         output.write_rows(_COLUMNS[:-1] if keys_only else _COLUMNS, rows, mode)
 

@@ -110,7 +110,7 @@ def import_(
     summary goes to standard error (-o json: standard output), also after Ctrl-C. Exit code 0 if everything was written
     or deliberately skipped, 7 if keys could not be imported or differ.
     """
-    if (file is None) == (tree is None):
+    if (file is None) == (tree is None):  # both or neither
         raise click.UsageError("Give either a FILE (- for standard input) or --tree DIR.")
     if tree is None and include:
         raise click.UsageError("--include requires --tree.")
@@ -205,17 +205,20 @@ async def _copy(
 
     async with redis:
         await check_source(redis, verify=verify, delete_extra=delete_extra)
-        summary = await _import(client, redis.items(), None, level, in_flight, give_up_s)
+        summary = await _import(
+            client, redis.items(), total=None, level=level, in_flight=in_flight, give_up_s=give_up_s
+        )
         if not verify or summary.interrupted or summary.fatal is not None:
             if count := len(redis.with_expiring_fields):
                 output.warn(f"the fields of {plural(count, 'hash', 'hashes')} have lost their times to live")
             return summary
 
+        not_copied = {problem.where for problem in summary.problems}
         with Progress("compared") as progress:
-            summary.comparison = await compare(client, redis, {problem.where for problem in summary.problems}, progress)
+            summary.comparison = await compare(client, redis, not_copied, progress)
 
     if delete_extra:
-        summary.fatal = summary.comparison.listing_error
+        summary.fatal = summary.comparison.listing_error  # extra keys that cannot be listed cannot be deleted
         with Progress("deleted", len(summary.comparison.extra)) as progress:
             await delete_extra_keys(client, summary.comparison, level, in_flight, progress)
     return summary
@@ -236,9 +239,11 @@ async def _validate(items: "AsyncIterator[Item | Problem]") -> "tuple[int, list[
     problems = []
     async for item in items:
         if not isinstance(item, Problem):
-            count += item.ends_key
+            if item.ends_key:
+                count += 1
+            # Reading a file never waits, so this yields now and then, to let Ctrl-C interrupt. One part may be large.
             if item.part is not None or count % _KEYS_PER_YIELD == 0:
-                await asyncio.sleep(0)  # lets Ctrl-C interrupt
+                await asyncio.sleep(0)
         elif not item.by_rule:
             problems.append(item)
             if len(problems) == _PROBLEMS_MAX:
@@ -268,7 +273,7 @@ async def _import(
         )
         try:
             return await importer.run(items)
-        except asyncio.CancelledError:  # Ctrl-C
+        except asyncio.CancelledError:  # Ctrl-C: the task goes on, so that the summary is printed
             if (task := asyncio.current_task()) is not None:
                 task.uncancel()
             return importer.summary

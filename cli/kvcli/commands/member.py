@@ -58,11 +58,15 @@ def add(name: str, peer: str) -> None:
 
 
 def _peer_flags(peer: str) -> str:
-    """On its own machine a host name may lead to loopback, so a remote member listens on every interface."""
+    """The flags of `kv serve` for this peer address.
+
+    On its own machine a host name may lead to loopback, so a remote member listens on every interface.
+    """
     from kvstore.config import parse_address
 
     address = parse_address(peer)
-    if address.is_loopback or ":" in address.host:
+    is_ipv6 = ":" in address.host
+    if address.is_loopback or is_ipv6:
         return f"--listen-peer {peer}"
     return f"--listen-peer 0.0.0.0:{address.port} --advertise-peer {peer}"
 
@@ -84,10 +88,12 @@ def remove(name: str, force: bool) -> None:
         """Returns the numbers of lost writes (None if unknown) and of remaining members (0 if unknown)."""
         lost_writes = await client.remove_member(name, force=force)
         try:
-            # The node that responds may not have received the removal.
-            return lost_writes, sum(other.name != name for other in (await client.cluster()).members)
-        except (KvError, LocalError):  # the removal has succeeded
+            view = await client.cluster()
+        except (KvError, LocalError):  # the removal has succeeded all the same
             return lost_writes, 0
+        # The node that responds may not have received the removal.
+        remaining = [other for other in view.members if other.name != name]
+        return lost_writes, len(remaining)
 
     lost_writes, members_left = run_with_client(change)
     _print_json({"name": name, "lost_writes": lost_writes})
@@ -155,10 +161,12 @@ def recover(
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
-    bootstrap = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
+    only_member = {config.name: str(config.advertised("peer"))}
+    bootstrap = bootstrap_of(config)._replace(members=only_member)
     vault = vault_of(flags, config_path)
     # A source counts once, even if several paths lead to it.
-    sources = list({os.path.realpath(path): os.path.normpath(path) for path in old}.values())
+    by_real_path = {os.path.realpath(path): os.path.normpath(path) for path in old}
+    sources = list(by_real_path.values())
     new_cluster.check_empty(OsDisk(), config.data_dir)
 
     disk = BackupDisk()
@@ -259,7 +267,8 @@ def _describe_result(state: "RecoveredState") -> None:
         output.continued("such entries are rarely acknowledged; to see their writes, recover their directory alone")
 
     machine = state.machine
-    keys = len(machine) + len(machine.collections) + len(machine.streams)
+    strings = len(machine)
+    keys = strings + len(machine.collections) + len(machine.streams)
     output.continued(f"the new cluster will have {plural(keys, 'key')}")
 
     if absent := state.lost_voters:

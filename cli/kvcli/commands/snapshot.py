@@ -4,7 +4,7 @@ import asyncio
 import os
 import random
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -40,6 +40,12 @@ _MEMBER_SETTINGS: Final = (
 )
 
 
+class _SealedBackup(NamedTuple):
+    """An encrypted backup whose keys are not given. Only its checksums were verified."""
+
+    key_id: int
+
+
 @group(short_help="Save, verify and restore backups.")
 def snapshot() -> None:
     """Save a backup of a running cluster, verify it, or restore it into a new cluster."""
@@ -67,19 +73,24 @@ def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -
     vault = vault_of(flags, config_path)
     with in_place(file) as target:
         run_with_client(lambda client: BackupDownload(target).run(client, level))
+
         backup = None
         advice = "Run 'kv snapshot verify' at its destination."
-        try:
-            backup = None if target.path is None else _inspect(target.path, vault)
-        except NewerFormat:
-            advice = "The cluster is newer than this kv: run 'kv snapshot verify' of the cluster's version."
+        if target.path is not None:  # a stream cannot be read back
+            try:
+                backup = _inspect(target.path, vault)
+            except NewerFormat:
+                advice = "The cluster is newer than this kv: run 'kv snapshot verify' of the cluster's version."
 
     if backup is None:
         output.message(f"saved but not verified. {advice}")
         if target.path is not None and output_mode() is Mode.JSON:
             output.write_json({"file": file, "bytes": os.path.getsize(file), "verified": False})
+    elif isinstance(backup, _SealedBackup):
+        _show_sealed(file, backup.key_id)
     else:
         _show(file, backup)
+
     if level == "one":
         output.warn(
             "this backup lacks pending writes at level one, and any writes at quorum that this node has not applied. "
@@ -187,14 +198,14 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
         output.continued(f"do the same for {', '.join(config.peers)}, then start all of them with the same settings")
 
 
-def _inspect(file: str, vault: "Vault") -> "BackupSummary | int":
-    """The backup's summary; or, for an encrypted backup without keys, its key number after verifying the checksums."""
+def _inspect(file: str, vault: "Vault") -> "BackupSummary | _SealedBackup":
+    """Check a saved backup, as far as the keys in `vault` allow."""
     from kvstore.node.recovery.new_cluster import inspect
     from kvstore.storage.backup_files import BackupDisk
     from kvstore.storage.encrypted_file import check_if_encrypted
 
     if not vault.has_keys and (key_id := check_if_encrypted(BackupDisk(), file)):
-        return key_id
+        return _SealedBackup(key_id)
     return inspect(BackupDisk(), file, vault)
 
 
@@ -204,14 +215,11 @@ def _show_sealed(file: str, key_id: int) -> None:
     output.write_result(document, f"{file}: encrypted with key {key_id}, {size:,} bytes", output_mode())
 
 
-def _show(file: str, backup: "BackupSummary | int") -> None:
-    if isinstance(backup, int):  # only the id of its encryption key is known
-        _show_sealed(file, backup)
-        return
-
+def _show(file: str, backup: "BackupSummary") -> None:
+    is_encrypted = bool(backup.snapshot.key_id)
     summary = {
         "file": file,
-        "bytes": os.path.getsize(file) if backup.snapshot.key_id else backup.snapshot.size,
+        "bytes": os.path.getsize(file) if is_encrypted else backup.snapshot.size,
         "revision": backup.revision,
         "compacted": backup.compacted,
         "keys": backup.keys,
@@ -224,7 +232,7 @@ def _show(file: str, backup: "BackupSummary | int") -> None:
         "collections": backup.collections,
         "streams": backup.streams,
     }
-    if backup.snapshot.key_id:
+    if is_encrypted:
         summary["key"] = backup.snapshot.key_id
 
     mode = output_mode()

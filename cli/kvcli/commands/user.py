@@ -128,12 +128,16 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         if all(existing["name"] != role for existing in await client.roles()):
             await client.add_role(role)
         for verbs, prefix in grants:
-            await client.grant_permission(role, verb_names(await _supported(client, verbs, prefix)), prefix=prefix)
+            supported_verbs = await _supported(client, verbs, prefix)
+            await client.grant_permission(role, verb_names(supported_verbs), prefix=prefix)
 
         if is_new_user:
             await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
-        return (await client.role(role))["permissions"], (await client.auth_status())["enabled"]
+
+        stored_role = await client.role(role)
+        auth_status = await client.auth_status()
+        return stored_role["permissions"], auth_status["enabled"]
 
     permissions, is_enforced = run_with_client(set_up)
     for verbs, keys in map(describe_permission, permissions):
@@ -165,8 +169,15 @@ def grants_of(redis_db: tuple[int, ...] = (), **prefixes: tuple[str, ...]) -> li
 
 
 async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
-    """The verbs to grant, as bits. If the cluster has no narrow verbs yet, this warns and returns wider ones."""
-    if not verbs & NARROW_VERBS or (await client.settings())["feature_level"] >= features.NARROW_VERBS:
+    """The verbs to grant, as bits.
+
+    A narrow verb allows a part of what a wider one does (PART_OF). If the cluster's feature level has no narrow verbs
+    yet, this warns and returns the wider ones.
+    """
+    if not verbs & NARROW_VERBS:
+        return verbs
+    feature_level = (await client.settings())["feature_level"]
+    if feature_level >= features.NARROW_VERBS:
         return verbs
 
     wider = verbs & ~NARROW_VERBS

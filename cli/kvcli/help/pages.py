@@ -22,7 +22,8 @@ LINES_MAX: Final = 50
 CONTEXT: Final[dict[str, Any]] = {"max_content_width": COLUMNS}
 
 _WIDTH_MIN: Final = 30
-_COMMENT_AT_MAX: Final = 44
+_MARGIN: Final = 2  # the columns that help leaves free at the right
+_COMMENT_AT_MAX: Final = 44  # the comments of examples are aligned after the longest command up to this length
 _METAVARS: Final = {"INTEGER RANGE": "N", "FLOAT RANGE": "X", "INTEGER": "N", "DIRECTORY": "DIR"}
 
 
@@ -33,11 +34,13 @@ class Formatter(click.HelpFormatter):
         import shutil
 
         columns = min(shutil.get_terminal_size().columns, max_width or COLUMNS)
-        super().__init__(width=width or max(columns - 2, _WIDTH_MIN))
+        super().__init__(width=width or max(columns - _MARGIN, _WIDTH_MIN))
 
     def write_dl(self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
-        narrow = self.width < COLUMNS - 2
-        super().write_dl(list(rows), min(col_max, self.width // 4) if narrow else col_max, col_spacing)
+        """Write a list in two columns. On a narrow terminal, the first gets at most a quarter of the width."""
+        if self.width < COLUMNS - _MARGIN:
+            col_max = min(col_max, self.width // 4)
+        super().write_dl(list(rows), col_max, col_spacing)
 
 
 class Context(click.Context):
@@ -57,7 +60,7 @@ class Command(click.Command):
         if takes_value(ctx) and not ctx.resilient_parsing:
             args = negative_numbers.as_arguments(args, self.get_params(ctx))
 
-        # click would echo extra arguments, which may be parts of a secret value.
+        # Extra arguments are refused below, because click would echo them, and they may be parts of a secret value.
         allows_extra = ctx.allow_extra_args
         ctx.allow_extra_args = True
         try:
@@ -72,11 +75,12 @@ class Command(click.Command):
         return extra
 
     def invoke(self, ctx: click.Context) -> Any:
-        path = " ".join(ctx.command_path.split()[1:])
+        path = _path_without_program(ctx)
         if path not in CHANGES:
             return super().invoke(ctx)
 
-        output_mode()  # A usage error means that nothing was done, so it must not come up when the result is printed.
+        # An invalid output mode must be refused before the change, because a usage error means that nothing was done.
+        output_mode()
         with output.deferring_output_errors(), advising_on_unknown_outcome(path):
             return super().invoke(ctx)
 
@@ -147,6 +151,11 @@ def group(name: str | None = None, **attributes: Any) -> Callable[[Callable[...,
     return decorator
 
 
+def _path_without_program(ctx: click.Context) -> str:
+    """For example, "lease grant" for `kv lease grant`."""
+    return " ".join(ctx.command_path.split()[1:])
+
+
 def _show_help(ctx: click.Context, _param: click.Parameter, is_requested: bool) -> None:
     if is_requested and not ctx.resilient_parsing:
         output.write_line(ctx.get_help())
@@ -156,8 +165,7 @@ def _show_help(ctx: click.Context, _param: click.Parameter, is_requested: bool) 
 def write_page(page: Command, ctx: click.Context, formatter: click.HelpFormatter) -> None:
     """The whole help of one command."""
     page.format_usage(ctx, formatter)
-    path = " ".join(ctx.command_path.split()[1:])
-    write_examples(EXAMPLES.get(path, ()), formatter)
+    write_examples(EXAMPLES.get(_path_without_program(ctx), ()), formatter)
     page.format_help_text(ctx, formatter)
     page.write_options(ctx, formatter)
     if any(isinstance(parameter, Common) for parameter in page.params):
@@ -179,7 +187,7 @@ def write_examples(examples: Sequence[Example], formatter: click.HelpFormatter) 
             indent + (f"{example.command:{command_width}}  # {example.comment}" if example.comment else example.command)
             for example in examples
         ]
-        if max(map(len, lines)) > formatter.width + 2:  # the formatter's width leaves a margin of two columns
+        if max(map(len, lines)) > formatter.width + _MARGIN:
             # Comments move above their commands. A command stays on one line, so that it can be copied.
             lines = []
             comment_prefix = f"{indent}# "
@@ -216,5 +224,6 @@ def _in_short(command: click.Command | None) -> str:
         return ""
     if command.short_help:
         return command.short_help
-    first = inspect.cleandoc(command.help or "").partition("\n\n")[0].replace("\n", " ")
-    return first.partition(". ")[0].rstrip(".") + "."
+    first_paragraph, _, _ = inspect.cleandoc(command.help or "").partition("\n\n")
+    first_sentence, _, _ = first_paragraph.replace("\n", " ").partition(". ")
+    return first_sentence.rstrip(".") + "."

@@ -20,16 +20,20 @@ from typing import Any, Final
 from kvstore.client import txn
 from kvstore.client.txn import Comparison, Step
 
+# Text in single or double quotes, or one character after a backslash.
 _QUOTED: Final = r"""'[^']*'|"(?:[^"\\]|\\.)*"|\\[^\n]"""
 # A request or a comparison: up to the end of a line that is not between quotes.
 _STATEMENT: Final = re.compile(rf"""(?:{_QUOTED}|[^'"\\\n]+)*""", re.DOTALL)
 _WORD: Final = re.compile(rf"""(?:{_QUOTED}|[^'"\\ \t\r\n]+)+""", re.DOTALL)
+# One piece of a word. For example, a'b c'"d" has three.
 _PIECE: Final = re.compile(
     r"""'(?P<exact>[^']*)'|"(?P<escaped>(?:[^"\\]|\\.)*)"|\\(?P<next>[^\n])|(?P<plain>[^'"\\]+)""", re.DOTALL
 )
+# A backslash between double quotes: an escape of JSON, a byte, or anything else, which stays as it is.
 _ESCAPE: Final = re.compile(
     r"""(?P<json>(?:\\u[0-9a-fA-F]{4})+|\\["\\/bfnrt])|\\x(?P<byte>[0-9a-fA-F]{2})|\\.""", re.DOTALL
 )
+# TARGET(KEY) RELATION OPERAND
 _COMPARISON: Final = re.compile(
     rf"""(\w+)\s*\(((?:{_QUOTED}|[^'"\\])*?)\)\s*(==?|!=|<=?|>=?)(.*)""", re.DOTALL | re.ASCII
 )
@@ -65,7 +69,9 @@ def parse(text: str) -> tuple[list[Comparison], list[Step], list[Step]]:
             blocks.append([])
 
     # Blocks at the end may be left out.
-    compare, then, otherwise = [*blocks, [], []][:3]
+    while len(blocks) < 3:
+        blocks.append([])
+    compare, then, otherwise = blocks[:3]
     return (
         [_parse_at_line(number, _comparison, line) for number, line in compare],
         [_parse_at_line(number, _step, line) for number, line in then],
@@ -82,18 +88,17 @@ def _statements(text: str) -> Iterator[tuple[int, str]]:
     number = 1
     while start < len(text):
         end = text.find("\n", start)
-        line = text[start : len(text) if end < 0 else end].strip(_BLANKS)
-        if not line.startswith("#"):
-            statement = _STATEMENT.match(text, start)
-            statement_end = start if statement is None else statement.end()
-            if statement_end < len(text) and text[statement_end] != "\n":
-                raise ValueError(f"line {number}: {_unfinished(text[statement_end])}")
-            line = text[start:statement_end].lstrip(_BLANKS)
-            end = statement_end
-            yield number, line
+        if end < 0:
+            end = len(text)
 
-        if end < 0:  # the text ends in a comment
-            return
+        is_comment = text[start:end].lstrip(_BLANKS).startswith("#")
+        if not is_comment:
+            statement = _STATEMENT.match(text, start)
+            end = start if statement is None else statement.end()
+            if end < len(text) and text[end] != "\n":
+                raise ValueError(f"line {number}: {_unfinished(text[end])}")
+            yield number, text[start:end].lstrip(_BLANKS)
+
         number += text.count("\n", start, end + 1)
         start = end + 1
 
@@ -157,14 +162,13 @@ def _comparison(line: str) -> Comparison:
     target_name, quoted_key, relation, operand = match.groups()
     target = _TARGETS[target_name]
     if relation in ("==", "<=", ">="):
-        # A second = without a space belongs to the value: value(k) ==x.
-        if relation == "==" and operand[:1].isspace():
-            relation = "="
-        elif operand[:1].isspace():
-            raise ValueError("comparisons are =, !=, < and >")
-        else:
-            relation = relation[0]
+        if not operand[:1].isspace():  # the last = belongs to the value: value(k) ==x compares with "=x"
+            relation = relation.removesuffix("=")
             operand = f"={operand}"
+        elif relation == "==":
+            relation = "="
+        else:
+            raise ValueError("comparisons are =, !=, < and >")
 
     value = _word(operand)
     key = _word(quoted_key)

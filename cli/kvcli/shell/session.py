@@ -27,7 +27,6 @@ LEVELS: Final = ("one", "quorum", "all")
 _HERE: Final = "<<"
 # Words up to the first one that begins with #, as a shell cuts them.
 _WORDS: Final = re.compile(r"""\s*(?:(?!#)(?:'[^']*'|"(?:[^"\\]|\\.)*"|\\.|[^\s'"\\])+\s*)*""")
-_SWITCHES: Final = {"on": True, "off": False}
 
 
 class ExitShell(Exception):
@@ -36,8 +35,10 @@ class ExitShell(Exception):
 
 @dataclass
 class Session:
-    """`flags` are the global options that the shell was started with. `failed` is the exit code of the first failure,
-    or 0.
+    """The state of one `kv shell`.
+
+    `flags` are the global options that it was started with. `failed` is the exit code of the first failure, or 0.
+    `dots` has the usage and description of each dot command.
     """
 
     flags: list[str]
@@ -92,8 +93,10 @@ class Session:
 
     def arguments(self) -> list[str]:
         """The options that precede every command."""
-        endpoints = ["--endpoints", ",".join(self.endpoints)]
-        return [*self.flags, *endpoints, *([] if self.mode is None else ["-o", self.mode])]
+        arguments = [*self.flags, "--endpoints", ",".join(self.endpoints)]
+        if self.mode is not None:
+            arguments += ["-o", self.mode]
+        return arguments
 
     def defaults(self, words: list[str]) -> dict[str, Any]:
         """The session's level as a default, if the command in `words` supports it."""
@@ -158,11 +161,11 @@ class Session:
         output.message(f"output {self.mode or 'default (KV_OUTPUT, or simple)'}")
 
     def _timing(self, values: list[str]) -> None:
-        self.timing = _SWITCHES[_one_of(values, tuple(_SWITCHES))] if values else not self.timing
+        self.timing = _switched(self.timing, values)
         output.message(f"timing {'on' if self.timing else 'off'}")
 
     def _continue(self, values: list[str]) -> None:
-        self.keep_going = _SWITCHES[_one_of(values, tuple(_SWITCHES))] if values else not self.keep_going
+        self.keep_going = _switched(self.keep_going, values)
         output.message(f"after a failed line: {'continue' if self.keep_going else 'stop'}")
 
     def _endpoints(self, values: list[str]) -> None:
@@ -204,7 +207,7 @@ def without_comment(line: str) -> str:
     """`line` without its trailing # comment."""
     words = _WORDS.match(line)
     end = 0 if words is None else words.end()
-    return line[:end] if line[end : end + 1] == "#" else line
+    return line[:end] if line.startswith("#", end) else line
 
 
 def here_document(line: str) -> tuple[str, str] | None:
@@ -214,6 +217,13 @@ def here_document(line: str) -> tuple[str, str] | None:
     if not mark or not word.isidentifier() or not command.strip():
         return None
     return command.strip(), word
+
+
+def _switched(is_on: bool, values: list[str]) -> bool:
+    """The new state of a switch. Without a value, it is toggled."""
+    if not values:
+        return not is_on
+    return _one_of(values, ("on", "off")) == "on"
 
 
 def _one_of(values: list[str], known: tuple[str, ...]) -> str:
@@ -258,7 +268,9 @@ def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
     except ValueError:
         return "", []  # within quotes
 
-    incomplete = words.pop() if words and not line[-1].isspace() else ""
+    incomplete = ""
+    if words and not line[-1].isspace():  # the last word is still being typed
+        incomplete = words.pop()
     if words[:1] == ["kv"]:
         del words[0]
 
@@ -269,7 +281,7 @@ def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
         known = _VALUES.get(first_word, ()) if words else tuple(DOTS)
         return incomplete, [CompletionItem(word) for word in known if word.startswith(incomplete)]
 
-    completer = ShellComplete(main.cli, {}, "kv", "_KV_COMPLETE")
+    completer = ShellComplete(main.cli, ctx_args={}, prog_name="kv", complete_var="_KV_COMPLETE")
     items = completer.get_completions([*session.arguments(), *words], incomplete)
     return incomplete, [item for item in items if item.type == "plain"]
 

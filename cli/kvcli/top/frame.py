@@ -58,7 +58,11 @@ class Load(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """`seconds`: between the rounds; 0 in a first frame, which has no rates."""
+    """What `kv top` shows at one moment.
+
+    `seconds` is the time between the rounds; 0 in a first frame, which has no rates. `statuses` are HTTP responses per
+    second. `silent` are the nodes that the user has named, and whose view or metrics cannot be read.
+    """
 
     leader: str | None
     term: int
@@ -132,7 +136,10 @@ def _interval(scrape: Scrape | None, before: Scrape | None) -> _Interval | None:
 def _cluster_samples(scrapes: Sequence[Scrape], leader: str | None) -> Samples | None:
     """The metrics for the figures of the whole cluster: the leader's, or else any node's."""
     leader_first = sorted(scrapes, key=lambda scrape: scrape.name != leader)
-    return next((scrape.metrics for scrape in leader_first if isinstance(scrape.metrics, Samples)), None)
+    for scrape in leader_first:
+        if isinstance(scrape.metrics, Samples):
+            return scrape.metrics
+    return None
 
 
 def _by_name(scrapes: Sequence[Scrape]) -> dict[str, Scrape]:
@@ -208,7 +215,7 @@ def _loads(intervals: Iterable[_Interval]) -> Iterable[Load]:
     """The HTTP load by kind, level and outcome. Requests with a level use the outcome histogram if the node
     exports it.
     """
-    totals: dict[tuple[str, str, str], tuple[Buckets, float]] = {}
+    totals: dict[tuple[str, str, str], tuple[Buckets, float]] = {}  # the latencies and the rate, by `_load_key`
     for now, former, seconds in intervals:
         has_outcomes = f"{_OUTCOMES}_count" in now
         for name in (_OUTCOMES, _REQUESTS):
@@ -241,7 +248,9 @@ def _other_loads(intervals: Iterable[_Interval]) -> Iterable[Load]:
     for (protocol, kind, outcome), hz in rates.items():
         buckets = latencies.get((protocol, kind), _EMPTY) if outcome == "ok" else _EMPTY
         if hz:
-            yield Load(kind, "", outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99), protocol)
+            p50_s = buckets.quantile(0.5)
+            p99_s = buckets.quantile(0.99)
+            yield Load(kind, level="", outcome=outcome, hz=round(hz, 1), p50_s=p50_s, p99_s=p99_s, protocol=protocol)
 
 
 def _non_http_requests(now: Samples, former: Samples) -> dict[tuple[str, str, str], float]:

@@ -26,6 +26,8 @@ CONSUL: Final = "consul"
 OURS: Final = "ndjson"
 
 _SURE_CHARS: Final = 8  # shorter text without padding may be valid base64 by chance
+_SHORT_TEXT_BYTES: Final = 64  # up to this length, text is preferred even if base64 is shorter
+_NAMES_SHOWN_MAX: Final = 5
 _KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
 _EXPIRY_MEMBERS: Final = ("expires_at_ms", "ttl_ms", "ttl", "ttl_seconds")
 _COMMON_MEMBERS: Final = frozenset({"key", "key_base64", "value", "value_base64", "db", "lease", *_EXPIRY_MEMBERS})
@@ -61,7 +63,7 @@ def parse_record(item: Any, form: str | None = None) -> Record:
         value = item["value"]
         if item["type"] == "hash" and isinstance(value, dict):
             value = [list(pair) for pair in value.items()]
-        part = part_from_json(item | {"value": value, "ttl_ms": None})
+        part = part_from_json(item | {"value": value, "ttl_ms": None})  # a time to live becomes a deadline below
     else:
         key, value = decode_item(item, form)
         part = KeyPart(key, "string", [value])
@@ -69,7 +71,8 @@ def parse_record(item: Any, form: str | None = None) -> Record:
             return Record(part)
 
     expires_at_ms = _deadline_ms(item)
-    has_lease = str(item.get("lease") or item.get("Session") or 0) != "0"
+    lease = item.get("lease") or item.get("Session")  # the latter is Consul's
+    has_lease = bool(lease) and str(lease) != "0"
     return Record(
         part,
         expires_at_ms,
@@ -91,14 +94,17 @@ def _deadline_ms(item: dict[str, Any]) -> int | None:
         return None
 
     (name,) = ttl_members
-    ttl = whole_number(name, item[name], _ABSENT) if name == "ttl_ms" else _seconds(name, item[name])
+    is_in_ms = name == "ttl_ms"
+    ttl = whole_number(name, item[name], _ABSENT) if is_in_ms else _seconds(name, item[name])
     # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
     if ttl == _PERSISTENT or (ttl == 0 and not _is_from_redis_dump(item)):
         return None
-    return now_ms() + round(ttl if name == "ttl_ms" else ttl * 1_000)
+    # _ABSENT gives a deadline in the past, so the key is skipped as expired.
+    return now_ms() + round(ttl if is_in_ms else ttl * 1_000)
 
 
 def _seconds(name: str, value: Any) -> float:
+    # What is not a number becomes NaN, which fails the check below.
     try:
         seconds = math.nan if isinstance(value, bool) else float(value)
     except (TypeError, ValueError):
@@ -113,6 +119,7 @@ def _is_from_redis_dump(item: dict[str, Any]) -> bool:
 
 
 def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str, ...]:
+    """The names of the members whose data an import loses."""
     names = {name for name in item.keys() - _COMMON_MEMBERS if item[name] is not None}
     if typed:
         names -= {"type", "part", "more"}
@@ -123,7 +130,8 @@ def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str,
     if _is_from_redis_dump(item):
         names.discard("size")
     if form == CONSUL:
-        names -= _CONSUL_MEMBERS | {name for name in ("flags", "Flags") if str(item.get(name)) in ("0", "0.0")}
+        unset_flags = {name for name in ("flags", "Flags") if str(item.get(name)) in ("0", "0.0")}
+        names -= _CONSUL_MEMBERS | unset_flags
     return tuple(sorted(names))
 
 
@@ -135,8 +143,8 @@ def encode_line(key: bytes, value: bytes) -> bytes:
     item: dict[str, str] = {**key_json(key)}
     try:
         text = value.decode()
-        short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), 64)
-        readable = short and not (_is_encoded_text(text) or _is_encoded_text(item.get("key")))
+        is_short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), _SHORT_TEXT_BYTES)
+        readable = is_short and not _is_encoded_text(text) and not _is_encoded_text(item.get("key"))
     except UnicodeDecodeError:
         readable = False
     item |= {"value": text} if readable else {"value_base64": encoded}
@@ -156,8 +164,8 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
         lowercased = {name.lower(): member for name, member in item.items()}
         return bytes_field({"key": lowercased.get("key")}, "key"), _decoded(lowercased, "value", form)
 
-    if not {"key", "key_base64", "value", "value_base64"} & item.keys():
-        names = ", ".join(list(item)[:5])
+    if item.keys().isdisjoint({"key", "key_base64", "value", "value_base64"}):
+        names = ", ".join(list(item)[:_NAMES_SHOWN_MAX])
         raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
     value = item.get("value")
     if isinstance(value, bool):
@@ -187,7 +195,8 @@ def looks_encoded(item: Any) -> bool:
     """
     if not isinstance(item, dict) or item.keys() != {"key", "value"}:
         return False
-    key, value = item["key"], item["value"]
+    key = item["key"]
+    value = item["value"]
     return _may_be_encoded_text(value) or (_may_be_encoded_text(key) and _decode(value) is not None)
 
 
@@ -196,7 +205,8 @@ def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
     keys = [item["key"] for item in items]
     if all(map(_may_be_encoded_text, keys)) and any(map(_is_encoded_text, keys)):
         return ETCD
-    return CONSUL if sum(_is_encoded_text(item["value"]) for item in items) > 1 else None
+    encoded_values = sum(_is_encoded_text(item["value"]) for item in items)
+    return CONSUL if encoded_values > 1 else None  # Consul encodes only the values
 
 
 def _may_be_encoded_text(text: Any) -> bool:

@@ -64,8 +64,10 @@ def _describe_stale(state: ServerState) -> str:
 
 
 async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], progress: Progress) -> Comparison:
-    """Both sides are read again, so writes to Redis during the copy are found, too. Keys that expire meanwhile are not
-    compared, nor are the origins in `failed`. Raises SourceError if a replica has lost its link by then.
+    """Compare the Redis database with its copy.
+
+    Both sides are read again, so writes to Redis during the copy are found, too. Keys that expire meanwhile are not
+    compared, nor those whose `where` is in `failed`. Raises SourceError if a replica has lost its link by then.
     """
     originals: dict[bytes, _Fingerprint] = {}
     result = Comparison()
@@ -87,7 +89,8 @@ async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], pro
         result.unchecked.append(f"the server is a replica, and may lag behind its master {state.master}")
 
     reported = failed | {problem.where for problem in result.different}
-    _compare_keys(result, redis, originals, await _copies(client, originals.keys()), reported)
+    copies = await _copies(client, originals.keys())
+    _compare_keys(result, redis, originals, copies, reported)
     result.causes = await _causes(client, redis, result.different)
 
     if state and state.is_cluster_node:
@@ -136,7 +139,7 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
     """Explains the differences. Writers are the cause only of those that nothing else accounts for."""
     causes = []
     unexplained = [problem for problem in different if problem.reason != _FIELD_TTLS]
-    if len(unexplained) < len(different):
+    if any(problem.reason == _FIELD_TTLS for problem in different):
         causes.append("Only whole keys expire here: give those fields keys of their own, or remove their deadlines.")
 
     missing = {problem.where for problem in unexplained if problem.reason == _MISSING}
@@ -158,7 +161,9 @@ async def _causes(client: AsyncClient, redis: RedisSource, different: list[Probl
 async def _eviction_bound(client: AsyncClient, database: int) -> int:
     """The size in bytes at which a database evicts keys; 0 if it never does."""
     values = {name: setting["value"] for name, setting in (await client.settings())["settings"].items()}
-    return int(values.get(database_bytes_max(database), 0)) if values.get(eviction_setting_name(database)) else 0
+    if not values.get(eviction_setting_name(database)):
+        return 0
+    return int(values.get(database_bytes_max(database), 0))
 
 
 async def _extra_keys(
@@ -180,12 +185,12 @@ async def _extra_keys(
 async def delete_extra_keys(
     client: AsyncClient, comparison: Comparison, level: LevelName, in_flight: int, progress: Progress
 ) -> None:
-    """Deletes the keys that only the copy has. Each is named: a range could include a lock that was taken since."""
+    """Deletes the keys that only the copy has, one by one: a range could include a lock that was taken since."""
     while batch := comparison.extra[-in_flight:]:
         await asyncio.gather(*(client.delete_keys(key=info.key, level=level) for info in batch))
         del comparison.extra[-in_flight:]
         comparison.deleted += len(batch)
-        progress.advance(0, len(batch))
+        progress.advance(units=len(batch))
 
 
 async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerprint]:
@@ -230,7 +235,7 @@ def _hash(value: Any) -> int:
 
 def _same_deadline(original_ms: int | None, copy_ms: int | None, started_ms: int) -> bool:
     if original_ms is None or copy_ms is None:
-        return original_ms is copy_ms
+        return original_ms is None and copy_ms is None
     if outlives_limit(original_ms):  # the copy got the longest time to live when it was written
         return copy_ms + limits.IMPORT_DEADLINE_EARLY_MS_MAX >= started_ms + store_limits.KEY_TTL_MS_MAX
     return -limits.IMPORT_DEADLINE_EARLY_MS_MAX <= copy_ms - original_ms <= limits.IMPORT_DEADLINE_LATE_MS_MAX

@@ -34,23 +34,27 @@ WRITTEN_PATH_SETTINGS: Final[tuple[str, ...]] = ("backup_dir", "audit_log")
 # The unit hides these from the node, or gives it private ones, which each stop deletes.
 _HIDDEN_BY_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 _NOT_ON_DISK: Final = ("/dev", "/proc", "/run", "/sys")
+_ALL_INTERFACES: Final = ("0.0.0.0", "::")
+_MIB: Final = 1 << 20
 
 
 def path_problem(setting: str, path: str) -> str | None:
     """Why the service cannot use this absolute path for `setting`; None if it can."""
-    normal = Path("/", os.path.normpath(path).lstrip("/"))
-    if folder := next(filter(normal.is_relative_to, _HIDDEN_BY_UNIT), None):
-        return f"{setting}: the systemd unit hides {folder} from the node, so it cannot use {path}"
-    if setting in WRITTEN_PATH_SETTINGS and (folder := next(filter(normal.is_relative_to, _NOT_ON_DISK), None)):
-        return f"{setting}: files below {folder} do not survive a reboot; choose another place"
+    normal = Path("/", os.path.normpath(path).lstrip("/"))  # normpath keeps two leading slashes
+    for folder in _HIDDEN_BY_UNIT:
+        if normal.is_relative_to(folder):
+            return f"{setting}: the systemd unit hides {folder} from the node, so it cannot use {path}"
+    for folder in _NOT_ON_DISK:
+        if setting in WRITTEN_PATH_SETTINGS and normal.is_relative_to(folder):
+            return f"{setting}: files below {folder} do not survive a reboot; choose another place"
     return None
 
 
 def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[str, Health]]) -> None:
     """Refuse to stop the running node `name` if the majority needs it. `voters` returns the health of each voter.
 
-    A cluster that is planned with one or two members has none to spare, and a lost majority cannot be taken away. It
-    counts as lost only if no voter is ready for longer than an election.
+    The stop is always allowed in a cluster that is planned with one or two members, since it has none to spare. It is
+    also allowed if the majority is lost already, that is, if no voter is ready for longer than an election takes.
     """
     if planned_size <= 2:
         return
@@ -60,7 +64,8 @@ def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[st
     while True:
         health_by_voter = voters()
         problems_of_others = {voter: health.problem for voter, health in health_by_voter.items() if voter != name}
-        if sum(problem is None for problem in problems_of_others.values()) > len(health_by_voter) // 2:
+        healthy_others = sum(problem is None for problem in problems_of_others.values())
+        if healthy_others > len(health_by_voter) // 2:
             return
         has_served |= any(health.is_ready for health in health_by_voter.values())
         if time.monotonic() >= deadline_s:
@@ -88,7 +93,9 @@ def check_history(node: Node, history: History) -> None:
 
 
 def check_not_older(node: Node, bundle: Bundle) -> None:
-    """Refuse a bundle that predates one of 0.12, whose changes are in no generation."""
+    """Refuse a bundle that is older than the installed one. This is for installations before 0.13, which no history
+    records.
+    """
     installed_s = node.receipt().written_s
     if node.is_from_old_installer() and bundle.manifest.written_s < installed_s:
         raise InstallError(
@@ -148,7 +155,7 @@ def check_free_space(node: Node, bundle: Bundle) -> None:
     folder = next(path for path in (target, *target.parents) if path.exists())
     if (free := shutil.disk_usage(folder).free) < needed:
         raise InstallError(
-            f"the new data of {node.name} needs {math.ceil(needed / 2**20):,} MiB in {folder}, and {free >> 20:,} MiB "
+            f"the new data of {node.name} needs {math.ceil(needed / _MIB):,} MiB in {folder}, and {free // _MIB:,} MiB "
             "are free. No node was stopped. Make room, and repeat this command"
         )
 
@@ -185,11 +192,13 @@ def _check_address(bundle: Bundle) -> None:
     hosts = member_hosts(bundle.manifest.settings)
     if _is_local(hosts[name]):
         return
-    if other := next((member for member in hosts if _is_local(hosts[member])), None):
-        raise InstallError(f"this bundle is for {hosts[name]}, but this host is {hosts[other]}: install {other}.pyz")
+    for other, host in hosts.items():
+        if _is_local(host):
+            raise InstallError(f"this bundle is for {hosts[name]}, but this host is {host}: install {other}.pyz")
 
 
 def _is_local(host: str) -> bool:
+    """Whether `host` names this machine: only then can a socket be bound to one of its addresses."""
     try:
         addresses = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except OSError:
@@ -205,11 +214,12 @@ def _share_a_port(first: dict[str, Any], second: dict[str, Any]) -> bool:
     def listeners(settings: dict[str, Any]) -> list[tuple[str, int]]:
         return [split_address(value) for name, value in settings.items() if name.startswith("listen") and value]
 
-    return any(
-        port == other_port and (host == other_host or {host, other_host} & {"0.0.0.0", "::"})
-        for host, port in listeners(first)
-        for other_host, other_port in listeners(second)
-    )
+    for host, port in listeners(first):
+        for other_host, other_port in listeners(second):
+            hosts_overlap = host == other_host or host in _ALL_INTERFACES or other_host in _ALL_INTERFACES
+            if port == other_port and hosts_overlap:
+                return True
+    return False
 
 
 def _check_first_use(node: Node, bundle: Bundle) -> None:
@@ -238,8 +248,9 @@ def _check_first_use(node: Node, bundle: Bundle) -> None:
 
 
 def _survivor_of(bundle: Bundle, restore: Restore) -> str | None:
-    """A member of the restored cluster that has gone on from the backup, if that cluster has no leader. A leader can
-    itself tell a late member from one that has lost its data.
+    """A member of the restored cluster that has newer data than the backup, but no quorum; None if there is none.
+
+    With a quorum no guard is needed: the leader can tell a late member from one that has lost its data.
     """
     manifest = bundle.manifest
     with tempfile.TemporaryDirectory() as directory:

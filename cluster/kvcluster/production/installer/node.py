@@ -89,7 +89,8 @@ class Node:
         self.name = name
         self.on_host = root is None
         self.root = (root or Path("/")).absolute()
-        self.service = Service(f"kvstore@{name}") if self.on_host and Path("/run/systemd/system").is_dir() else None
+        uses_systemd = self.on_host and Path("/run/systemd/system").is_dir()
+        self.service = Service(f"kvstore@{name}") if uses_systemd else None
         self.releases = Releases(self.root / "opt/kvstore")
 
         self.etc = self.root / "etc/kvstore" / name
@@ -137,7 +138,8 @@ class Node:
 
     def receipt(self) -> Receipt:
         """What was installed last."""
-        return Receipt(*json.loads(read_text(self.receipt_file) or "[]"))
+        text = read_text(self.receipt_file)
+        return Receipt(*json.loads(text)) if text else Receipt()
 
     def history(self) -> History:
         """The plan's history, as far as this host knows it; empty before 0.13. Raises InstallError."""
@@ -152,7 +154,8 @@ class Node:
 
     def record(self, history: History) -> None:
         """Add `history` to the stored one, or replace that of another cluster."""
-        if history.is_related(stored := self.history()):
+        stored = self.history()
+        if history.is_related(stored):
             history |= stored
         write_text(self.history_file, history.encode(), 0o600)
         # The node publishes this as a metric, so that `kv doctor` recognizes an outdated directory without ssh.
@@ -165,7 +168,9 @@ class Node:
     def external_kv(self) -> list[str]:
         """The `kv` command of a node that `kv cluster install` has installed; empty if it runs a bundle's software."""
         exec_start = re.search(r'^ExecStart=(.+) "serve" ', read_text(self.drop_in), re.MULTILINE)
-        command = shlex.split(exec_start[1].replace("%%", "%")) if exec_start else []
+        if exec_start is None:
+            return []
+        command = shlex.split(exec_start[1].replace("%%", "%"))  # a unit file doubles each %
         return [] if command == [str(self.releases.kv)] else command
 
     def is_from_old_installer(self) -> bool:
@@ -195,7 +200,7 @@ class Node:
 
     def probe(self, settings: dict[str, Any]) -> Probe:
         """A probe for the members in `settings`, with the installed certificates."""
-        # Only if required, because a node refuses an expired certificate even where it needs none.
+        # A client certificate is sent only if required, because a node refuses an expired one even if it needs none.
         files = (CERTIFICATE_FILE, KEY_FILE) if self.settings().get("tls_client_auth") == "required" else ()
         return Probe(settings, read_text(self.etc / CA_FILE), *(self.etc / file for file in files))
 
