@@ -48,7 +48,7 @@ class _GlobalOption(NamedTuple):
 
 def global_options(command: F) -> F:
     """Decorator: adds the options to a command or group."""
-    for option in reversed(_COMMON):  # click lists the option that was added last first
+    for option in reversed(_COMMON):  # decorators apply from the bottom up
         add_option = click.option(
             *option.declarations,
             cls=Common,

@@ -82,7 +82,8 @@ class AgentClient(Calls):
         message = request_type(method, path, query_string, headers, content, write=write, timed=False)
 
         try:
-            return msgspec.json.decode((await self._send(message, None)).body)
+            response = await self._send(message, timeout_s=None)
+            return msgspec.json.decode(response.body)
         except CannotConnect as error:
             raise NoAgent(f"no agent answers: {error}; {_NO_AGENT_ADVICE}") from None
         except msgspec.DecodeError as error:
@@ -123,7 +124,8 @@ class AgentClient(Calls):
     async def watch(self) -> Stream:
         """Open a stream of events that reports every change to any service. Raises AttemptFailed, KvError."""
         request = Request("GET", "/v1/watch", "", {"Accept": "text/event-stream"}, None, write=False, timed=False)
-        attempt = self._failover.attempt(0, self._pacing.now() + self._timeout_s)
+        deadline = self._pacing.now() + self._timeout_s
+        attempt = self._failover.attempt(0, deadline)  # endpoint 0 is the agent
         return await attempt.open(request, begin_s=self._timeout_s, idle_s=_STREAM_IDLE_TIMEOUT_S)
 
 
@@ -275,7 +277,7 @@ class Fleet:
         finally:
             renewal.cancel()
             await asyncio.gather(renewal, return_exceptions=True)
-            # Either its health check will fail, or it is already deregistered.
+            # If the agent cannot be reached, the instance's health check will fail instead.
             with suppress(NoAgent, ConnectionLost, NotFound):
                 await self.agent.deregister(name)
 

@@ -351,7 +351,9 @@ class RedisSource:
 
         for group in map(_fields, groups):
             after = parse_id(group[b"last-delivered-id"])
-            events_read = bisect_right(ids, after) if ids and after < last_id else -1  # -1: unknown
+            # As in the store's own dumps, the count is -1, unknown, if the stream is empty or the group is at its
+            # end. The store then derives the group's lag from the ids.
+            events_read = bisect_right(ids, after) if ids and after < last_id else -1
             elements.append(StreamGroup(group[b"name"], show_id(after), events_read))
             elements += await self._read_consumers(name, group[b"name"], set(ids))
         return elements

@@ -155,7 +155,8 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 raise PlanError(f"no such setting: {name}" + (f". Did you mean {similar[0]}?" if similar else ""))
             if name in RESERVED_SETTINGS:
                 raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
-            if value and known[name].kind in _PATH_SETTING_KINDS and (name, value) != ("audit_log", AUDIT_LOG_OFF):
+            turns_audit_log_off = name == "audit_log" and value == AUDIT_LOG_OFF
+            if value and known[name].kind in _PATH_SETTING_KINDS and not turns_audit_log_off:
                 _check_path(name, value)
 
             settings = self.member(member).settings if member else self.settings
@@ -172,7 +173,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         former = self.members
         self.members = {}
         self.token = _random_id()
-        for member_spec in hosts or [f"{name}={member.host}" for name, member in former.items()]:
+
+        member_specs = hosts or [f"{name}={member.host}" for name, member in former.items()]
+        for member_spec in member_specs:
             name = self.add(member_spec, "restore")
             if name in former and former[name].host == self.members[name].host:
                 self.members[name].settings = former[name].settings
@@ -227,9 +230,11 @@ def new_plan(
     """Create the plan of a new cluster. `protocols` lists the optional protocols to serve (redis, etcd), and `ports`
     overrides default ports. Raises PlanError.
     """
-    plan = Plan({protocol: DEFAULT_PORTS[protocol] for protocol in ("http", "peer", *protocols)} | dict(ports))
+    default_ports = {protocol: DEFAULT_PORTS[protocol] for protocol in ("http", "peer", *protocols)}
+    plan = Plan(ports=default_ports | dict(ports))
     if len(set(plan.ports.values())) < len(plan.ports):
         raise PlanError("each protocol needs a port of its own")
+
     for member in members:
         plan.add(member, "first")
     plan.change_settings(settings)
@@ -239,7 +244,8 @@ def new_plan(
 
 def parse_settings(settings: dict[str, Any]) -> ServerConfig:
     """Parse a member's settings, without reading the files of its host. Raises ConfigError."""
-    return load(settings | dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), "/"))
+    placeholders = {"tls_cert": "/", "tls_key": "/", "tls_ca": "/"}  # the installer adds the real paths
+    return load(settings | placeholders)
 
 
 def _check_path(setting: str, path: str) -> None:

@@ -40,7 +40,9 @@ _START_PYTHON: Final = (
     '$python -I -c "import tomllib" 2>/dev/null && exec $python -I -c "$0"; done; '
     'echo "kvstore needs Python 3.11 or newer"'
 )
+# Runs its arguments as root: directly, or through sudo, which reads the password from stdin.
 _AS_ROOT: Final = f'exec 2>&1; [ "$(id -u)" = 0 ] && exec "$@"; exec sudo -S -p {_PASSWORD_PROMPT} "$@"'
+# Each of the three scripts starts the next. The "sh" after _AS_ROOT is only that script's `$0`.
 _REMOTE_COMMAND: Final = shlex.join(["sh", "-c", _AS_ROOT, "sh", "sh", "-c", _START_PYTHON, _BOOTSTRAP])
 _SSH_OPTIONS: Final = (
     "-T",
@@ -82,18 +84,25 @@ class Host:
     def log_in(self, password: PasswordPrompt) -> None:
         """Answer the prompts of `sudo`, and start the installer."""
         attempts = 0
-        # With the newline, because a refusal of sudo quotes the command, which contains the greeting.
-        while self._read_until(f"{_GREETING}\n", _PASSWORD_PROMPT).endswith(_PASSWORD_PROMPT.encode()):
+        while self._is_asked_for_password():
             if attempts == limits.SUDO_ATTEMPTS_MAX:
                 raise InstallError(f"{self.address}: sudo has refused the password", exit_code=6)
-            self._send(password(self.address, attempts > 0))
+            was_refused = attempts > 0
+            self._send(password(self.address, was_refused))
             attempts += 1
 
         code = io.BytesIO()
         with zipfile.ZipFile(code, "w") as archive:
             bundle.add_installer(archive)
-        self._send(str(code.tell()), code)
+        code_bytes = code.tell()
+        self._send(str(code_bytes), upload=code)  # as _BOOTSTRAP reads it
         threading.Thread(target=self._keep_alive, daemon=True).start()
+
+    def _is_asked_for_password(self) -> bool:
+        """Wait for a prompt of `sudo` (True), or for the greeting of the started Python (False)."""
+        # The newline matters, because a refusal of sudo quotes the command, which contains the greeting.
+        received = self._read_until(f"{_GREETING}\n", _PASSWORD_PROMPT)
+        return received.endswith(_PASSWORD_PROMPT.encode())
 
     def call(self, method: str, *arguments: object, upload: IO[bytes] | None = None) -> Any:
         """Call a method of the host's `Session`, report its progress, and return its result."""

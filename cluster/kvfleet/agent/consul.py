@@ -25,6 +25,8 @@ _DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.jo
 _BOOLEAN_BY_TEXT: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
 _UNSUPPORTED_PARAMETERS: Final = ("filter", "peer", "sameness-group", "ns", "partition")
 _DEFAULT_WAIT_S: Final = 300.0
+_INDEX_DIGITS_MAX: Final = 20  # enough for 64 bits
+_ALL_SERVICES: Final = ""  # in place of a service's name, when waiting for a change
 
 
 class ConsulApi:
@@ -72,7 +74,7 @@ class ConsulApi:
         return self._respond([self._datacenter], index=0)
 
     async def _get_nodes(self, request: web.Request) -> web.Response:
-        await self._block_on_index(request, "")
+        await self._block_on_index(request, _ALL_SERVICES)
         nodes = [
             self._node_json(name, host.address)
             for name, host in sorted(self._registry.hosts.items())
@@ -81,12 +83,12 @@ class ConsulApi:
         return self._respond(nodes, self._registry.index)
 
     async def _get_services(self, request: web.Request) -> web.Response:
-        await self._block_on_index(request, "")
-        body = {
-            name: sorted({tag for registered in instances for tag in registered.instance.tags})
-            for name in self._registry.names()
-            if (instances := self._filter_instances(request, self._registry.service(name).instances))
-        }
+        await self._block_on_index(request, _ALL_SERVICES)
+        body = {}
+        for name in self._registry.names():
+            instances = self._filter_instances(request, self._registry.service(name).instances)
+            if instances:
+                body[name] = sorted({tag for registered in instances for tag in registered.instance.tags})
         return self._respond(body, self._registry.index)
 
     async def _get_catalog_service(self, request: web.Request) -> web.Response:
@@ -143,7 +145,7 @@ class ConsulApi:
         return self._respond(body, service.index)
 
     async def _get_checks_in_state(self, request: web.Request) -> web.Response:
-        await self._block_on_index(request, "")
+        await self._block_on_index(request, _ALL_SERVICES)
         state = request.match_info["state"]
         if state not in ("any", "passing", "warning", "critical"):
             raise BadRequest(f"{state!r} is not one of any, passing, warning, critical")
@@ -155,7 +157,9 @@ class ConsulApi:
                 self._health_check_json(registered, usable=registered in service.healthy)
                 for registered in self._filter_instances(request, service.instances)
             ]
-        return self._respond([check for check in checks if state in ("any", check["Status"])], self._registry.index)
+        if state != "any":
+            checks = [check for check in checks if check["Status"] == state]
+        return self._respond(checks, self._registry.index)
 
     def _filter_instances(
         self, request: web.Request, instances: tuple[RegisteredInstance, ...]
@@ -215,21 +219,21 @@ class ConsulApi:
 
     async def _block_on_index(self, request: web.Request, name: str) -> None:
         """Validate the parameters that all queries share. If the client already has the current index, block until the
-        index changes or the `wait` time is over. `name` is a service, or "" for the whole registry.
+        index changes or the `wait` time is over. `name` is a service, or _ALL_SERVICES.
         """
         query = request.query
-        if (dc := query.get("dc") or self._datacenter) != self._datacenter:
-            raise BadRequest(f"there is no datacenter {dc!r} here")
-        if unsupported := [
-            parameter for parameter in _UNSUPPORTED_PARAMETERS if query.get(parameter, "") not in ("", "default")
-        ]:
-            raise BadRequest(
-                f"the parameter {unsupported[0]!r} is not supported; 'tag' and 'node-meta' select instances"
-            )
+        datacenter = query.get("dc")
+        if datacenter and datacenter != self._datacenter:
+            raise BadRequest(f"there is no datacenter {datacenter!r} here")
+        for parameter in _UNSUPPORTED_PARAMETERS:
+            if query.get(parameter, "") not in ("", "default"):
+                raise BadRequest(
+                    f"the parameter {parameter!r} is not supported; 'tag' and 'node-meta' select instances"
+                )
 
         index = query.get("index") or "0"
-        wait_s = parse_duration_s(query.get("wait") or "0") or _DEFAULT_WAIT_S
-        if not (index.isascii() and index.isdecimal() and len(index) <= 20):
+        wait_s = parse_duration_s(query.get("wait") or "0") or _DEFAULT_WAIT_S  # a wait of 0 also means the default
+        if not (index.isascii() and index.isdecimal() and len(index) <= _INDEX_DIGITS_MAX):
             raise BadRequest("'index' must be a whole number")
 
         try:
@@ -264,7 +268,8 @@ def parse_duration_s(text: str) -> float:
     """
     if text.isascii() and text.isdecimal():
         text += "s"
-    if _DURATION_PART.sub("", text):
+    unparsed = _DURATION_PART.sub("", text)
+    if unparsed:
         raise BadRequest(f"{text[:32]!r} is not a duration, such as 30s, 5m0s or 120000ms")
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
 

@@ -94,7 +94,7 @@ async def run(write: Callable[[str], None]) -> bool:
     """Run the demo, reporting progress to `write`. Returns True if no request failed. Raises ProxyUnavailable,
     CannotInstall.
     """
-    find_executable()
+    find_executable()  # fails early if HAProxy is missing
     started_at = time.monotonic()
 
     def report(text: str) -> None:
@@ -107,7 +107,7 @@ async def run(write: Callable[[str], None]) -> bool:
     with TemporaryDirectory(prefix="kv-demo-") as name:
         directory = Path(name)
         directory.chmod(0o755)  # HAProxy and the services may run as another user
-        cluster = await asyncio.to_thread(bring_up, directory / "store", 1)
+        cluster = await asyncio.to_thread(bring_up, directory / "store", nodes=1)
         try:
             async with (
                 _run_agent(directory, cluster.endpoints[0]) as addresses,
@@ -157,7 +157,8 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, report: 
     )
     deployments = Deployments(client)
     number = await deployments.deploy(_DEMO_PACKAGE, spec, requirements=requirements)
-    latest = [deployment async for deployment in deployments.follow(_DEMO_PACKAGE, number)][-1]
+    states = [deployment async for deployment in deployments.follow(_DEMO_PACKAGE, number)]
+    latest = states[-1]
 
     report(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
     lines = [line for line in latest.log if not line.startswith("[agent]")]
@@ -182,18 +183,23 @@ async def _run_agent(directory: Path, store: str) -> AsyncIterator[_Addresses]:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
     try:
-        async with AgentClient(f"http://{agent}") as client:
-            deadline = time.monotonic() + _AGENT_START_TIMEOUT_S
-            while time.monotonic() < deadline:
-                with suppress(NoAgent):
-                    await client.ask("GET", "/v1/agent")
-                    break
-                await asyncio.sleep(0.1)
+        await _wait_for_agent(f"http://{agent}")
         yield _Addresses(store, f"http://{agent}", proxy)
     finally:
         process.kill()  # a graceful stop would wait for the store
         await asyncio.to_thread(process.wait)
         await stop_tasks(data)
+
+
+async def _wait_for_agent(url: str) -> None:
+    """Wait until the agent responds, or its time to start is over."""
+    async with AgentClient(url) as client:
+        deadline = time.monotonic() + _AGENT_START_TIMEOUT_S
+        while time.monotonic() < deadline:
+            with suppress(NoAgent):
+                await client.ask("GET", "/v1/agent")
+                return
+            await asyncio.sleep(0.1)
 
 
 async def _instance_pid(addresses: _Addresses) -> int:

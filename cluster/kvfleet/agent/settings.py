@@ -152,9 +152,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
             raise InvalidSettings(f"[service.{name}]: {error}") from None
 
         program = Program(**{field: getattr(service, field) for field in Program.__struct_fields__})
-        check: Check | None = service.check
-        if service.check.kind == "none":
-            check = Check(tcp=True) if service.port or service.route else None
+        check = _health_check(service)
         route = service.route if isinstance(service.route, str) else " ".join(service.route)
         metadata = service.metadata | ({"route": route} if route else {})
 
@@ -172,6 +170,13 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
                 host=service.host,
             )
     return assignments
+
+
+def _health_check(service: LocalService) -> Check | None:
+    """The service's own check. The default is a TCP check if it has a port or a route, and otherwise none."""
+    if service.check.kind != "none":
+        return service.check
+    return Check(tcp=True) if service.port or service.route else None
 
 
 def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[str, LocalService]:
@@ -204,8 +209,9 @@ def _procfile_services(path: str) -> dict[str, LocalService]:
     for name, command in read_procfile(path).items():
         service_env = dict(env)
         port = 0
-        if first_port.isdecimal():  # as in honcho, each further line adds 100
-            port = int(first_port) + 100 * len(services.keys() - {"release"})
+        if first_port.isdecimal():
+            earlier_services = len(services.keys() - {"release"})  # the release process is not a service
+            port = int(first_port) + 100 * earlier_services  # as in honcho
             service_env["PORT"] = str(port)
         listen_port = port if name == "web" else 0
         services[name] = LocalService(command=command, directory=directory, env=service_env, port=listen_port)
@@ -227,7 +233,9 @@ def frontend_settings(settings: Settings) -> Frontend | None:
     plain = parse_listener("listen_proxy", settings.listen_proxy)
     secure = parse_listener("listen_proxy_tls", settings.listen_proxy_tls)
     acme = parse_listener("proxy_acme", settings.proxy_acme)
-    if (secure is None) != (not settings.proxy_certificate):
+    has_tls_listener = secure is not None
+    has_certificate = bool(settings.proxy_certificate)
+    if has_tls_listener != has_certificate:
         raise InvalidSettings("'listen_proxy_tls' and 'proxy_certificate' must be set together")
     if settings.proxy_client_ca and secure is None:
         raise InvalidSettings("'proxy_client_ca' needs 'listen_proxy_tls'")

@@ -28,7 +28,7 @@ __all__ = ["BUNDLE_URL_PREFIX", "PYTHON", "CannotInstall", "Environment", "Envir
 BUNDLE_URL_PREFIX: Final = "bundle:"
 """A placeholder in requirement lines. Each host replaces it with the URL of its copy of the bundle's wheels."""
 
-# As pip does. By default uv takes a package only from the first index that has its name.
+# Makes uv search all indexes, as pip does. By default it takes a package only from the first one that has its name.
 _SEARCH_ALL_INDEXES_FLAG: Final = "--index-strategy=unsafe-best-match"
 _CACHE_DIR_PREFIX: Final = "cache-"
 _PYTHON_DOWNLOADS_DIR_PREFIX: Final = "python-"
@@ -40,7 +40,8 @@ async def lock(package: str, user: User | None = None, python: str = PYTHON) -> 
     """Resolve `package` to exact versions with hashes, as requirements for pip. Resolving may run code of packages, so
     it runs as `user`. Raises CannotInstall.
     """
-    if package.strip().startswith("-") or len(package.splitlines()) != 1:  # options of the installer
+    may_hide_installer_options = package.strip().startswith("-") or len(package.splitlines()) != 1
+    if may_hide_installer_options:
         raise CannotInstall(f"{package!r} is not a package")
     if "git+" in package:
         raise CannotInstall("a git URL has no hash that hosts could verify: deploy it with 'kv deploy --from URL'")
@@ -72,6 +73,7 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
 
 
 def _locked_requirement(item: Mapping[str, Any]) -> str:
+    """The requirement line, with version and hash, for a package in pip's installation report."""
     name = item["metadata"]["name"]
     download = item["download_info"]
     digest = download.get("archive_info", {}).get("hashes", {}).get("sha256")
@@ -112,8 +114,9 @@ class Environments:
     def path(self, environment: Environment) -> Path:
         """The directory of an environment, which may not exist yet."""
         requirements, user, python = environment
-        # Not `sys.version`: a patch release of the system's Python must not stop running instances.
-        identity = f"{python}\n{None if user is None else user.uid}\n{requirements}"
+        uid = None if user is None else user.uid
+        # `python` has no patch level, because a patch release of the system's Python must not stop running instances.
+        identity = f"{python}\n{uid}\n{requirements}"
         return self._directory / hashlib.sha256(identity.encode()).hexdigest()[:16]
 
     def is_complete(self, environment: Environment) -> bool:
@@ -170,7 +173,8 @@ class Environments:
         uid = os.geteuid() if user is None else user.uid
         cache = self._make_owned_dir(venv.with_name(f"{_CACHE_DIR_PREFIX}{uid}"), user)
         env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
-        await self._create_venv(self._make_owned_dir(venv, user), environment, env)
+        self._make_owned_dir(venv, user)
+        await self._create_venv(venv, environment, env)
         if not requirements.strip():
             return
 
@@ -179,7 +183,7 @@ class Environments:
         python = str(venv / "bin" / "python")
         options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
         if uv := installers.uv():
-            # any index is safe: hashes are checked
+            # Searching all indexes is safe here, because the hashes are checked.
             command = [uv, "pip", "install", "--python", python, _SEARCH_ALL_INDEXES_FLAG, *options]
         else:
             command = [*installers.pip(python), "install", "--no-input", *options]

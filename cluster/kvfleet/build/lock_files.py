@@ -14,6 +14,7 @@ from kvfleet.build.project import Project, read_text, read_toml
 LOCK_FILE_NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt", "Pipfile.lock")
 
 _GROUP_MARKER: Final = re.compile(r"""["']([^"']+)["']\s+(not\s+)?in\s+(dependency_groups|extras)""")
+_EXTRA_MARKER: Final = re.compile(r"""extra\s*(?P<operator>==|!=)\s*["'][^"']*["']""")
 
 
 class Dependencies(NamedTuple):
@@ -35,7 +36,7 @@ async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
     in LOCK_FILE_NAMES that exists. Raises CannotInstall.
     """
     # A member of a uv workspace uses only the workspace's uv.lock.
-    candidates = LOCK_FILE_NAMES if project.root == project.folder else LOCK_FILE_NAMES[:1]
+    candidates = LOCK_FILE_NAMES if project.root == project.folder else ("uv.lock",)
     name = next((candidate for candidate in candidates if (project.root / candidate).is_file()), "")
     try:
         return await _read(project, name, groups)
@@ -70,12 +71,12 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
                 raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
             return Dependencies(name, [*lines, *_group_requirements(project, groups)], locked=hashed)
 
-    _require_lock_file(project)
+    _check_needs_no_lock_file(project)
     lines = [] if project.is_package else project.table("project").get("dependencies", [])
     return Dependencies("", [*lines, *_group_requirements(project, groups)], locked=False)
 
 
-def _require_lock_file(project: Project) -> None:
+def _check_needs_no_lock_file(project: Project) -> None:
     """Raise CannotInstall if the project cannot be built correctly without a lock file: it would get no packages, or
     different packages than its own package manager installs.
     """
@@ -83,7 +84,8 @@ def _require_lock_file(project: Project) -> None:
         raise CannotInstall(f"the project is a member of the uv workspace in {project.root}: run 'uv lock' there")
     if any(project.table("tool", "uv").get(key) for key in ("sources", "workspace", "index")):
         raise CannotInstall("[tool.uv] says where packages come from, but there is no uv.lock: run 'uv lock'")
-    poetry_only = project.table("tool", "poetry", "dependencies").keys() - {"python"} and not project.is_package
+    poetry_dependencies = project.table("tool", "poetry", "dependencies").keys() - {"python"}
+    poetry_only = bool(poetry_dependencies) and not project.is_package
     if poetry_only or project.table("tool", "poetry").get("source"):
         raise CannotInstall("the project has dependencies for Poetry, but no poetry.lock: run 'poetry lock'")
     if (project.folder / "Pipfile").is_file():
@@ -122,17 +124,18 @@ def _read_poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterato
     _check_groups(groups, {"main", *(group for package in packages for group in package["groups"])})
 
     for package in packages:
-        if not (selected := [group for group in package["groups"] if group in ("main", *groups)]):
+        selected = [group for group in package["groups"] if group in ("main", *groups)]
+        if not selected:
             continue
 
         marker = package.get("markers", "")
         source = package.get("source", {})
-        if isinstance(marker, dict):
+        if isinstance(marker, dict):  # a marker for each group
             marker = _join_markers_with_or([marker.get(group, "") for group in selected])
         if package.get("optional") and selected == ["main"] and "extra" not in marker:
             continue  # only an extra needs it, and its marker would not exclude it
         # No extra is installed, so `extra == "x"` is false and `extra != "x"` is true.
-        marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant_marker(test[1] == "!"), marker)
+        marker = _EXTRA_MARKER.sub(lambda test: _constant_marker(test["operator"] == "!="), marker)
 
         hashes = [file["hash"] for file in package.get("files", ())]
         if source.get("type") == "git":
@@ -166,7 +169,7 @@ def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
         hashes = [f"sha256:{file['hashes']['sha256']}" for file in files]
         if vcs := package.get("vcs"):
             yield _requirement_line(_git_requirement(vcs["url"], vcs["commit-id"], vcs.get("subdirectory")), marker)
-        elif path := package.get("directory", archive).get("path"):
+        elif path := package.get("directory", archive).get("path"):  # a local folder, or a local archive
             yield _requirement_line(_path_requirement(path), marker)
         elif archive:
             yield _requirement_line(f"{package['name']} @ {archive['url']}", marker, hashes)
@@ -200,8 +203,10 @@ def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterat
 
 def _join_markers_with_or(markers: Sequence[str]) -> str:
     """Join environment markers with "or". An empty marker is always true."""
-    if len(markers) == 1 or not all(markers):
-        return min(markers)  # the only marker, or an empty one
+    if not all(markers):
+        return ""
+    if len(markers) == 1:
+        return markers[0]
     return " or ".join(f"({marker})" for marker in markers)
 
 

@@ -232,7 +232,7 @@ class Node:
         """
         assert self.service is not None
         began_s = time.monotonic()
-        progress_s = began_s
+        progress_s = began_s  # when the node was last seen starting or catching up
         while (reason := self.not_ready()) is not None:
             now_s = time.monotonic()
             if reason == NOT_RUNNING:
@@ -243,7 +243,8 @@ class Node:
             lacks_peers = any(part in reason for part in _WAITS_FOR_PEERS)
             if peers_may_be_down and lacks_peers and now_s - progress_s >= limits.PEERS_WAIT_S:
                 break
-            if now_s - progress_s >= limits.NODE_UNREADY_S_MAX or now_s - began_s >= limits.NODE_START_S_MAX:
+            is_stuck = now_s - progress_s >= limits.NODE_UNREADY_S_MAX
+            if is_stuck or now_s - began_s >= limits.NODE_START_S_MAX:
                 raise InstallError(f"{self.name} is running, but not ready after {now_s - began_s:.0f} s: {reason}")
             time.sleep(limits.POLL_S)
         return reason

@@ -82,8 +82,10 @@ class Session:
         return f"{boot_id} {os.uname().nodename} {os.stat('/run').st_dev}"  # containers share the boot id
 
     def names(self) -> list[str]:
-        """The nodes on this host or, without any, the uninstalled ones."""
-        return installed_names() or sorted(path.parent.name for path in Path("/etc/kvstore").glob(f"*/{HISTORY_FILE}"))
+        """The nodes that are installed on this host. If there are none, the uninstalled ones, whose history stays."""
+        if installed := installed_names():
+            return installed
+        return sorted(path.parent.name for path in Path("/etc/kvstore").glob(f"*/{HISTORY_FILE}"))
 
     def inventory(self, name: str) -> Inventory:
         """See `Node.inventory`."""
@@ -104,14 +106,15 @@ class Session:
     def trust(self, name: str, ca: str) -> bool:
         """Add a CA to those that the node trusts, and return whether it is new. The node loads it within seconds."""
         node = Node(name)
-        if ca in (trusted := read_text(node.etc / CA_FILE)):
+        trusted = read_text(node.etc / CA_FILE)
+        if ca in trusted:
             return False
-        # At the end, because on a host without a history the first CA counts as the one that issues certificates.
+        # The new CA goes last, because on a host without a history the first one counts as the issuer of certificates.
         node.write(node.etc / CA_FILE, f"{trusted.rstrip()}\n{ca}")
         return True
 
     def record(self, name: str, encoded_history: str) -> None:
-        """Compare and swap the node's history."""
+        """Store the history for the node, unless it lacks a generation that the host has. Raises InstallError."""
         node = Node(name)
         history = History.decode(encoded_history)
         lock = nullcontext() if self._is_locked else host_lock(_report)
