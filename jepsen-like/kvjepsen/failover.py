@@ -84,20 +84,17 @@ class Failover:
             for number, key in enumerate(keys):
                 writers.start(self._write(clients[number % len(clients)], key))
             ordinary = await stack.enter_async_context(AsyncClient(endpoints))
-            keys.append(f"{self._key_prefix}client".encode())
-            writers.start(self._client.write(ordinary, keys[-1]))
+            ordinary_key = f"{self._key_prefix}client".encode()
+            writers.start(self._client.write(ordinary, ordinary_key))
 
             try:
-                plan: tuple[tuple[LeaderFailure, int], ...] = (("kill", kills), ("pause", pauses))
-                for fault, rounds in plan:
-                    for number in range(rounds):
-                        await self._run_round(fault, admin_client)
-                        self._progress(f"{fault} {number + 1} of {rounds}: {self.gaps_s[fault][-1] * 1000:.0f} ms")
+                await self._run_rounds("kill", kills, admin_client)
+                await self._run_rounds("pause", pauses, admin_client)
                 await self._wait_caught_up(admin_client)
             finally:
                 await writers.stop()
 
-            for key in keys:
+            for key in (*keys, ordinary_key):
                 with suppress(NotFound):
                     await admin_client.delete(key)
 
@@ -115,6 +112,11 @@ class Failover:
                 "pauses": _summarize_gaps(self.client_gaps_s["pause"]),
             },
         }
+
+    async def _run_rounds(self, fault: LeaderFailure, rounds: int, client: AsyncClient) -> None:
+        for number in range(1, rounds + 1):
+            await self._run_round(fault, client)
+            self._progress(f"{fault} {number} of {rounds}: {self.gaps_s[fault][-1] * 1000:.0f} ms")
 
     async def _run_round(self, fault: LeaderFailure, client: AsyncClient) -> None:
         await self._wait_caught_up(client)
@@ -172,7 +174,8 @@ class Failover:
         while True:
             with suppress(KvError, LocalError):
                 view = await client.cluster()
-                index_min = view.commit_index if index_min is None else index_min
+                if index_min is None:
+                    index_min = view.commit_index
                 applied = {member.name: member.applied_index or 0 for member in view.members}
                 if all(applied.get(name, 0) >= index_min for name in names):
                     return

@@ -112,25 +112,29 @@ async def overview(client: AsyncClient) -> Overview:
     services: dict[str, ServiceOverview] = {}
     problems = await _proxy_problems(client, statuses, alive)
     for name, (service, rollout) in rows.items():
-        if rollout.deployments:
-            good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
-            serving = "" if good is None else good.version
-            own_instances = instances.get(name, [])
-            replicas = _replicas_to_show(service, rollout)
-            scaling = await _describe_scaling(client, name, service, rollout, statuses)
-            watch = "" if rollout.traffic is None else rollout.traffic.describe_watch(wall_ms())
-            services[name] = ServiceOverview(
-                replicas, rollout.good, serving, rollout.latest, own_instances, scaling, watch
-            )
-            problems += _service_problems(name, service, services[name])
-            if good is not None:
-                problems += _secret_access_problems(name, good, statuses)
+        if not rollout.deployments:
+            continue
+
+        good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
+        services[name] = ServiceOverview(
+            replicas=_replicas_to_show(service, rollout),
+            good=rollout.good,
+            serving="" if good is None else good.version,
+            latest=rollout.latest,
+            instances=instances.get(name, []),
+            scaling=await _describe_scaling(client, name, service, rollout, statuses),
+            canary_progress="" if rollout.traffic is None else rollout.traffic.describe_watch(wall_ms()),
+        )
+        problems += _service_problems(name, service, services[name])
+        if good is not None:
+            problems += _secret_access_problems(name, good, statuses)
 
     for host, status in sorted(statuses.items()):
         for duty, reason in status.problems.items():
             remedy = f"see the agent's log; if a permission is missing, 'kv agent admit {host}' or 'kv role grant'"
             problems.append(Problem("", f"{host!r} has a problem with {duty}: {reason}", remedy))
 
+    # These services have instances, but the store does not know them.
     for name in sorted(instances.keys() - rows.keys()):
         if not await store.is_being_removed(name):
             problems.append(_restored_store_problem(name, instances[name], good=0))
@@ -150,9 +154,14 @@ def _replicas_to_show(service: Service, rollout: Rollout) -> int:
 async def _describe_scaling(
     client: AsyncClient, name: str, service: Service, rollout: Rollout, statuses: Mapping[str, HostStatus]
 ) -> str:
-    key = release_key(name, rollout.good or service.release)
-    release = await find_release(client, key) if with_serving_replicas(service, rollout).max_replicas else None
-    if release is None or (policy := scaling_policy(service, rollout, release.spec)) is None:
+    """The range of an autoscaled service, and the metric that is highest for its threshold; "" for other services."""
+    if not with_serving_replicas(service, rollout).max_replicas:
+        return ""
+    release = await find_release(client, release_key(name, rollout.good or service.release))
+    if release is None:
+        return ""
+    policy = scaling_policy(service, rollout, release.spec)
+    if policy is None:
         return ""
 
     loads = [status.load[name] for status in statuses.values() if name in status.load]
@@ -206,7 +215,8 @@ async def _proxy_problems(
 def _secret_access_problems(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:
     """Yield a problem for each host that cannot run `release` only because it cannot read the release's secrets."""
     for host, status in sorted(statuses.items()):
-        if (reason := status.lacks_secrets(host, name, release)) and reason == status.refuses(host, name, release):
+        reason = status.lacks_secrets(host, name, release)
+        if reason and reason == status.refuses(host, name, release):  # `refuses` checks the secrets last
             remedy = f"'kv restart {name}' deploys it to new hosts; 'hosts' in its table keeps it from others"
             yield Problem(name, f"{name!r} does not run on {host!r}, which {reason}", remedy)
 
@@ -219,13 +229,14 @@ def _service_problems(name: str, service: Service, state: ServiceOverview) -> It
     remedy = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
     crashed = [instance for instance in state.instances if instance.status.crashes and instance.status.restarts]
     # A single crash is no problem if the instance is ready again.
-    if repeated := [instance for instance in crashed if instance.status.crashes > 1 or not instance.status.ready]:
-        task_id, host, status = max(repeated, key=lambda instance: instance.status.restarts)
+    crashing = [instance for instance in crashed if instance.status.crashes > 1 or not instance.status.ready]
+    if crashing:
+        task_id, host, status = max(crashing, key=lambda instance: instance.status.restarts)
         detail = f"{name!r} crashes: {task_id} on {host} {status.last_exit} (restarts: {status.restarts})"
         yield Problem(name, detail, remedy)
 
     settled = state.latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
-    if settled and state.good and state.ready < state.replicas and not repeated:
+    if settled and state.good and state.ready < state.replicas and not crashing:
         reasons = [
             f": {instance.task_id} on {instance.host}: {instance.status.problem}"
             for instance in state.instances

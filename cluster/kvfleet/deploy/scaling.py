@@ -26,6 +26,7 @@ from kvstore.errors import BadRequest
 CPU: Final = "cpu"
 MEMORY: Final = "memory"
 RESPONSE: Final = "response_ms"
+
 _UTILIZATION_AFTER_SCALE_DOWN_MAX: Final = 0.8
 _RELATIVE_IMPROVEMENT_MIN: Final = 0.1
 _SAMPLE_GAP_S_MAX: Final = 10.0
@@ -121,7 +122,8 @@ class DemandHistory:
         """Record the current demand, and return the highest demand of the last FLEET_SCALE_DOWN_S. Returns infinity
         until samples cover that whole time without a gap.
         """
-        if not 0 <= now_s - self._last_s <= _SAMPLE_GAP_S_MAX:
+        follows_last_sample = 0 <= now_s - self._last_s <= _SAMPLE_GAP_S_MAX
+        if not follows_last_sample:
             self._since_s = now_s
             self._peaks.clear()
         self._last_s = now_s
@@ -168,7 +170,8 @@ def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Lo
 
     times = [(load.response_ms, load.requests_per_s) for load in loads if load.response_ms is not None]
     if policy.response_time_threshold_ms and times:
-        mean = sum(ms * rate for ms, rate in times) / (sum(rate for _, rate in times) or 1)
+        total_rate = sum(rate for _, rate in times)
+        mean = sum(ms * rate for ms, rate in times) / (total_rate or 1)  # weighted by requests; 0 without any
         figures.append(LoadMetric(RESPONSE, mean, policy.response_time_threshold_ms))
     return {metric.name: metric for metric in figures}
 
@@ -190,18 +193,20 @@ def _multiply_rounding_up(replicas: int, factor: float) -> int:
 def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: DemandHistory, now_ms: int) -> Scaled:
     """Return the new scaling decision, or `before` if it still holds. Call it about once a second."""
     replicas = before.replicas
-    age_s = abs(now_ms - before.at_ms) / 1000
+    age_s = abs(now_ms - before.at_ms) / 1000  # `before` may be from a clock that was ahead
     peak = history.peak(_instances_needed(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
         return before  # the metrics still include the time before that decision
 
+    # Rule 4 forgets a metric once it is within its threshold again.
     within_threshold = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
     tried = {name: reading for name, reading in before.tried.items() if name not in within_threshold}
 
     target = replicas
     reason = ""
-    if (cause := _scale_up_cause(seen, tried)) is not None:
-        if seen.measured >= replicas or age_s >= limits.FLEET_SCALE_STEP_S_MAX:
+    cause = _scale_up_cause(seen, tried)
+    if cause is not None:
+        if seen.measured >= replicas or age_s >= limits.FLEET_SCALE_STEP_S_MAX:  # rule 1
             target = scaled_up(policy, replicas)
             reason = str(cause)
     elif seen.may_shrink and peak <= _UTILIZATION_AFTER_SCALE_DOWN_MAX * scaled_down(policy, replicas):
@@ -209,7 +214,7 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
         reason = f"the load needs {peak:.1f} instances"
 
     if policy.dry_run:
-        would = 0 if target == replicas else target
+        would = 0 if target == replicas else target  # 0 stands for no change
         return before if would == before.would else Scaled(replicas, now_ms, reason, would)
     if target == replicas:
         return msgspec.structs.replace(before, would=0, tried=tried)
@@ -238,7 +243,8 @@ def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, f
     for name, metric in observation.figures.items():
         # HAProxy measures the response time over all instances.
         ratio = metric.ratio if name == RESPONSE else metric.ratio * measured_share
-        if ratio > 1 and (name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name])):
+        may_help = name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name])
+        if ratio > 1 and may_help:
             causes.append(metric)
     return max(causes, key=lambda metric: metric.ratio, default=None)
 

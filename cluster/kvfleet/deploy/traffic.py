@@ -100,6 +100,7 @@ def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]
     """
     active = [0 if traffic.is_idle(release) else weight for release, weight in instances]
     if not any(active):
+        # Fall back to the releases whose share is 0, and as a last resort to the excluded ones.
         standby = [0 if release in traffic.excluded else weight for release, weight in instances]
         return standby if any(standby) else [weight for _, weight in instances]
 
@@ -110,8 +111,14 @@ def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]
         return active
 
     # For example, with a share of 10 %, one new and three old instances of equal weight get 10, 30, 30 and 30 %.
-    share_per_weight = {True: traffic.share / new_total, False: (1 - traffic.share) / old_total}
-    shares = [weight * share_per_weight[candidate] for weight, candidate in zip(active, is_candidate, strict=True)]
+    new_share_per_weight = traffic.share / new_total
+    old_share_per_weight = (1 - traffic.share) / old_total
+    shares = [
+        weight * (new_share_per_weight if candidate else old_share_per_weight)
+        for weight, candidate in zip(active, is_candidate, strict=True)
+    ]
+
+    # Weights are integers, so use their whole range, and round no share down to nothing.
     scale = limits.FLEET_WEIGHT_MAX / max(shares)
     return [max(1, round(share * scale)) if share else 0 for share in shares]
 
@@ -204,7 +211,7 @@ class CanaryAnalyzer:
         """The traffic shares that this HAProxy applies to a service. They are the shares in the store, except that a
         release rejected by this HAProxy gets no requests.
         """
-        traffic = self._traffic.get(name, Traffic(0))
+        traffic = self._traffic.get(name, Traffic(candidate=0))  # the default spreads requests over all instances
         analysis = self._analyses.get(name)
         if analysis is not None and analysis.verdict and traffic.on_trial:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
@@ -214,10 +221,9 @@ class CanaryAnalyzer:
         """This HAProxy's report on each canary or blue-green release that has received requests, by service name. The
         host sends these reports to the controller.
         """
-        analyses = self._analyses.items()
         return {
             name: TrialReport(analysis.traffic.candidate, analysis.verdict)
-            for name, analysis in analyses
+            for name, analysis in self._analyses.items()
             if analysis.new.requests
         }
 
@@ -235,6 +241,9 @@ class CanaryAnalyzer:
         the old release gets no requests during the watch period.
         """
         is_all_or_nothing = traffic.share in (0, 1)
-        recent = self._recent.get(name, ()) if is_all_or_nothing else ()
-        tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BASELINE_BUCKET_S]
+        if not is_all_or_nothing:
+            return RequestTally()
+
+        age_s_max = traffic.watch_ms / 1000 + _BASELINE_BUCKET_S
+        tallies = [tally for at_s, tally in self._recent.get(name, ()) if now_s - at_s <= age_s_max]
         return RequestTally(sum(tally.requests for tally in tallies), sum(tally.failures for tally in tallies))

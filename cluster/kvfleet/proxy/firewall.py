@@ -60,7 +60,8 @@ def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
     rules = ["type filter hook input priority -10; policy accept;"]
     if closed := ", ".join(map(str, sorted({*ports}))):
         match = f"tcp dport {{ {closed} }}"
-        networks = [ipaddress.ip_network(source.partition("%")[0]) for source in sorted({*sources})]
+        without_zones = [source.partition("%")[0] for source in sorted({*sources})]  # as in "fe80::1%eth0"
+        networks = [ipaddress.ip_network(source) for source in without_zones]
         rules.append(f'{match} iif "lo" accept')
         for network in networks:
             family = "ip" if network.version == 4 else "ip6"
@@ -139,7 +140,10 @@ class Firewall:
         """Return a copy of `status` that says why this host's firewall cannot protect services that restrict their
         `callers`. The reason is "" if the firewall works.
         """
-        return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
+        return msgspec.structs.replace(status, no_firewall=self._unavailable_reason())
+
+    def _unavailable_reason(self) -> str:
+        return self.problem if self._configured else NO_FIREWALL
 
     async def start(self) -> None:
         """Install the firewall rules, and start verifying them periodically. On return, `problem` is "" if the firewall
@@ -169,10 +173,11 @@ class Firewall:
             self._save(_FirewallState(self._closed_ports() | {instance.id: tuple(ports)}, self._state.addresses))
         if self._allowed:
             await self._update()
-        if restricted and (problem := self.report(HostStatus()).no_firewall):
+        if restricted and (problem := self._unavailable_reason()):
             raise FirewallUnavailable(f"its port cannot be closed: {problem}")
 
     def _closed_ports(self) -> dict[str, tuple[int, ...]]:
+        """The saved ports, by instance id, of the instances that are still registered or running."""
         registered = {instance.id for instance in self._agent.instances}
         return {key: ports for key, ports in self._state.ports.items() if key in registered or self._is_running(key)}
 
@@ -198,13 +203,14 @@ class Firewall:
                 self.problem = str(error)
 
     async def _load_ruleset(self, text: str) -> None:
+        """Load the script `text`, unless it is loaded already and the table has not changed since."""
         if text == self._loaded_ruleset:
             with suppress(FirewallUnavailable):
                 if await nft("list", "table", "inet", self._table) == self._listed_ruleset:
                     return
             log.warning("the firewall's table was changed by something else, and is restored", table=self._table)
 
-        self._loaded_ruleset = ""
+        self._loaded_ruleset = ""  # so that a failure below is tried again
         await nft("-f", "-", text=text)
         self._listed_ruleset = await nft("list", "table", "inet", self._table)
         self._loaded_ruleset = text
@@ -224,4 +230,5 @@ class Firewall:
 
         with suppress(OSError):  # a full disk must not keep the table from being loaded
             self._save(_FirewallState(self._closed_ports(), addresses))
-        return [*addresses.values(), *(source for source in self._allowed if source not in self._names)]
+        networks = [source for source in self._allowed if source not in self._names]
+        return [*addresses.values(), *networks]

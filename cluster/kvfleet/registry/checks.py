@@ -88,9 +88,8 @@ class HealthTracker:
         if self.status.status is observed:
             self._consecutive = 0
             message = truncate_line(problem or "")
-            # Of "GET PATH: STATUS: BODY", ignore the body. It may differ each time, and every change is a write to the
-            # store.
-            if message.split(": ")[:2] == self.status.error_message.split(": ")[:2]:
+            # A response's body may differ each time, and every change of the status is a write to the store.
+            if _without_body(message) == _without_body(self.status.error_message):
                 return False
             self.status = msgspec.structs.replace(self.status, error_message=message)
             return True
@@ -105,6 +104,11 @@ class HealthTracker:
             self._starting = False
         self.status = HealthStatus(observed, self._now_ms(), truncate_line(problem or ""))
         return True
+
+
+def _without_body(message: str) -> list[str]:
+    """The first two parts of a check's message, such as "GET PATH: STATUS: BODY"."""
+    return message.split(": ")[:2]
 
 
 class HealthChecker:
@@ -159,11 +163,13 @@ class HealthChecker:
 
             # Most redirects pass the check. One to the same page over HTTPS fails, and one that adds "/" is followed.
             page, question_mark, query = path.partition("?")
-            if location.hostname not in (None, probe.host or instance.host):
+            is_other_host = location.hostname not in (None, probe.host or instance.host)
+            if is_other_host:
                 return None
             if probe.host and (location.scheme, location.path) == ("https", page):
                 return f"GET {path}: redirected to HTTPS: the application must trust the header X-Forwarded-Proto"
-            if location.path != f"{page}/" or page.endswith("/"):
+            adds_slash = location.path == f"{page}/" and not page.endswith("/")
+            if not adds_slash:
                 return None
             path = f"{page}/{question_mark}{query}"  # Django and Flask redirect to the page with its trailing slash
 
@@ -222,7 +228,7 @@ def is_own_address(host: str) -> bool:
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
-            probe.bind(address)
+            probe.bind(address)  # this fails for the address of another machine
     except (OSError, ValueError):  # ValueError: an invalid host name
         return False
     return True

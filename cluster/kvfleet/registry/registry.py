@@ -59,7 +59,7 @@ class Service:
     healthy: tuple[RegisteredInstance, ...]
 
 
-_EMPTY_SERVICE: Final = Service(0, (), ())
+_EMPTY_SERVICE: Final = Service(index=0, instances=(), healthy=())
 
 
 class Registry:
@@ -78,9 +78,9 @@ class Registry:
         self._silent_since: dict[str, float] = {}
         self._widespread_outage = False
 
-        self._services: dict[str, Service] = {}  # as of their last query
-        self._changed: dict[str, int] = {}  # the new index of each service that has changed since
-        self._revision = 0
+        self._services: dict[str, Service] = {}  # each service as it was when it was last queried
+        self._changed: dict[str, int] = {}  # the new index of each service that has changed since that query
+        self._revision = 0  # the highest revision of the store so far
         self._unconfirmed: set[str] = set()  # services whose index is not based on a store revision
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}  # by service; "" for the whole registry
 
@@ -144,21 +144,23 @@ class Registry:
         """Update the registry with data that was read from the store at `revision`. Only the hosts named in `changed`
         are updated, with their values in `hosts` and `instances`.
         """
-        names: set[str] = set()
+        changed_services: set[str] = set()
         hosts_changed = False
         for host in changed:
-            hosts_changed |= self._hosts.get(host) != hosts.get(host)
+            if self._hosts.get(host) != hosts.get(host):
+                hosts_changed = True
             if host in hosts:
                 self._hosts[host] = hosts[host]
             else:
                 self._hosts.pop(host, None)
 
-            names |= self._replace_instances(host, instances.get(host))
-            if host in self._by_host and host not in self._hosts:
+            changed_services |= self._replace_instances(host, instances.get(host))
+            is_silent = host in self._by_host and host not in self._hosts
+            if is_silent:
                 self._silent_since.setdefault(host, self._now())
             else:
                 self._silent_since.pop(host, None)
-        self._advance_index(names, revision, hosts_changed=hosts_changed)
+        self._advance_index(changed_services, revision, hosts_changed=hosts_changed)
 
     def expire_silent_hosts(self) -> list[str]:
         """Remove the hosts whose agents have been down for FLEET_HOST_EXPIRY_S, and return their names. Call it
@@ -170,11 +172,11 @@ class Registry:
         expired = [
             host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_HOST_EXPIRY_S
         ]
-        names: set[str] = set()
+        changed_services: set[str] = set()
         for host in expired:
-            names |= self._replace_instances(host, None)
+            changed_services |= self._replace_instances(host, row=None)
             del self._silent_since[host]
-        self._advance_index(names, revision=0)  # this agent's own change, which has no revision in the store
+        self._advance_index(changed_services, revision=0)  # this agent's own change, which has no revision in the store
         return expired
 
     def _replace_instances(self, host: str, row: HostInstances | None) -> set[str]:
@@ -209,6 +211,7 @@ class Registry:
         widespread = silent_count >= _SILENT_HOSTS_MIN and silent_count * _SILENT_FRACTION_DIVISOR >= host_count
         if widespread is not self._widespread_outage:
             self._widespread_outage = widespread
+            # By rule 3, this can change every service that has an instance on a silent host.
             names |= {name for host in self._silent_since for name, _ in self._by_host[host]}
 
         # A service that this agent has changed by itself gets another index, once the store's revision has advanced.

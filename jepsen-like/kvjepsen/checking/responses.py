@@ -24,7 +24,7 @@ _Query = Mapping[str, bytes]
 _Json = Mapping[str, Any]
 
 _ETCD_REVISION_OFFSET: Final = 1  # an empty etcd is at revision 1
-_DESCEND: Final = 2
+_DESCEND: Final = 2  # a `sort_order` of etcd
 
 
 class Exchange(NamedTuple):
@@ -62,7 +62,8 @@ class ResponseChecker:
 
     def contradiction(self, exchange: Exchange) -> str | None:
         """How `exchange` contradicts the changes; None if it does not."""
-        parameters = parse_qsl(exchange.target.partition("?")[2], encoding="latin-1")
+        _, _, query_string = exchange.target.partition("?")
+        parameters = parse_qsl(query_string, encoding="latin-1")  # latin-1 keeps every byte as it is
         query = {name: value.encode("latin-1") for name, value in parameters}
         match exchange.route, exchange.status:
             case "GET /v1/kv/{key}", 200 | 404:
@@ -89,7 +90,7 @@ class ResponseChecker:
         if is_pending_write:
             return None
         record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
-        return _compare("a read", value, record and record.value)
+        return _compare("a read", value, None if record is None else record.value)
 
     def _check_range(self, exchange: Exchange, query: _Query) -> str | None:
         page = json.loads(exchange.body)
@@ -105,19 +106,25 @@ class ResponseChecker:
         values = {key: record.value for key, record in self._state_at(revision).items() if _selects(query, key)}
         pending = [(key, value) for key, value in exchange.sent_at_one if shows_pending and _selects(query, key)]
         # Each key with a pending write may change the count by one.
-        if last_key is None and abs(page["count"] - len(values)) > len(dict(pending)):
+        pending_keys = {key for key, _ in pending}
+        is_first_page = last_key is None
+        if is_first_page and abs(page["count"] - len(values)) > len(pending_keys):
             return _compare("a count", page["count"], len(values))
         if query.get("count_only") == b"true":
             return None
 
         _apply_pending(values, pending, page["records"])
         rows = _rows_after(last_key, values, query)
-        return _compare("a range", returned, rows[: len(returned)] if page["cursor"] else rows)
+        if page["cursor"]:  # later pages have the rest
+            rows = rows[: len(returned)]
+        return _compare("a range", returned, rows)
 
     def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
-        # In etcd, a revision of 0 or less means the latest.
-        revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
+        revision = request.get("revision", 0)
+        if revision <= 0:  # in etcd, this means the latest
+            revision = int(page["header"]["revision"])
         state = self._state_at(revision - _ETCD_REVISION_OFFSET)
+
         start = b64decode(request["key"])
         end = b64decode(request.get("range_end", ""))
         # In etcd, an empty end selects one key, and an end of "\0" all keys from `start` on.
@@ -166,7 +173,8 @@ class ResponseChecker:
         for changed_at, key, value in self._changes:
             if changed_at > int(revision):
                 break
-            previous = state.pop(key, _Record(key, 0, changed_at, changed_at, b""))
+            absent = _Record(key, version=0, create_revision=changed_at, mod_revision=changed_at, value=b"")
+            previous = state.pop(key, absent)
             if value is not None:
                 state[key] = _Record(key, previous.version + 1, previous.create_revision, changed_at, value)
         return state
@@ -180,7 +188,9 @@ def is_applied_twice(name: str, exchanges: Sequence[Exchange]) -> bool:
         for exchange in named
         if exchange.status < 300 and "dry_run=true" not in exchange.target
     )
-    return len({result.get("revision") or result.get("auth_revision") for result in results} - {None}) > 1
+    revisions = {result.get("revision") or result.get("auth_revision") for result in results}
+    revisions.discard(None)
+    return len(revisions) > 1
 
 
 def _compare(what: str, returned: object, expected: object) -> str | None:
@@ -223,14 +233,19 @@ def _passes_filters(request: _Json, record: _Record) -> bool:
     """Whether `record` is within the revisions that a range request of etcd selects."""
     for field in ("mod_revision", "create_revision"):
         revision = getattr(record, field) + _ETCD_REVISION_OFFSET
-        if not request.get(f"min_{field}", 0) <= revision <= (request.get(f"max_{field}") or revision):
+        minimum = request.get(f"min_{field}", 0)
+        maximum = request.get(f"max_{field}")  # 0 or None means no bound
+        if revision < minimum or (maximum and revision > maximum):
             return False
     return True
 
 
 def _selects(query: _Query, key: bytes) -> bool:
-    is_in_range = query.get("start", b"") <= key and ("end" not in query or key < query["end"])
-    return is_in_range and key.startswith(query.get("prefix", b"")) and key == query.get("key", key)
+    if "key" in query and key != query["key"]:
+        return False
+    if "end" in query and key >= query["end"]:
+        return False
+    return key >= query.get("start", b"") and key.startswith(query.get("prefix", b""))
 
 
 def _key_and_value(record: _Json) -> tuple[bytes, bytes | None]:

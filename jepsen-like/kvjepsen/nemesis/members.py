@@ -64,12 +64,14 @@ class Membership(Fault):
         await in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
         try:
             await _add_learner(context, target)
-            await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 1, "no entry arrived")
+            await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, bound=1, failure="no entry arrived")
             await in_thread(faults.stall, cluster.topology, links)
             if restarts:
                 await in_thread(cluster.kill, target)
                 await in_thread(cluster.start, target)
-                await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 0, "the restart did not finish")
+                await _wait_metric_above(
+                    context, target, _COMMIT_INDEX_METRIC, bound=0, failure="the restart did not finish"
+                )
             await asyncio.sleep(_INTERRUPTION_S)
         finally:
             await in_thread(faults.heal, cluster.topology)
@@ -159,7 +161,8 @@ async def _request_until(
         while True:
             with suppress(KvError, LocalError):
                 view = await client.cluster_document()
-                if condition(next((member for member in view["members"] if member["name"] == target), None)):
+                target_entry = next((member for member in view["members"] if member["name"] == target), None)
+                if condition(target_entry):
                     return
             if time.monotonic() >= deadline:
                 raise NotReady(f"{target} {failure} within {READY_S_MAX:g} s. {problem}")
@@ -220,7 +223,9 @@ class Lag(Fault):
             await in_thread(context.cluster.start, target)
 
         await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
-        await _wait_metric_above(context, target, _SNAPSHOTS_INSTALLED_METRIC, 0, "no snapshot was installed")
+        await _wait_metric_above(
+            context, target, _SNAPSHOTS_INSTALLED_METRIC, bound=0, failure="no snapshot was installed"
+        )
         injection.effects.append(f"{target} installed a snapshot")
 
     async def _force_compaction(self, context: FaultContext, others: list[str]) -> None:
@@ -232,7 +237,7 @@ class Lag(Fault):
             before = [await context.metric(name, _SNAPSHOTS_TAKEN_METRIC) for name in others]
             for name, taken in zip(others, before, strict=True):
                 await _wait_metric_above(context, name, _SNAPSHOTS_TAKEN_METRIC, taken, "no snapshot was taken")
-            await client.put(FILLER_KEY, b"")
+            await client.put(FILLER_KEY, b"")  # leave no large value behind
 
 
 async def _wait_metric_above(context: FaultContext, name: str, sample: str, bound: float, failure: str) -> None:

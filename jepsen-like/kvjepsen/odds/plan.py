@@ -117,7 +117,7 @@ def exhaustive_trials(n: int) -> list[Trial]:
     trials = []
     for size in range(n + 1):
         for failed in combinations(node_names(n), size):
-            if size < n:
+            if size < n:  # some node survives, and can be the leader
                 trials.append(Trial(n, failed, leader_failed=False))
             if size > 0:
                 trials.append(Trial(n, failed, leader_failed=True))
@@ -148,7 +148,7 @@ def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, see
     if every:
         for n in sorted({layout.n for layout in layouts}):
             plan += exhaustive_trials(n)
-    # Interleave the cells, so that a run that ends early has sampled them all equally.
+    # Interleave the probabilities and layouts, so that a run that ends early has sampled them all equally.
     for number in range(trials):
         plan += [random_trial(layout, p, number, seed) for p in ps for layout in layouts]
     return plan
@@ -218,7 +218,7 @@ def find_outages(changes: Sequence[NodeChange], level: str, n: int, seconds: flo
     """Return the intervals in which `changes` leave too few nodes for `level`, except those of zero length."""
     intervals: list[Outage] = []
     failed = 0
-    since_s = None
+    since_s = None  # when the current outage began
     for change in changes:
         failed += -1 if change.up else 1
         served = is_available(level, n, failed)
@@ -228,4 +228,7 @@ def find_outages(changes: Sequence[NodeChange], level: str, n: int, seconds: flo
             if change.at_s > since_s:
                 intervals.append(Outage(since_s, change.at_s))
             since_s = None
-    return intervals if since_s is None else [*intervals, Outage(since_s, seconds)]
+
+    if since_s is not None:  # the last outage lasts until the end
+        intervals.append(Outage(since_s, seconds))
+    return intervals

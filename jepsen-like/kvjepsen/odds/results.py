@@ -91,7 +91,8 @@ def parse_observation(line: dict[str, Any]) -> Observation:
     trial = Trial(n, tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]), zones, zone_p)
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
     kinds = dict(line.get("kinds", {}))
-    if trial.id != line["id"] or not {*outcomes.values(), *kinds.values()} <= {"acknowledged", "refused", "unknown"}:
+    has_valid_outcomes = {*outcomes.values(), *kinds.values()} <= {"acknowledged", "refused", "unknown"}
+    if trial.id != line["id"] or not has_valid_outcomes:
         raise ValueError(f"{line['id']} does not match the fields of its line")
 
     return Observation(
@@ -144,7 +145,7 @@ class TrialLog:
         if not complete_lines:
             first_line = json.dumps(header).encode() + b"\n"
             if not first_line.startswith(data):  # not even the start of our header, so the file is the user's
-                require_absent(path.parent, TRIALS_FILE)
+                require_absent(path.parent, TRIALS_FILE)  # raises BadFolder
             require_absent(path.parent, *_REPORT_FILES)
             path.write_bytes(first_line)
             return
@@ -178,7 +179,7 @@ class Results:
         self.simulated = simulated
         self.mutant = mutant
 
-        # Not stored: they describe the machine during this run, and the next run tries again.
+        # These are not stored: they describe the machine during this run, and the next run tries again.
         self.setup_failures: list[str] = []
 
         self.observations: list[Observation] = []
