@@ -143,13 +143,13 @@ def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | 
     if any(configuration.values.get(setting) != value for setting, value in plain.items()):
         return False
     if len(plain) == len(changes):
-        return True
+        return True  # there are no secrets to compare
 
     try:
         return passwords.verify_password(
             bytes.fromhex(configuration.fingerprint), _secrets_digest(configuration, changes)
         )
-    except ValueError:  # any deployer may have written the row
+    except ValueError:  # the fingerprint is malformed; any deployer may have written the row
         return False
 
 
@@ -173,7 +173,9 @@ def new_token() -> Value:
 
 def token_sha256(configuration: Configuration | None) -> str:
     """The SHA-256 hash of the service's token; "" without a token."""
-    return "" if configuration is None else configuration.values.get(TOKEN_SETTING, Value("")).sha256
+    if configuration is None or TOKEN_SETTING not in configuration.values:
+        return ""
+    return configuration.values[TOKEN_SETTING].sha256
 
 
 def has_secrets(configuration: Configuration | None) -> bool:

@@ -77,26 +77,30 @@ class OneOffJobs:
         requested = {*state.run.jobs, *requests}
         self._start_errors = {key: problem for key, problem in self._start_errors.items() if key in requested}
         for key, job in [*state.jobs.items()]:
-            # the service was removed and deployed again
+            # If the service was removed and deployed again, another release now has the job's release number.
             replaced = job.created_at_ms != state.releases[job.release].created_at_ms
             if key not in requested or replaced:
                 await self._remove_job(key, job)
 
         # Release commands.
         for key in state.run.jobs:
-            if key not in state.jobs and self._preparer.results.get(key) == "":
-                await self._start_job(key, key, state.releases[key].spec.release)
+            if key not in state.jobs and self._is_prepared(key):
+                await self._start_job(key, release_name=key, command=state.releases[key].spec.release)
 
         # The commands of `kv run`.
         for key in requests.keys() - state.jobs.keys() - self._start_errors.keys():
             service, _, _ = key.partition("/")
             release = release_key(service, requests[key].release)
-            if self._preparer.results.get(release) != "":
+            if not self._is_prepared(release):
                 self._start_errors[key] = "was not started: the host does not have this release any more"
             elif len(state.jobs) >= limits.FLEET_JOBS_MAX:
                 self._start_errors[key] = f"was not started: {len(state.jobs)} other jobs are running there"
             else:
                 await self._start_job(key, release, requests[key].command)
+
+    def _is_prepared(self, release_name: str) -> bool:
+        """Whether the preparation of a release has ended without an error."""
+        return self._preparer.results.get(release_name) == ""
 
     def _requests_for_this_host(self) -> dict[str, JobRequest]:
         """The job requests addressed to this host, by key (SERVICE/run-ID). Any other key is ignored, because it could
@@ -119,6 +123,7 @@ class OneOffJobs:
             task = self._preparer.command_task(release_name, command)
             task = msgspec.structs.replace(task, once=True, log_bytes_max=limits.FLEET_LOG_MIB_MAX << 20, log_files=2)
             if key == release_name:  # a release command: stop it at the deployment's deadline
+                # The shim begins to stop a task `stop_s` before its lease ends.
                 until_s = time.clock_gettime(time.CLOCK_BOOTTIME) + release.spec.strategy.deadline_s + task.stop_s
                 self._supervisor.set_lease_deadline(_task_id(key, job), until_s)
                 task = msgspec.structs.replace(task, lease=True)
@@ -162,15 +167,16 @@ class OneOffJobs:
         `result` is included only with the last part.
         """
         offset = max(0, request.received)
-        data = b""
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
             problem = f"was stopped: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
             return JobStatus(problem=problem, offset=offset)
+
+        data = b""
         with suppress(FileNotFoundError), (task_dir / LOG_FILE).open("rb") as file:
             file.seek(offset)
             data = file.read(limits.FLEET_LOG_RESPONSE_BYTES_MAX)
 
-        # reuse the box: sealing again gives different bytes, which would cause a write
+        # An unchanged part is not sealed again: that gives different bytes, and so a write of the host's status.
         part = self._output_parts.get(key)
         if part is None or (part.offset, part.length) != (offset, len(data)):
             try:
@@ -195,7 +201,9 @@ async def stop_all_jobs(directory: Path) -> None:
 def _job_status(process: Status) -> JobStatus:
     if process.state != "ended":
         return JobStatus()
-    return JobStatus(process.code, "was interrupted" if process.code is None else "")
+    if process.code is None:
+        return JobStatus(problem="was interrupted")
+    return JobStatus(code=process.code)
 
 
 def _is_kv_run_job_id(text: str) -> bool:

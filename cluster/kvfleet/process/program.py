@@ -75,7 +75,7 @@ class Task(msgspec.Struct, frozen=True):
     log_files: int
     lease: bool = False
     """Whether the task may run only until the deadline in its lease file."""
-    stop_signal: int = 15
+    stop_signal: int = 15  # SIGTERM
     once: bool = False
 
 
@@ -187,10 +187,11 @@ def read_procfile(path: str) -> dict[str, str]:
         match = _PROCESS_TYPE.fullmatch(line.strip())
         if match is None:
             raise BadRequest(f"{path}, line {number}: not NAME: COMMAND")
-        name = match[1].lower().replace("_", "-")
+        process_type, command = match.groups()
+        name = process_type.lower().replace("_", "-")
         if name in commands:
-            raise BadRequest(f"{path}, line {number}: {match[1]} appears twice")
-        commands[name] = match[2]
+            raise BadRequest(f"{path}, line {number}: {process_type} appears twice")
+        commands[name] = command
     return commands
 
 

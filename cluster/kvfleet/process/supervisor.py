@@ -66,7 +66,7 @@ class Supervisor:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
-        self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._children: dict[str, subprocess.Popen[bytes]] = {}  # the shims that this process has started, by task id
 
     def statuses(self) -> dict[str, Status]:
         """The status of every task that has a directory, including tasks that have ended."""
@@ -79,27 +79,24 @@ class Supervisor:
             del self._children[task_id]
             child = None
 
+        # A shim that this agent has just started has not written its status yet.
+        state_without_shim: Literal["starting", "ended"] = "ended" if child is None else "starting"
         status_file = self._read_status_file(task_id)
-        if status_file is None or processes.state(status_file.shim) == "dead":
-            # A shim that this agent has just started has not written its status yet.
-            state: Literal["starting", "ended"] = "ended" if child is None else "starting"
-            if status_file is None:
-                return Status(state)
-            return Status(
-                state,
-                status_file.task,
-                None,
-                status_file.since_ms,
-                status_file.exits,
-                status_file.last,
-                status_file.code,
-            )
+        if status_file is None:
+            return Status(state_without_shim)
 
-        process = status_file.process
-        history = (status_file.since_ms, status_file.exits, status_file.last)
-        if process is None:
-            return Status("waiting", status_file.task, None, *history)
-        return Status("running", status_file.task, process.pid, *history)
+        status = Status(
+            state_without_shim,
+            digest=status_file.task,
+            since_ms=status_file.since_ms,
+            exits=status_file.exits,
+            last=status_file.last,
+        )
+        if processes.state(status_file.shim) == "dead":
+            return status._replace(code=status_file.code)
+        if status_file.process is None:
+            return status._replace(state="waiting")
+        return status._replace(state="running", pid=status_file.process.pid)
 
     def start(self, task_id: str, task: Task) -> None:
         """Start a shim for a task. The shim starts the task, unless another shim is already supervising it. Raises
@@ -156,6 +153,7 @@ class Supervisor:
     def foreign_tasks(self) -> list[str]:
         """The tasks whose shims are running as a user that this process may not signal."""
         shims = {task_id: file.shim for task_id in self._task_ids() if (file := self._read_status_file(task_id))}
+        # Signal 0 only tests whether a process can be signalled.
         return [
             task_id
             for task_id, process in shims.items()

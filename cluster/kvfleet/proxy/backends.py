@@ -59,9 +59,12 @@ def route_from_instances(service: Service) -> Route | None:
     """
     routed = [registered.instance for registered in service.instances if registered.instance.metadata.get("route")]
     newest = max(filter(_is_valid_instance, routed), key=lambda instance: instance.created_at_ms, default=None)
-    with suppress(BadRequest):
-        return None if newest is None else route_from_metadata(newest.metadata)
-    return None
+    if newest is None:
+        return None
+    try:
+        return route_from_metadata(newest.metadata)
+    except BadRequest:
+        return None
 
 
 def current_route(service: Service, deployed: DeployedService | None) -> Route | None:
@@ -79,7 +82,8 @@ def current_route(service: Service, deployed: DeployedService | None) -> Route |
 
     route = route_from_spec(deployed.routed_spec)
     if route.balance == "leastconn" and deployed.traffic.candidate:
-        return route._replace(balance="roundrobin")  # leastconn ignores weights among idle servers, and so the share
+        # Among idle servers, leastconn ignores the weights, which give the new release its share.
+        return route._replace(balance="roundrobin")
     return route
 
 
@@ -106,7 +110,8 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
     """
     valid = [registered.instance for registered in service.instances if _belongs_in_backend(registered.instance)]
     ready = [registered.instance for registered in service.healthy if _belongs_in_backend(registered.instance)]
-    ready = ready or [instance for instance in valid if not instance.maintenance and instance.health_status.since_ms]
+    if not ready:  # rule 1; `since_ms` is 0 while nothing is known of an instance's health
+        ready = [instance for instance in valid if not instance.maintenance and instance.health_status.since_ms]
 
     draining = [instance for instance in valid if instance.maintenance]
     drain_state = "maint" if route.sticky else "drain"  # a server in "drain" still gets clients that have its cookie
@@ -130,8 +135,9 @@ def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route
     for server, instance in members.items():
         weight = new_weights.get(server, server.weight)
         state = server.state
-        # A sticky cookie overrides a weight of 0. No client has a cookie for a release that has had no request yet.
-        if route.sticky and server.weight and not weight:
+        # A sticky cookie overrides a weight of 0, so such a server is disabled, unless no client can have its cookie.
+        loses_its_weight = server.weight and not weight
+        if route.sticky and loses_its_weight:
             has_had_requests = releases[server] != traffic.candidate or traffic.share != 0
             if has_had_requests:
                 state = "maint"
@@ -151,7 +157,7 @@ def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
         # The path is written into HAProxy's configuration, so it may have only the characters of a path, and "?".
         if host and URL_PATH.fullmatch(path.replace("?", "/")):
             return Probe(path, host, timeout_s)
-    return Probe("", "", timeout_s)
+    return Probe(path="", host="", timeout_s=timeout_s)
 
 
 class Resolver:

@@ -10,6 +10,8 @@ other call is loosened: a mutation may take effect at any time or never, and a r
 3. Shrink the witness: loosen every call without which it still fails.
 
 If the history fails only because of version counts, every mutation stays in the witness and only reads are dropped.
+
+A set of calls, such as `needed`, holds the index `i` of each.
 """
 
 import time
@@ -77,15 +79,13 @@ def _loosen_others(calls: Iterable[Call], needed: set[int]) -> list[Call]:
 
     Every other mutation gets an unknown outcome, and every other read-only call is dropped.
     """
-    return [
-        call if call.i in needed or not call.required else with_unknown_outcome(call)
-        for call in calls
-        if _is_kept(call, needed)
-    ]
-
-
-def _is_kept(call: Call, needed: set[int]) -> bool:
-    return call.i in needed or not call.is_read_only
+    loosened = []
+    for call in calls:
+        if call.i in needed:
+            loosened.append(call)
+        elif not call.is_read_only:
+            loosened.append(with_unknown_outcome(call) if call.required else call)
+    return loosened
 
 
 def _grow_witness(
@@ -100,8 +100,10 @@ def _grow_witness(
     initial_state, step = initial_state_and_step(calls)
     while True:
         outcome = trial(_loosen_others(calls, needed))
+        if outcome.verdict is Verdict.INVALID:
+            return needed
         if outcome.verdict is not Verdict.VALID:
-            return needed if outcome.verdict is Verdict.INVALID else None
+            return None
 
         order = [originals[call.i] for call in outcome.linearization]
         rest = [call for call in calls if call.required and call not in order]
@@ -141,6 +143,7 @@ def _first_uninsertable_call(order: list[Call], rest: Sequence[Call], initial_st
             new_states = _states_after_insert(order, states, position, call, step)
             if new_states is not None:
                 order.insert(position, call)
+                # The slice is one shorter than `new_states`, so `states` grows by one, as `order` has.
                 states[position + 1 : position + len(new_states)] = new_states
                 break
         else:
@@ -189,6 +192,7 @@ def _shrink_witness(calls: Sequence[Call], needed: set[int], fails: Callable[[Se
     has_versions = any(call.version is not None for call in calls)
     chunk_size = max(1, len(needed) // 2)
     while True:
+        # Versions count every mutation, so with them only read-only calls may be removed.
         candidates = sorted(call.i for call in calls if call.i in needed and (call.is_read_only or not has_versions))
         size_before = len(needed)
         for start in range(0, len(candidates), chunk_size):

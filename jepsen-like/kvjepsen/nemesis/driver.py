@@ -82,7 +82,8 @@ class Nemesis:
         nodes that clients must reach through a proxy.
         """
         async with AsyncExitStack() as stack:
-            for part in dict.fromkeys(part for name in names for part in split_pair(name)):
+            distinct_parts = dict.fromkeys(part for name in names for part in split_pair(name))
+            for part in distinct_parts:
                 await stack.enter_async_context(FAULTS[part].prepare(self._context))
             yield self._context.client_urls
 
@@ -94,7 +95,8 @@ class Nemesis:
             try:
                 await asyncio.wait_for(stop.wait(), rng.uniform(*quiet_s))
             except TimeoutError:  # the quiet period is over
-                remaining = remaining or rng.sample(names, len(names))
+                if not remaining:
+                    remaining = rng.sample(names, len(names))
                 await self.inject(remaining.pop(), stop)
 
     async def inject(self, name: str, stop: asyncio.Event | None = None) -> list[InjectedFault]:
@@ -120,11 +122,7 @@ class Nemesis:
                 duration_s = injections[0].duration_s
                 if duration_s is None:
                     duration_s = self._context.rng.uniform(*kinds[0].duration_s)
-                # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
-                short_s = min(duration_s, _DURATION_S_MIN)
-                await asyncio.sleep(short_s)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for((stop or asyncio.Event()).wait(), duration_s - short_s)
+                await _hold(duration_s, stop or asyncio.Event())
 
             cluster = self._context.cluster
             await in_thread(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
@@ -157,7 +155,8 @@ class Nemesis:
         views = await in_thread(cluster.views)
         while not any(view and view["leader"] for view in views.values()) and time.monotonic() < deadline:
             views = await in_thread(cluster.views)
-        newest = max(filter(None, views.values()), key=lambda view: int(view["term"]), default=None)
+        answers = [view for view in views.values() if view]
+        newest = max(answers, key=lambda view: int(view["term"]), default=None)
 
         pids = {}
         for name in cluster.topology.names:
@@ -176,6 +175,14 @@ class Nemesis:
             held_bytes=counts["held_bytes_total"],
             failed_operations=self._failed_operations(),
         )
+
+
+async def _hold(duration_s: float, stop: asyncio.Event) -> None:
+    """Wait for `duration_s`, or until `stop` is set. Always wait briefly, or the fault would have no visible effect."""
+    minimum_s = min(duration_s, _DURATION_S_MIN)
+    await asyncio.sleep(minimum_s)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(stop.wait(), duration_s - minimum_s)
 
 
 def split_pair(name: str) -> list[str]:

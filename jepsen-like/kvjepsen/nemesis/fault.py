@@ -172,7 +172,7 @@ class Fault(ABC):
     nodes_min: ClassVar[int] = 2
     duration_s: ClassVar[tuple[float, float]] = DURATION_S
     effect_scope: ClassVar[EffectScope] = EffectScope.ANY
-    # destroys a node's disk, and with it writes that only that node acknowledged at ONE
+    # Whether the fault destroys a node's disk, and with it the writes that only that node acknowledged at ONE.
     destroys_disk: ClassVar[bool] = False
     needs_workers: ClassVar[bool] = False
     workload: ClassVar[str] = ""  # the workload that it requires; empty for any

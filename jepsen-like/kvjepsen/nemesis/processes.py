@@ -67,9 +67,9 @@ class KillStarting(Kill):
     title = "SIGKILL for a minority of the nodes, and again while they start"
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
-        await super().stop(context, injection)
+        await super().stop(context, injection)  # starts the nodes
         await asyncio.sleep(context.rng.uniform(0, _STARTING_S_MAX))
-        await self.start(context, injection)
+        await self.start(context, injection)  # kills them again
         await super().stop(context, injection)
 
 
@@ -139,10 +139,11 @@ class TransferLeadership(Fault):
 
         deadline = time.monotonic() + _TRANSFER_S_MAX
         async with context.client(_TRANSFER_ATTEMPT_S_MAX) as client:
-            while not injection.effects and time.monotonic() < deadline:
+            while time.monotonic() < deadline:
                 try:
                     view = await client.transfer_leader(target)
                     injection.effects.append(f"{view.leader} leads")
+                    break
                 except (KvError, LocalError) as error:
                     context.progress(f"{target} does not lead yet: {error}")
 

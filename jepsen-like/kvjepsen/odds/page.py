@@ -135,7 +135,8 @@ def _subsets_section(subsets: Sequence[dict[str, Any]]) -> Iterator[Html]:
         wrong = sum(row["predicted"] != row["observed"] for row in rows)
         tried = f"{len(rows) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
         title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
-        yield tag("details", tag("summary", title), _subset_table(rows), open="" if wrong else None)
+        open_attribute = "" if wrong else None  # a table with a mismatch begins unfolded
+        yield tag("details", tag("summary", title), _subset_table(rows), open=open_attribute)
 
 
 def _notes(document: dict[str, Any]) -> Iterator[Html | None]:
@@ -165,9 +166,9 @@ def _legend_entries() -> Iterator[Child]:
 
 
 def _panels(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
-    for layout, of_layout in by_layout(cells).items():
+    for layout, layout_cells in by_layout(cells).items():
         for level in LEVELS:
-            panel = render_panel(layout, level, [cell for cell in of_layout if cell["level"] == level])
+            panel = render_panel(layout, level, [cell for cell in layout_cells if cell["level"] == level])
             yield tag("figure", tag("figcaption", f"{caption(layout)}, {level.upper()}"), panel)
 
 
@@ -181,7 +182,9 @@ def _highlight_refuted(lines: Iterable[Sequence[str]]) -> Iterator[list[Child]]:
 def _subset_table(subsets: Sequence[dict[str, Any]]) -> Html:
     trials: dict[tuple[Any, ...], dict[str, dict[str, Any]]] = {}
     for row in subsets:
-        trials.setdefault((tuple(row["failed"]), row["leader_failed"]), {})[row["level"]] = row
+        trial_key = (tuple(row["failed"]), row["leader_failed"])
+        rows_by_level = trials.setdefault(trial_key, {})
+        rows_by_level[row["level"]] = row
 
     lines = [
         [

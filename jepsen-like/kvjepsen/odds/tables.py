@@ -186,5 +186,8 @@ def format_share(value: float | None) -> str:
     # Two figures that differ only by floating-point error must be rounded in the same direction.
     value = round(value, _DECIMALS_MAX + 2)
     distance = round(1 - value, _DECIMALS_MAX)
-    decimals = _DECIMALS_MIN if distance <= 0 else 1 - math.floor(math.log10(distance))
-    return f"{value:.{min(max(decimals, _DECIMALS_MIN), _DECIMALS_MAX)}f}"
+    decimals = _DECIMALS_MIN
+    if distance > 0:
+        first_digit_place = -math.floor(math.log10(distance))  # 5 for a distance of 0.000012
+        decimals = min(max(first_digit_place + 1, _DECIMALS_MIN), _DECIMALS_MAX)
+    return f"{value:.{decimals}f}"

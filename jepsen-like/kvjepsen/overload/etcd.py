@@ -69,7 +69,8 @@ async def _read_watch_responses(stream: AsyncGenerator[Any, None], *, created: i
     while created > 0 or events > 0:
         response = await anext(stream)
         expect_equal(f"a watch is cancelled ({response.cancel_reason})", response.canceled, False)
-        created -= response.created
+        if response.created:
+            created -= 1
         events -= len(response.events)
     expect_equal("surplus events", -events, 0)
 
@@ -79,9 +80,8 @@ async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key with many watches."""
     async with client_with_keys(target) as writer, _open_clients(target) as clients, AsyncExitStack() as stack:
         per_client = watches // CLIENTS
-        streams = [
-            await stack.enter_async_context(aclosing(_open_watches(client, [0] * per_client))) for client in clients
-        ]
+        key_numbers = [0] * per_client  # every watch is of the same key
+        streams = [await stack.enter_async_context(aclosing(_open_watches(client, key_numbers))) for client in clients]
         await run_concurrently(_read_watch_responses(stream, created=per_client) for stream in streams)
 
         async def run() -> None:
@@ -121,9 +121,10 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
             response = await _call_from_all_clients(clients[:4], "Range", rpc_pb2.RangeRequest(**_WHOLE_RANGE))
             expect_equal("records", len(response.kvs), count)
 
-            for limit in (0, count // 3):
+            for limit in (0, count // 3):  # 0 means no limit
                 request = rpc_pb2.RangeRequest(**_WHOLE_RANGE, sort_target="MOD", sort_order="DESCEND", limit=limit)
-                expect_equal("sorted records", len((await _call(clients[0], "Range", request)).kvs), limit or count)
+                response = await _call(clients[0], "Range", request)
+                expect_equal("sorted records", len(response.kvs), limit or count)
 
         yield run
 
@@ -136,10 +137,13 @@ async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
         await put_keys(writer, range(count))
 
         async def run() -> None:
+            # Every second client reads one revision further back.
             requests = [
                 rpc_pb2.RangeRequest(**_WHOLE_RANGE, revision=past_revision - number % 2) for number in range(CLIENTS)
             ]
-            first, *_ = await run_concurrently(map(_call, clients, ["Range"] * CLIENTS, requests))
+            first, *_ = await run_concurrently(
+                _call(client, "Range", request) for client, request in zip(clients, requests, strict=True)
+            )
             expect_equal("records of the past", len(first.kvs), CLIENTS)
 
         yield run
