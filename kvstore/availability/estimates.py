@@ -36,7 +36,8 @@ def _ranked(sample: Sequence[float] | NDArray[np.float64], q: float, index_of: C
     if not 0 <= q <= 100:
         raise ValueError(f"percentile {q} is not from 0 to 100")
 
-    index = index_of(Fraction(repr(float(q))) / 100, values.size)
+    share = Fraction(repr(float(q))) / 100  # through its text, so that 99.9 is exactly 999/10
+    index = index_of(share, values.size)
     return float(np.partition(values, index)[index])
 
 
@@ -58,7 +59,9 @@ def clopper_pearson(successes: int, trials: int, confidence: float = 0.95) -> In
     """
     _check_counts(successes, trials)
     tail = _tail_of(confidence)
-    return Interval(_lower(successes, trials, tail), 1 - _lower(trials - successes, trials, tail))
+    failures = trials - successes
+    # The upper bound for successes mirrors the lower bound for failures.
+    return Interval(_lower(successes, trials, tail), 1 - _lower(failures, trials, tail))
 
 
 def wilson(successes: int, trials: int, confidence: float = 0.95) -> Interval:
@@ -69,8 +72,11 @@ def wilson(successes: int, trials: int, confidence: float = 0.95) -> Interval:
     _check_counts(successes, trials)
     z = -NormalDist().inv_cdf(_tail_of(confidence))
     spread = z * math.sqrt(successes * (trials - successes) / max(trials, 1) + z * z / 4)
-    low, high = ((successes + z * z / 2 + side) / (trials + z * z) for side in (-spread, spread))
-    return Interval(0.0 if successes == 0 else low, 1.0 if successes == trials else high)
+    centre = successes + z * z / 2
+    denominator = trials + z * z
+    low = 0.0 if successes == 0 else (centre - spread) / denominator
+    high = 1.0 if successes == trials else (centre + spread) / denominator
+    return Interval(low, high)
 
 
 def familywise_confidence(confidence: float, cells: int) -> float:
@@ -106,11 +112,12 @@ def trials_for_width(width: float, confidence: float = 0.95, p: float = 0.5) -> 
         raise ValueError(f"width {width}, p {p}: the width must be between 0 and 1, p from 0 to 1")
 
     z2 = NormalDist().inv_cdf(_tail_of(confidence)) ** 2
-    spread = p * (1 - p)
+    variance = p * (1 - p)
     # width^2 (n + z^2)^2 = 4 z^2 (n p (1-p) + z^2/4), a quadratic in n with one positive root.
-    middle = z2 * (2 * spread / width**2 - 1)
+    middle = z2 * (2 * variance / width**2 - 1)
     n = max(1, math.floor(middle + math.sqrt(middle**2 + (z2 / width) ** 2 * (1 - width**2))))
-    while 2 * math.sqrt(z2 * (n * spread + z2 / 4)) > width * (n + z2):
+    # The root was rounded down, so add trials while the interval is still too wide.
+    while 2 * math.sqrt(z2 * (n * variance + z2 / 4)) > width * (n + z2):
         n += 1
     return n
 
@@ -156,6 +163,7 @@ def _check_counts(successes: int, trials: int) -> None:
 
 
 def _tail_of(confidence: float) -> float:
+    """The probability that an interval with this confidence leaves out on each side."""
     if not 0 < confidence < 1:
         raise ValueError(f"confidence {confidence} is not between 0 and 1")
     return (1 - confidence) / 2
@@ -192,16 +200,16 @@ def post_stratified(
 
     stratum_confidence = familywise_confidence(confidence, len(share))
     bounds = np.array([clopper_pearson(x, t, stratum_confidence) for x, t in zip(successes, trials, strict=True)])
-    low, high = np.clip(share @ bounds, 0, 1)
+    low, high = np.clip(share @ bounds, 0, 1)  # the weighted sums of the strata's lower and upper bounds
 
     reached = np.asarray(trials) > 0
-    covered = float(share[reached].sum())
-    if covered == 0:
+    reached_weight = float(share[reached].sum())
+    if reached_weight == 0:
         raise ValueError("no stratum with a weight has trials")
 
     count = np.asarray(trials)[reached]
     rate = np.asarray(successes)[reached] / count
-    weight = share[reached] / covered
+    weight = share[reached] / reached_weight
     error = math.sqrt(float((weight**2 * rate * (1 - rate) / count).sum()))
     unreached = float(share[~reached].sum())
     return PostStratified(float(weight @ rate), error, Interval(float(low), float(high)), unreached)

@@ -17,7 +17,7 @@ from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json
 
 T = TypeVar("T")
 
-# A random choice among five nodes misses one of them this often for less than one page in a million.
+# See `_request_page`. If each attempt goes to a random one of five nodes, all miss for under one page in a million.
 _PAGE_ATTEMPTS_MAX: Final = 64
 
 _Parameters = Sequence[tuple[str, str | bytes | float | None]]
@@ -59,7 +59,7 @@ class KeyspaceCalls(Calls):
     its own moment; `timeout_s` applies to each page. A node older than 0.11 raises RouteNotFound.
     """
 
-    @flattened
+    @flattened  # callers get the keys one by one, not the pages that this yields
     async def list_keys(
         self,
         prefix: Data | None = None,
@@ -76,7 +76,7 @@ class KeyspaceCalls(Calls):
         """
         options = [("level", level), ("skip_protected", "true" if skip_protected else None)]
         async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), *options], timeout_s):
-            yield _parsed(page, "keys", info_from_json)
+            yield _parse_list(page, "keys", info_from_json)
 
     async def count_keys(
         self,
@@ -88,9 +88,9 @@ class KeyspaceCalls(Calls):
         timeout_s: Duration | None = None,
     ) -> KeyCounts:
         """The number of strings, collections and streams in a range."""
-        parameters = query([*_range(prefix, None, start, end), ("limit", 0), ("level", level)])
-        with _naming_version():
-            reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, None, write=False), timeout_s)
+        parameters = query([*_range(prefix, key=None, start=start, end=end), ("limit", 0), ("level", level)])
+        with _explaining_old_node():
+            reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, body=None, write=False), timeout_s)
         return KeyCounts(*_numbers(reply.body, KeyCounts._fields, read=True))
 
     @flattened
@@ -108,7 +108,7 @@ class KeyspaceCalls(Calls):
         moment. Raises Compacted if the node fails in the middle of a key that is being changed.
         """
         async for page in self._read_pages("/v1/dump", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
-            yield _parsed(page, "parts", part_from_json)
+            yield _parse_list(page, "parts", part_from_json)
 
     async def restore(
         self,
@@ -123,9 +123,9 @@ class KeyspaceCalls(Calls):
         """
         body = json.dumps({"parts": [part_json(part) for part in parts]}, ensure_ascii=False).encode()
         request = Request("POST", "/v1/restore", query([("level", level)]), JSON_BODY, body, write=True)
-        with _naming_version():
+        with _explaining_old_node():
             reply = await self._write(request, level, idempotency_key, timeout_s)
-        return _parsed(decode_json(reply.body, read=False), "errors", lambda error: error, read=False)
+        return _parse_list(decode_json(reply.body, read=False), "errors", lambda error: error, read=False)
 
     async def delete_keys(
         self,
@@ -139,8 +139,8 @@ class KeyspaceCalls(Calls):
     ) -> KeysDeleted:
         """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`."""
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
-        request = Request("DELETE", "/v1/keys", parameters, JSON, None, write=True)
-        with _naming_version():
+        request = Request("DELETE", "/v1/keys", parameters, JSON, body=None, write=True)
+        with _explaining_old_node():
             reply = await self._administer(request, timeout_s)
         return KeysDeleted(*_numbers(reply.body, KeysDeleted._fields, read=False))
 
@@ -170,14 +170,17 @@ class KeyspaceCalls(Calls):
         totals: dict[bytes, PrefixUsage] = {}
         largest_keys: list[KeyInfo] = []
         async for page in self._read_pages("/v1/usage", parameters, timeout_s):
-            rows = _parsed(page, "prefixes", _prefix_usage)
+            rows = _parse_list(page, "prefixes", _prefix_usage)
             for row in rows:
-                total = totals.get(row.prefix) or row._replace(keys=0, memory_bytes=0)
-                totals[row.prefix] = row._replace(
-                    keys=total.keys + row.keys, memory_bytes=total.memory_bytes + row.memory_bytes
-                )
+                total = totals.get(row.prefix)
+                if total is None:
+                    totals[row.prefix] = row
+                else:
+                    totals[row.prefix] = row._replace(
+                        keys=total.keys + row.keys, memory_bytes=total.memory_bytes + row.memory_bytes
+                    )
 
-            candidates = largest_keys + _parsed(page, "largest", info_from_json)
+            candidates = largest_keys + _parse_list(page, "largest", info_from_json)
             largest_keys = nlargest(largest, candidates, key=lambda key: key.memory_bytes)
             if progress is not None:
                 progress(sum(row.keys for row in rows), sum(row.memory_bytes for row in rows))
@@ -188,8 +191,8 @@ class KeyspaceCalls(Calls):
     ) -> AsyncIterator[dict[str, Any]]:
         cursor: str | None = None
         while True:
-            request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, None, write=False)
-            with _naming_version():
+            request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, body=None, write=False)
+            with _explaining_old_node():
                 page = decode_json((await self._request_page(request, timeout_s)).body, read=True)
             yield page
             cursor = page.get("cursor")
@@ -197,8 +200,10 @@ class KeyspaceCalls(Calls):
                 return
 
     async def _request_page(self, request: Request, timeout_s: Duration | None) -> Reply:
-        """Once a large key has changed, only the node that sent its first part has the rest. A load balancer may choose
-        another node for each request, so a refused request is repeated.
+        """Requests one page, and repeats the request while it is refused with Compacted.
+
+        Once a large key has changed, only the node that sent its first part has the rest. A load balancer may choose
+        another node for each request.
         """
         for _ in range(_PAGE_ATTEMPTS_MAX - 1):
             with suppress(Compacted):
@@ -207,13 +212,14 @@ class KeyspaceCalls(Calls):
 
 
 @contextmanager
-def _naming_version() -> Iterator[None]:
+def _explaining_old_node() -> Iterator[None]:
     """Rewords RouteNotFound, so that it names the version that is needed."""
     try:
         yield
     except RouteNotFound as error:
+        is_read = error.outcome is None  # only the error of a write has an outcome
         raise RouteNotFound(
-            "requests for keys of all types need a node of version 0.11 or later", read=error.outcome is None
+            "requests for keys of all types need a node of version 0.11 or later", read=is_read
         ) from None
 
 
@@ -227,7 +233,7 @@ def _prefix_usage(item: dict[str, Any]) -> PrefixUsage:
     return PrefixUsage(bytes_field(item, "prefix"), int(item["database"]), int(item["keys"]), int(item["memory_bytes"]))
 
 
-def _parsed(document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:
+def _parse_list(document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:
     try:
         return [parse(item) for item in document[name]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -96,7 +96,7 @@ class Check(msgspec.Struct):
     workload: str | None = None
     promise: str = ""
     counts: dict[str, Any] = {}
-    broken: int = 0
+    broken: int = 0  # the number of violations, of which `findings` may describe only some
     findings: list[FindingRecord] = []
 
     @property
@@ -115,8 +115,8 @@ class Results(msgspec.Struct):
     title: str = ""
     command: str = ""
     seed: int | None = None
-    kvstore: str = ""
-    python: str = ""
+    kvstore: str = ""  # its version
+    python: str = ""  # its version
     nodes: list[str] = []
     workloads: list[str] = []
     protocols: list[str] = msgspec.field(name="doors", default_factory=list)  # the file keeps the earlier name
@@ -127,10 +127,10 @@ class Results(msgspec.Struct):
     phases: list[Phase] = []
     faults: list[FaultRecord] = []
     skipped: list[SkippedFault] = []
-    not_reached: list[str] = []
+    not_reached: list[str] = []  # the faults whose turn did not come before the run ended
     checks: list[Check] = []
-    vacuous: list[str] = []
-    problem: str | None = None
+    vacuous: list[str] = []  # the reasons why the run proves too little
+    problem: str | None = None  # the error that aborted the run
 
 
 def read_results(path: Path) -> Results:
@@ -184,15 +184,16 @@ class Run:
 
     @cached_property
     def _timestamps(self) -> list[int]:
-        timestamps = [ns for phase in self.results.phases for ns in (phase.from_ns, phase.to_ns)]
+        timestamps: list[int | None] = []
+        for phase in self.results.phases:
+            timestamps += [phase.from_ns, phase.to_ns]
         for fault in self.results.faults:
-            timestamps += [fault.from_ns] if fault.to_ns is None else [fault.from_ns, fault.to_ns]
+            timestamps += [fault.from_ns, fault.to_ns]
         for op in self.history.operations:
             # A write's receipt is read after the write's response, so it can be the last event.
-            timestamps += [ns for ns in (op.t_ns, op.answered_ns, op.ended_ns) if ns is not None]
-        return timestamps + [
-            observation.t_ns for observation in self.history.observations if observation.t_ns is not None
-        ]
+            timestamps += [op.t_ns, op.answered_ns, op.ended_ns]
+        timestamps += [observation.t_ns for observation in self.history.observations]
+        return [ns for ns in timestamps if ns is not None]
 
 
 def read_run(directory: Path) -> Run:

@@ -32,7 +32,7 @@ def deferred_gc() -> Iterator[None]:
     A run leaves many reference cycles, and one collection is far cheaper than many. Older objects stay frozen until
     after it, so that only the run's objects are scanned.
     """
-    enabled = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     gc.freeze()
     try:
@@ -40,7 +40,7 @@ def deferred_gc() -> Iterator[None]:
     finally:
         gc.collect()
         gc.unfreeze()
-        if enabled:
+        if was_enabled:
             gc.enable()
 
 
@@ -97,14 +97,15 @@ def map_in_processes(function: Callable[[T], R], items: Iterable[T], jobs: int) 
         yield from map(function, items)
         return
 
-    rest = iter(items)
+    unsubmitted = iter(items)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=_init_worker) as pool:
-        pending: set[Future[R]] = {pool.submit(function, item) for item in islice(rest, 2 * jobs)}
+        # Two items for each process are submitted at a time, so that none waits for its next one.
+        pending: set[Future[R]] = {pool.submit(function, item) for item in islice(unsubmitted, 2 * jobs)}
         try:
             while pending:
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                pending |= {pool.submit(function, item) for item in islice(rest, len(done))}
+                pending |= {pool.submit(function, item) for item in islice(unsubmitted, len(done))}
                 for future in done:
                     yield future.result()
         finally:
@@ -155,15 +156,16 @@ def write_report(
     The report has the seed's plan, a smaller plan that fails in the same way, and the trace of the smaller plan.
     """
 
-    def verdict(plan: Schedule, trace: Callable[[str], None] | None = None) -> str | None:
+    def problem_of(plan: Schedule, trace: Callable[[str], None] | None = None) -> str | None:
         return _result_of(lambda _seed: run(plan, mutant, trace), seed).problem
 
     plan = make_schedule(seed, members=members)
-    shorter = shrink(plan, verdict, runs_max)
+    shorter = shrink(plan, problem_of, runs_max)
     trace_lines: list[str] = []
-    problem = verdict(shorter, trace_lines.append)
+    problem = problem_of(shorter, trace_lines.append)
 
     path = directory / f"seed-{seed}.txt"
+    # An earlier report may be replaced, but no other file.
     while path.exists() and not is_own_output(path, "replay: kv "):
         path = path.with_stem(f"{path.stem}-trace")
 
@@ -189,5 +191,9 @@ def write_report(
 
 def replay_command(seed: int, *, members: bool = False, mutant: str | None = None) -> str:
     """The command that runs `seed` again."""
-    options = (" --members" if members else "") + (f" --mutant {mutant}" if mutant else "")
-    return f"kv chaos simulate --seeds 1 --seed {seed}{options}"
+    command = f"kv chaos simulate --seeds 1 --seed {seed}"
+    if members:
+        command += " --members"
+    if mutant:
+        command += f" --mutant {mutant}"
+    return command

@@ -91,8 +91,10 @@ def _draw_cluster(seed: int, *, members: bool) -> Schedule:
         shape = shape._replace(joiners=size - founders, keeps_log=rng.random() < 0.4)
 
     nodes = tuple(f"n{number + 1}" for number in range(size))
-    tight = rng.random() < 0.4 or shape.keeps_log  # or a single message would carry the whole log
-    return Schedule(seed, tight, nodes, spares, (), (), shape=shape, hardware=draw_hardware(seed, nodes + spares))
+    # With a whole log the limits must be tight, or a single message would carry all of it.
+    tight = rng.random() < 0.4 or shape.keeps_log
+    hardware = draw_hardware(seed, nodes + spares)
+    return Schedule(seed, tight, nodes, spares, faults=(), clients=(), shape=shape, hardware=hardware)
 
 
 def _with_faults(plan: Schedule, without: Sequence[str] = ()) -> Schedule:
@@ -107,31 +109,35 @@ def _with_faults(plan: Schedule, without: Sequence[str] = ()) -> Schedule:
 
 def _with_tolerable_holds(plan: Schedule) -> Schedule:
     """Raise each hold of the feature level to the lowest level at which the plan's other faults can be checked."""
-    lowest = 0
+    lowest_level = 0
     if plan.has_gray_faults:
         # A gray fault can keep the level from rising, and every kind of write has to be served.
-        lowest = DEADLINES
+        lowest_level = DEADLINES
     if plan.has_fault(SetClock.name):
         # Below this level log time cannot step, so a jump ages events and idempotency keys, as documented.
-        lowest = max(lowest, CLOCK_STEPS)
+        lowest_level = max(lowest_level, CLOCK_STEPS)
 
     faults = tuple(
-        fault._replace(amount=max(fault.amount, lowest)) if fault.kind == Hold.name else fault for fault in plan.faults
+        fault._replace(amount=max(fault.amount, lowest_level)) if fault.kind == Hold.name else fault
+        for fault in plan.faults
     )
-    return plan if faults == plan.faults else plan._replace(faults=faults).excluding(Excuse.HELD_LEVEL_LOAD)
+    if faults == plan.faults:
+        return plan
+    return plan._replace(faults=faults).excluding(Excuse.HELD_LEVEL_LOAD)
 
 
 def _with_aimed_faults(plan: Schedule) -> Schedule:
     """Aim faults at transitions, and shorten the log so that there are more of them."""
     # On a full disk, a journal needs the reserve of a normal segment.
-    if plan.random("short log").random() < 0.45 and not (plan.has_fault(*FULL_DISKS) or plan.shape.keeps_log):
+    needs_normal_log = plan.has_fault(*FULL_DISKS) or plan.shape.keeps_log
+    if plan.random("short log").random() < 0.45 and not needs_normal_log:
         plan = plan._replace(shape=plan.shape._replace(short_log=True))
     if plan.random("aimed faults").random() > 0.75:
         return plan
 
     kinds = [kind for kind in KINDS.values() if kind.aims and kind.fits(plan)]
     if plan.has_gray_faults:
-        kinds.remove(SlowSync)  # its effects would last into their checks
+        kinds.remove(SlowSync)  # a slow sync would last into the checks of the gray faults
     aimed = (fault for kind in kinds for fault in draw_aimed_faults(kind, plan.random(f"aimed {kind.name}")))
     return plan._replace(aimed=tuple(sorted(aimed)))
 
@@ -143,7 +149,7 @@ def _with_workloads(plan: Schedule, operations: int) -> Schedule:
         calm_from_s=max([FAULT_PHASE_S, *(fault.until_s for fault in plan.faults)]),
     )
     if plan.has_fault(*DISK_COPIES):
-        return plan.excluding(Excuse.COPY_LOAD)
+        return plan.excluding(Excuse.COPY_LOAD)  # the workloads below cannot check a log that loses entries
     return plan._replace(order=plan.random("order").random() < 0.5, redis=draw_workloads(plan.seed))
 
 
@@ -158,9 +164,9 @@ def _with_random_requests(plan: Schedule) -> Schedule:
 
 def _with_knobs(plan: Schedule) -> Schedule:
     knobs = draw_knobs(plan.seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
-    forgetful = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}  # these make the store forget deletes
-    if forgetful and "linearizable" in plan.redis:
-        knobs = {name: value for name, value in knobs.items() if name not in forgetful}
+    forgetful_knobs = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}  # these make the store forget deletes
+    if forgetful_knobs and "linearizable" in plan.redis:
+        knobs = {name: value for name, value in knobs.items() if name not in forgetful_knobs}
         plan = plan.excluding(Excuse.FORGOTTEN_DELETE)
     if TOMBSTONES_MAX in knobs:
         plan = with_churn(plan)
@@ -177,7 +183,7 @@ def _tolerates_refusals(plan: Schedule) -> bool:
 def _with_storage(plan: Schedule) -> Schedule:
     rng = plan.random("has storage")
     chances = {ENCRYPTION: 0.2, BACKUPS: 0.15}
-    if not plan.has_gray_faults:  # their checks take every other node for healthy
+    if not plan.has_gray_faults:  # the checks of gray faults assume that every other node is healthy
         chances[DAMAGE] = 0.15
     if _tolerates_refusals(plan):
         chances[DATA_BOUND] = 0.35
@@ -186,8 +192,10 @@ def _with_storage(plan: Schedule) -> Schedule:
     # A copy of a disk would need the keys that a rotation removes.
     if ENCRYPTION in features and not plan.has_fault(*DISK_COPIES):
         features += (ROTATION,)
-    if DAMAGE in features:  # a node falls behind by so many bytes that it needs a snapshot
-        absence = PlannedFault(1.0, round(rng.uniform(3.0, 5.0), 4), Kill.name, (rng.choice(plan.nodes),))
+    if DAMAGE in features:
+        # One node is down while the clients write large values, so that it needs a snapshot afterwards.
+        returns_at_s = round(rng.uniform(3.0, 5.0), 4)
+        absence = PlannedFault(at_s=1.0, until_s=returns_at_s, kind=Kill.name, nodes=(rng.choice(plan.nodes),))
         clients = tuple(tuple(operation._replace(size=1_000) for operation in client) for client in plan.clients)
         plan = plan.with_faults([absence])._replace(clients=clients)
     return plan._replace(storage=features)

@@ -50,12 +50,14 @@ _RETRY_S: Final = 0.2
 _FILLER_BYTES: Final = SIM_SEGMENT_BYTES // 3
 _FILLER_COUNT: Final = 7  # more than a journal's current segment and its reserve hold
 
-# A plain put is the other kind. It goes through the clients of the run, so that the reads have something to miss.
+# The kinds of write besides a plain put. That one goes through the run's clients, so that the reads can miss it.
 _WRITES: Final = {
     "a put with a time to live": commands.put(b"gray/leased", b"v", ttl_ms=1_000),
     "a key with a deadline": commands.atomic_batch((), [steps.Put((b"gray/expiring",), b"v", 1_000)]),
     "a transaction": transaction((), [txn_steps.Put(b"gray/transaction", b"v", NO_LEASE)], ()),
-    "an event": commands.stream(b"gray/events", stream_actions.Add(b"", pack_fields([b"v", b"1"]), None, 0)),
+    "an event": commands.stream(
+        b"gray/events", stream_actions.Add(b"", pack_fields([b"v", b"1"]), trim=None, must_exist=0)
+    ),
     "a collection": commands.atomic_batch((), [steps.SetAdd((b"gray/set",), (b"v",))]),
     "a setting": commands.set_setting(TOMBSTONES_MAX, 100_000),
 }
@@ -95,15 +97,17 @@ class LivenessChecks(SimWorkload):
         """Wait until only gray faults are active, and check the rules until they end. Raises Violation."""
         time = self._cluster.time
         gray = [fault for fault in self._plan.faults if fault.is_gray]
-        start_s = max(fault.at_s if fault.is_gray else fault.until_s for fault in self._plan.faults)
-        start_s = max([start_s, *(fault.until_s for fault in self._plan.aimed)])
+        # The checks begin when all gray faults have begun, and all others have ended.
+        other_ends_s = [fault.until_s for fault in self._plan.faults if not fault.is_gray]
+        other_ends_s += [fault.until_s for fault in self._plan.aimed]
+        start_s = max([fault.at_s for fault in gray] + other_ends_s)
         until_s = min(fault.until_s for fault in gray)
 
         await asyncio.sleep(start_s - time.now + 0.001)
         while any(process.ended for process in self._cluster.processes.values()) and time.now < until_s:
             await asyncio.sleep(_RETRY_S)  # a graceful shutdown can outlast its fault
 
-        nodes = {name: _Observations(time.now, time.now) for name in self._plan.nodes}
+        nodes = {name: _Observations(current_at_s=time.now, prompt_since_s=time.now) for name in self._plan.nodes}
         with Tasks("liveness probes") as tasks:
             for name, seen in nodes.items():
                 tasks.start(self._write_every_kind(name, seen))
@@ -137,8 +141,10 @@ class LivenessChecks(SimWorkload):
             read.cancel()
 
     async def _read(self, name: str, seen: _Observations) -> None:
-        get = Operation(0.0, GET, "k0", name, "quorum", condition=None, size=0, timeout_s=ADMIT_S)
-        read = await self._clients.operate(get, b"")
+        get = Operation(
+            pause_s=0.0, kind=GET, key="k0", node=name, level="quorum", condition=None, size=0, timeout_s=ADMIT_S
+        )
+        read = await self._clients.operate(get, value=b"")
         if read.outcome == "ok":
             seen.current_at_s = max(seen.current_at_s, read.began_s)
 
@@ -155,12 +161,12 @@ class LivenessChecks(SimWorkload):
         now_s = self._cluster.time.now
         # The node may have been able to serve until just before the next read was sent.
         since_s = now_s - ADMIT_S - _READ_INTERVAL_S
-        if reason is not None:
+        if reason is not None:  # it says that it is not ready (rule 2)
             seen.unready = now_s, self._applied_index(name)
             is_serving = now_s - seen.prompt_since_s > ADMIT_S
             if is_serving and not Excuse.OVERDUE_SYNC.covers(self._cluster.disk_hangs(name), name):
                 raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s: {reason}")
-        elif seen.current_at_s < since_s:
+        elif seen.current_at_s < since_s:  # it says that it is ready, but has answered no recent read (rule 1)
             unready_s, unready_index = seen.unready
             has_just_recovered = unready_s >= since_s and self._applied_index(name) > unready_index
             if not Excuse.BRIEFLY_FRESH.covers(has_just_recovered, name):
@@ -190,13 +196,15 @@ class LivenessChecks(SimWorkload):
             while not await write():
                 await asyncio.sleep(_RETRY_S)
             seen.writing = None
-            if turn >= len(writes):
+
+            has_sent_every_kind = turn >= len(writes)
+            if has_sent_every_kind:
                 await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
         problem = self._why_not_serving(nodes, SERVE_S)
-        serves_with_allowance = not self._why_not_serving(nodes, self._serve_s)  # for one slow election
-        if problem and not Excuse.SLOW_ELECTION.covers(serves_with_allowance, self):
+        serves_after_slow_election = not self._why_not_serving(nodes, self._serve_s)
+        if problem and not Excuse.SLOW_ELECTION.covers(serves_after_slow_election, case=self):
             raise Violation(f"a healthy majority does not serve: {problem}")
 
     def _why_not_serving(self, nodes: dict[str, _Observations], limit_s: float) -> str | None:
@@ -221,8 +229,11 @@ class LivenessChecks(SimWorkload):
                 await asyncio.sleep(_RETRY_S)
 
     async def _put(self, name: str) -> bool:
-        put = Operation(0.0, PUT, "k0", name, "quorum", condition=None, size=0, timeout_s=TIMEOUT_S)
-        return (await self._clients.operate(put, b"gray.%d." % next(self._values))).outcome == "ok"
+        put = Operation(
+            pause_s=0.0, kind=PUT, key="k0", node=name, level="quorum", condition=None, size=0, timeout_s=TIMEOUT_S
+        )
+        recorded = await self._clients.operate(put, value=b"gray.%d." % next(self._values))
+        return recorded.outcome == "ok"
 
 
 async def _why_not_ready(node: SimNode) -> str | None:

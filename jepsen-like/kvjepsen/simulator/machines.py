@@ -69,7 +69,8 @@ class Process:
     @property
     def release(self) -> int:
         """The number of the release that it runs."""
-        return int(self.task.env["SERVICE_ID"].split("-")[-2])
+        *_, release, _ = self.task.env["SERVICE_ID"].split("-")
+        return int(release)
 
     @property
     def port(self) -> int:
@@ -112,10 +113,14 @@ class Machine:
         return self._processes
 
     def _advance(self) -> None:
-        """Apply the crashes and ends of leases that are due. Timers would be lost with the agent's event loop."""
+        """Apply the crashes and ends of leases that are due.
+
+        This happens on demand, because timers would be lost with the agent's event loop.
+        """
         now_s = self.now()
         for task_id, process in [*self._processes.items()]:
-            if process.task.lease and self._lease_deadlines_s.get(task_id, 0.0) - LEASE_MARGIN_S <= now_s:
+            must_end_s = self._lease_deadlines_s.get(task_id, 0.0) - LEASE_MARGIN_S
+            if process.task.lease and must_end_s <= now_s:
                 del self._processes[task_id]
             while process.crash_s <= now_s:
                 process.exits += 1
@@ -151,8 +156,10 @@ class Machine:
 
     def listener(self, port: int) -> Process | None:
         """The process that accepts connections at `port`. If several were given that port, the oldest holds it."""
-        holder = next((process for process in self.processes.values() if process.port == port), None)
-        return holder if holder is not None and holder.ready_s <= self.now() else None
+        for process in self.processes.values():
+            if process.port == port:
+                return process if process.ready_s <= self.now() else None
+        return None
 
     def passes_agent_check(self, port: int) -> bool:
         """Whether the agent's health check passes at `port`."""
@@ -167,7 +174,9 @@ class Machine:
     def serving(self, service: str, *, staying: bool = False) -> int:
         """Count the good processes of `service` that respond. With `staying`, omit those that are being stopped."""
         good = [process for process in self.processes.values() if process.service == service and process.kind == "good"]
-        return sum(self.listener(process.port) is process for process in good if not (staying and process.ending))
+        if staying:
+            good = [process for process in good if not process.ending]
+        return sum(self.listener(process.port) is process for process in good)
 
     # -- the interface of Supervisor
 
@@ -188,6 +197,7 @@ class Machine:
             return Status("ended")
 
         is_running = process.started_s <= self.now()
+        # A process that waits for its restart has done so since its crash.
         since_s = process.started_s if is_running else process.started_s - _RESTART_DELAY_S
         return Status(
             "running" if is_running else "waiting",
@@ -212,7 +222,7 @@ class Machine:
         self._task_dirs.discard(task_id)
 
     def orphaned_process(self, _task_id: str) -> None:
-        """There is none, because simulated shims are never killed."""
+        """No task has an orphaned process, because simulated shims are never killed."""
 
     def set_lease_deadline(self, task_id: str, boot_s: float) -> None:
         """Allow a task with a lease to run until `boot_s`."""
@@ -247,7 +257,7 @@ class SimRunner(Runner):
 
     async def _stop_task(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
         if process := self._machine.processes.get(task_id):
-            process.ending = True  # also one that is still desired, but with another command
+            process.ending = True  # `set_desired` misses a task that is still desired, but with another command
         await asyncio.sleep(self._machine.stalled_until_s - self._machine.now())
         await super()._stop_task(task_id, status, instance)
 

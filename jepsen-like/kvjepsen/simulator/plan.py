@@ -30,17 +30,19 @@ FOLLOW: Final = "follow"
 STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
 """The operations on a stream (`kvjepsen.simulator.events`)."""
 
+# The values of `Shape.origin`.
 FOUNDED: Final = "founded"
 RESTORED: Final = "restored"
 RECOVERED: Final = "recovered"
 
+# The features in `Schedule.storage`.
 ENCRYPTION: Final = "encryption"
 ROTATION: Final = "key rotations"
 BACKUPS: Final = "scheduled backups"
 DATA_BOUND: Final = "a bound on data"
 DAMAGE: Final = "damaged snapshots"
 
-# The targets of a gray fault.
+# The targets of a gray fault: one that lasts, while its members keep running (`kvjepsen.simulator.liveness`).
 LEADER: Final = "leader"
 FOLLOWER: Final = "follower"
 OTHER_FOLLOWER: Final = "other-follower"
@@ -102,6 +104,7 @@ class Operation(NamedTuple):
     """One planned client request, sent `pause_s` seconds after the client's previous one.
 
     - `condition`: the kind of precondition of a write, or a variant of a stream operation.
+    - `size`: the bytes to which a written value is padded.
     - `repeat_at`: a node that gets the same request again under the same idempotency key, whatever the outcome.
     - `staleness_s`: the staleness bound of a read at level ONE.
     - `ttl_s`: the time to live of a put, or None.
@@ -123,7 +126,7 @@ class Operation(NamedTuple):
 class Shape(NamedTuple):
     """How the cluster begins, and how its nodes run.
 
-    - `origin`: FOUNDED, or else see `kvjepsen.simulator.procedures.restores`.
+    - `origin`: FOUNDED, RESTORED or RECOVERED; see `kvjepsen.simulator.procedures.restores` for the last two.
     - `joiners`: how many of the plan's nodes are not founders. Faults add them.
     - `keeps_log`: logs are not compacted, so a new member replays every earlier configuration.
     - `monitored`: the nodes run the periodic checks of `kv serve`, such as the poll of peers.
@@ -141,6 +144,7 @@ class Schedule(NamedTuple):
     """The complete plan of a simulated run: nodes, faults and client operations.
 
     - `tight`: lower the replication limits so far that they are reached constantly.
+    - `spares`: further hosts, which faults may add as members.
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
     - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.invariants.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
@@ -149,7 +153,7 @@ class Schedule(NamedTuple):
     - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
     - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
     - `probers`: run `kvjepsen.simulator.probers`.
-    - `exclusions`: the excuses for what was drawn or could be checked, but is left out.
+    - `exclusions`: for each check or workload that this plan has to leave out, the excuse.
     - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
     """
 

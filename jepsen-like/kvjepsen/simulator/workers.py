@@ -42,29 +42,30 @@ _TIMEOUT_S: Final = 3.0
 _FUTURE_REVISION: Final = 1 << 60
 
 _Change = tuple[int, bytes]  # a revision and a key
+_Heal = Callable[[], None]
 
 
-def _kill(cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
+def _kill(cluster: SimClusterWithWorkers, worker: SimWorker) -> _Heal:
     cluster.kill_worker(worker.process.name)
     return lambda: None
 
 
-def _pause(_cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
+def _pause(_cluster: SimClusterWithWorkers, worker: SimWorker) -> _Heal:
     worker.process.loop.pause()
     return worker.process.loop.resume
 
 
-def _stall_feed(_cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
+def _stall_feed(_cluster: SimClusterWithWorkers, worker: SimWorker) -> _Heal:
     worker.to_worker.stall(True)
     return partial(worker.to_worker.stall, False)
 
 
-def _stall_requests(_cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
+def _stall_requests(_cluster: SimClusterWithWorkers, worker: SimWorker) -> _Heal:
     worker.to_main.stall(True)
     return partial(worker.to_main.stall, False)
 
 
-def _break_link(_cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[[], None]:
+def _break_link(_cluster: SimClusterWithWorkers, worker: SimWorker) -> _Heal:
     worker.to_worker.abort()
     worker.to_main.abort()
     return lambda: None
@@ -88,17 +89,17 @@ class WorkersRun(Run):
         self._faults_end_s = _FAULT_PHASE_S
 
         for _ in range(rng.randint(4, 14)):
-            duration_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
-            cluster.loop.call_later(rng.uniform(0.5, _FAULT_PHASE_S), self._inject, rng.choice(_FAULTS), duration_s)
+            outlasts_silence_limit = rng.random() < 0.05
+            duration_s = limits.WORKER_SILENCE_S_MAX + 1 if outlasts_silence_limit else rng.uniform(0.02, 1.2)
+            at_s = rng.uniform(0.5, _FAULT_PHASE_S)
+            cluster.loop.call_later(at_s, self._inject, rng.choice(_FAULTS), duration_s)
 
         cluster.tasks.start(self._watch())
         super()._execute_plan()
         cluster.run(self._check_watch(), timeout_s=HEAL_S_MAX)
         cluster.run(self._check_permissions(), timeout_s=2 * HEAL_S_MAX)
 
-    def _inject(
-        self, fault: Callable[[SimClusterWithWorkers, SimWorker], Callable[[], None]], duration_s: float
-    ) -> None:
+    def _inject(self, fault: Callable[[SimClusterWithWorkers, SimWorker], _Heal], duration_s: float) -> None:
         cluster = self.cluster
         if cluster.workers:
             name = self._rng.choice(sorted(cluster.workers))
@@ -109,6 +110,7 @@ class WorkersRun(Run):
             cluster.loop.call_later(duration_s, heal)
 
     async def _converge(self) -> None:
+        # Wait for the workers' faults too. One that begins meanwhile may postpone their end.
         while (left_s := self._faults_end_s + _WORKER_RESTART_S - self.cluster.time.now) > 0:
             await asyncio.sleep(left_s + 0.001)
         await super()._converge()
@@ -118,7 +120,7 @@ class WorkersRun(Run):
     async def _watch(self) -> None:
         """Watches all keys, and resumes at the next node after each interruption."""
         while True:
-            received: list[_Change] = []
+            received: list[_Change] = []  # filled by the request, so that it survives the request's failure
             if self._watched:
                 last_revision, _ = self._watched[-1]
                 start = last_revision + 1
@@ -176,7 +178,7 @@ class WorkersRun(Run):
         for what, request in _REQUESTS.items():
             await cluster.call(name, partial(_change_auth, (auth.USER_GRANT, _USER, "all")))
             await asyncio.sleep(0.05)
-            await cluster.call_worker(worker, partial(_as_user, store, request))
+            await cluster.call_worker(worker, partial(_as_user, store, request))  # with the role, it succeeds
 
             # Revoke the role while the worker cannot learn of it.
             heal = _stall_feed(cluster, worker)
@@ -190,15 +192,20 @@ class WorkersRun(Run):
 async def _collect_changes(start: int, received: list[_Change], node: NodeStore) -> None:
     until = asyncio.get_running_loop().time() + 0.5
     with closing(await node.watch(b"", prefix=True, start=start, timeout_s=0.5)) as watch:
-        while isinstance(changes := await watch.changes(until), list) and changes:
+        while True:
+            changes = await watch.changes(until)
+            if not isinstance(changes, list) or not changes:
+                return  # the watch has ended, or the time is over
             received += [(change.revision, change.key) for change in changes]
 
 
 async def _change_auth(change: tuple[Any, ...], node: NodeStore) -> None:
     """Change a user, a role or the auth settings, and wait until `node` has applied the change."""
-    await node.view(queries.revision(), timeout_s=_TIMEOUT_S)
+    await node.view(queries.revision(), timeout_s=_TIMEOUT_S)  # a read makes the node catch up
     op = commands.auth(*change)
-    await node.write(commands.checked(op, node.auth.revision) if node.auth.enabled else op, timeout_s=_TIMEOUT_S)
+    if node.auth.enabled:
+        op = commands.checked(op, node.auth.revision)
+    await node.write(op, timeout_s=_TIMEOUT_S)
     await node.view(queries.revision(), timeout_s=_TIMEOUT_S)
 
 

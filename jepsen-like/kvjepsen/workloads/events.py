@@ -58,7 +58,7 @@ class Streams(Workload):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_STREAM)
-        self._webhook_pool = KeyPool(f"{self.name}/sent", 1, _OPS_PER_WEBHOOK_STREAM)
+        self._webhook_pool = KeyPool(f"{self.name}/sent", slots=1, ops_per_key=_OPS_PER_WEBHOOK_STREAM)
         self._with_group: set[str] = set()  # the streams whose consumer group or webhook is known to exist
 
     def keys(self) -> Iterable[str]:
@@ -92,13 +92,13 @@ class Streams(Workload):
             "publish",
             key,
             number,
-            lambda: worker.client.publish(key, fields, timeout_s=WRITE_S_MAX),
-            lambda event_id: event_id,
+            send=lambda: worker.client.publish(key, fields, timeout_s=WRITE_S_MAX),
+            to_value=lambda event_id: event_id,
         )
 
     async def _ensure_webhook(self, client: AsyncClient, key: str, receiver: Receiver) -> bool:
         """Create the stream's webhook if it has none. Return whether it has one now."""
-        # The platform is optional. Without it, no run has a receiver.
+        # Imported here, because kvfleet is optional. Without it, no run has a receiver.
         from kvfleet.events.webhooks import Webhook, consumer_group_name, webhooks_table
 
         if key not in self._with_group:
@@ -126,17 +126,17 @@ class Streams(Workload):
         taken: list[str] = []
 
         def to_value(delivered: list[Event]) -> Any:
-            taken.extend(event.id for event in delivered)
+            taken.extend(event.id for event in delivered)  # `mutate` does not return the response
             return [[event.id, int(event.fields["n"]), event.deliveries] for event in delivered]
 
         await worker.mutate(
             "take",
             key,
-            None,
-            lambda: worker.client.consume(
+            value=None,
+            send=lambda: worker.client.consume(
                 key, _GROUP, worker.name, limit=_EVENTS_PER_POLL_MAX, idle_s=idle_s, timeout_s=timeout_s
             ),
-            to_value,
+            to_value=to_value,
         )
         return taken if worker.succeeded else None
 
@@ -148,7 +148,7 @@ class Streams(Workload):
     async def prepare_final_reads(self) -> None:
         """Drain all streams, wait for webhook delivery to finish, and record what the receiver got."""
         node = next(iter(self.context.nodes))
-        undrained_keys = iter(self._key_pool.keys)
+        undrained_keys = iter(self._key_pool.keys)  # shared by the tasks, so each stream is drained once
         until = time.monotonic() + _DRAIN_S_MAX
         async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
@@ -162,9 +162,10 @@ class Streams(Workload):
             worker = Worker(self.context, FINAL, node, client, random.Random(0))
             until = time.monotonic() + _WEBHOOK_DELIVERY_S_MAX
             for key in self._webhook_keys:
-                while key in self._with_group and time.monotonic() < until and not await _is_delivered(client, key):
+                has_webhook = key in self._with_group
+                while has_webhook and time.monotonic() < until and not await _is_delivered(client, key):
                     await asyncio.sleep(_IDLE_S / 4)
-                await worker.mutate("receive", key, None, partial(self._delivered, key), list)
+                await worker.mutate("receive", key, value=None, send=partial(self._delivered, key), to_value=list)
 
     async def _consume_remaining_events(self, worker: Worker, key: str, until: float) -> None:
         while time.monotonic() < until:
@@ -172,12 +173,14 @@ class Streams(Workload):
                 await asyncio.sleep(_IDLE_S)
                 continue
             taken = await self._take(worker, key, idle_s=0.0, timeout_s=FINAL_S_MAX)
-            if taken == []:
-                return  # the stream is drained; a failed poll returns None instead
-            if taken:
-                await self._acknowledge(worker, key, taken, FINAL_S_MAX)
+            if taken is None:
+                continue  # the poll has failed
+            if not taken:
+                return  # the stream is drained
+            await self._acknowledge(worker, key, taken, FINAL_S_MAX)
 
     async def _delivered(self, key: str) -> list[list[Any]]:
+        """The id and the number of each event of this stream that the receiver got."""
         assert self.context.receiver is not None
         return [[event_id, int(fields["n"])] for event_id, fields in self.context.receiver.deliveries(f"/{key}")]
 

@@ -32,7 +32,7 @@ from kvstore.client.txn import Delete, Put, Step
 from kvstore.errors import Compacted, KvError, LocalError
 from kvstore.util.tasks import Tasks
 
-_HISTORY_KEY: Final = "watch/changes"
+_HISTORY_KEY: Final = "watch/changes"  # the history records all changes under this key, whichever keys they touch
 _KEYS: Final = [f"watch/key/{number}" for number in range(40)]
 _PREFIX: Final = b"watch/key/"
 _LAST_KEY: Final = "watch/key/last"
@@ -57,7 +57,7 @@ class _Watcher:
     access: Access
     start: int = 1
     received: list[_Event] = field(default_factory=list)
-    gaps: list[tuple[int, int]] = field(default_factory=list)
+    gaps: list[tuple[int, int]] = field(default_factory=list)  # the first and last revision of each compacted range
     error: str | None = None
 
     async def follow(self, until: int | None = None) -> None:
@@ -89,7 +89,8 @@ class _Watcher:
         finally:
             watch.close()
             # Drop a partly received revision: the next watch delivers all of it again.
-            self.start = max(self.start, (watch.revision or 0) + 1)
+            last_complete_revision = watch.revision or 0
+            self.start = max(self.start, last_complete_revision + 1)
             while self.received and self.received[-1].revision >= self.start:
                 self.received.pop()
 
@@ -155,18 +156,19 @@ class Watchers(Workload):
         rng = worker.rng
         if rng.random() < 0.3:
             keys = rng.sample(_KEYS, rng.randint(2, _TRANSACTION_KEYS_MAX))
-            puts = rng.randint(1, len(keys))
-            await self._change(worker, keys[:puts], keys[puts:])
+            put_count = rng.randint(1, len(keys))
+            await self._change(worker, put=keys[:put_count], delete=keys[put_count:])
         elif rng.random() < 0.8:
-            await self._change(worker, [rng.choice(_KEYS)], [])
+            await self._change(worker, put=[rng.choice(_KEYS)], delete=[])
         else:
-            await self._change(worker, [], [rng.choice(_KEYS)])
+            await self._change(worker, put=[], delete=[rng.choice(_KEYS)])
 
     async def _change(self, worker: Worker, put: list[str], delete: list[str], timeout_s: float = WRITE_S_MAX) -> None:
         number = next(self._values)
         value = {"n": number, "put": put, "delete": delete}
         data = b"%d" % number
         client = worker.client
+
         if len(put) + len(delete) > 1:
             steps: list[Step] = [*(Put(key.encode(), data) for key in put), *(Delete(key.encode()) for key in delete)]
             await worker.transact("change", _HISTORY_KEY, value, lambda: client.txn((), steps, timeout_s=timeout_s))
@@ -184,8 +186,9 @@ class Watchers(Workload):
         check is undecided.
         """
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
-            worker = Worker(self.context, "watch-last", next(iter(self.context.nodes)), client, random.Random(0))
-            await self._change(worker, [_LAST_KEY], [], FINAL_S_MAX)
+            first_node = next(iter(self.context.nodes))
+            worker = Worker(self.context, "watch-last", first_node, client, random.Random(0))
+            await self._change(worker, put=[_LAST_KEY], delete=[], timeout_s=FINAL_S_MAX)
         if not worker.succeeded:
             return
 
@@ -203,7 +206,7 @@ class Watchers(Workload):
     def _record(self, watcher: _Watcher) -> None:
         recorder = self.context.recorder
 
-        def line(f: str, value: object, error: str | None = None) -> None:
+        def record_operation(f: str, value: object, error: str | None = None) -> None:
             invocation = recorder.invoke(
                 self.context.new_process(), f, key=f"watch/by/{watcher.name}", client=watcher.name
             )
@@ -213,11 +216,11 @@ class Watchers(Workload):
                 recorder.fail(invocation, error)
 
         for gap in watcher.gaps:
-            line("compacted", gap)
+            record_operation("compacted", gap)
         for first in range(0, len(watcher.received), _EVENTS_PER_LINE):
-            line("watched", watcher.received[first : first + _EVENTS_PER_LINE])
+            record_operation("watched", watcher.received[first : first + _EVENTS_PER_LINE])
         if watcher.error is not None:
-            line("watched", None, watcher.error)
+            record_operation("watched", value=None, error=watcher.error)
 
     @staticmethod
     def checks(history: History) -> list[Check]:

@@ -32,7 +32,7 @@ JSON_BODY: Final = {**JSON, "Content-Type": "application/json"}
 
 _ENDPOINTS: Final = "KV_ENDPOINTS"
 _UNRESERVED: Final = re.compile(rb"[A-Za-z0-9_.~-]*")
-_DOTS: Final = {b".": "%2E", b"..": "%2E%2E"}
+_DOTS: Final = {b".": "%2E", b"..": "%2E%2E"}  # percent-encoding leaves dots alone, but a proxy would resolve these
 
 
 def bounds(prefix: Data | None, start: Data | None, end: Data | None, *, read: bool) -> list[tuple[str, bytes | None]]:
@@ -63,7 +63,8 @@ def query(parameters: Iterable[tuple[str, str | bytes | float | None]]) -> str:
     for name, value in parameters:
         if value is None:
             continue
-        pairs.append(f"{name}={_percent_encoded(value if isinstance(value, bytes) else str(value).encode())}")
+        data = value if isinstance(value, bytes) else str(value).encode()
+        pairs.append(f"{name}={_percent_encoded(data)}")
     return "&".join(pairs)
 
 
@@ -71,7 +72,7 @@ def _percent_encoded(data: bytes) -> str:
     return data.decode() if _UNRESERVED.fullmatch(data) else quote_from_bytes(data, safe=b"")
 
 
-# What a forked child has inherited is never finalized there: closing a connection would take it from the parent, too.
+# Keeps alive what a forked child has inherited: finalizing a connection there would take it from the parent, too.
 INHERITED: Final[list[object]] = []
 
 
@@ -98,15 +99,17 @@ class Calls:
         transport: Transport | None = None,
         pacing: Pacing | None = None,
     ) -> None:
-        uses_default = False
+        uses_default_endpoint = False
         if endpoints is None:
             sources = config.environment(read_profile=None)
             setting = config.lookup(sources, "endpoints")
             tls = tls or config.tls_of(sources)
-            uses_default = setting is None
+            uses_default_endpoint = setting is None
             endpoints = "" if setting is None else setting.text
             # An identity among the arguments wins over the environment's.
-            if token is None and user is None and password is None and getattr(tls, "cert", None) is None:
+            has_credentials = token is not None or user is not None or password is not None
+            has_certificate = getattr(tls, "cert", None) is not None  # the type of `tls` is checked only below
+            if not has_credentials and not has_certificate:
                 token, user, password = _credentials(sources)
 
         if (user is None) != (password is None):
@@ -114,7 +117,7 @@ class Calls:
         if tls is not None and not isinstance(tls, Tls):
             raise TypeError(f"'tls' must be a Tls, not {type(tls).__name__}. For example: Tls(cacert=\"ca.pem\")")
 
-        parsed_endpoints = parse_endpoints(DEFAULT_ENDPOINT if uses_default else endpoints, self._default_port)
+        parsed_endpoints = parse_endpoints(DEFAULT_ENDPOINT if uses_default_endpoint else endpoints, self._default_port)
         pacing = pacing or Pacing()
         self._pacing = pacing
         self._timeout_s = seconds("timeout_s", timeout_s)
@@ -123,12 +126,13 @@ class Calls:
         self._members = members
         last_restore = LastRestore()  # outside the transport, which a fork replaces
 
+        # `_open` calls these factories: now, and again in each forked child.
         def new_login() -> Login | None:
             return None if token is None and user is None else Login(pacing.now, token, user, password)
 
         def new_transport(login: Login | None) -> Transport:
             carrier = _http_transport(tls, last_restore) if transport is None else transport
-            if uses_default:
+            if uses_default_endpoint:
                 carrier = _DefaultEndpointTransport(carrier)
             if discover and transport is None:
                 carrier = DiscoveringTransport(carrier, members, login, pacing.now)
@@ -184,6 +188,7 @@ class Calls:
     async def _write(
         self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None, key: bytes = b""
     ) -> Reply:
+        """Sends a write under `idempotency_key`, or under an automatic name. `key` is that of a put or a delete."""
         self._reopen_if_forked()
         if idempotency_key is not None:
             request = request.with_name("Idempotency-Key", _checked(idempotency_key))
@@ -230,12 +235,12 @@ class _DefaultEndpointTransport:
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         """See Transport.send."""
-        with _explained():
+        with _explaining_default_endpoint():
             return await self._transport.send(endpoint, request, total_s=total_s, idle_s=idle_s)
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         """See Transport.open."""
-        with _explained():
+        with _explaining_default_endpoint():
             return await self._transport.open(endpoint, request, begin_s=begin_s, idle_s=idle_s)
 
     async def close(self) -> None:
@@ -244,7 +249,7 @@ class _DefaultEndpointTransport:
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _explaining_default_endpoint() -> Iterator[None]:
     try:
         yield
     except NotSent as error:

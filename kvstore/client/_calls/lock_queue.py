@@ -55,7 +55,8 @@ def contender_key(name: bytes, lease_id: int) -> bytes:
 
 def is_contender(name: bytes, key: bytes) -> bool:
     """Whether `key`, which is under NAME/, belongs to the queue of `name`."""
-    return _LEASE_ID.fullmatch(key[len(name) + 1 :]) is not None
+    after_slash = key[len(name) + 1 :]
+    return _LEASE_ID.fullmatch(after_slash) is not None
 
 
 def done_key(name: bytes, label: bytes) -> bytes:
@@ -88,7 +89,8 @@ class LocalContenders:
         self._joining = asyncio.Semaphore(CLIENT_LOCKS_JOINING_MAX)
         self._waiting: dict[bytes, asyncio.Event] = {}
         self.tasks = Tasks("client locks")
-        self.leases: dict[AsyncLease, None] = {}  # of those that do not hold their lock yet, in order of arrival
+        # The leases of the contenders that do not hold their lock yet: a set, in order of arrival.
+        self.leases: dict[AsyncLease, None] = {}
         self.closed = False
 
     def close(self) -> list[AsyncLease]:
@@ -119,7 +121,7 @@ class LocalContenders:
 
     @contextmanager
     def waiting(self, key: bytes) -> Iterator[None]:
-        """The contender with `key` does not hold its lock before the end of the block."""
+        """Marks the contender with `key` as waiting for its lock until the block ends; see `end_of_wait`."""
         done = asyncio.Event()
         self._waiting[key] = done
         try:
@@ -146,11 +148,11 @@ class Place:
         self._ahead: tuple[bytes, int] | None = None  # an older contender, and the revision at which it was seen
 
     async def locate(self) -> None:
-        """The first read, at the revision of the arrival: later contenders cannot lengthen it."""
+        """Reads the queue for the first time, as of this key's arrival, so that no later contender has to be read."""
         try:
             await self._read(self._revision)
         except Compacted:
-            await self._read(None)
+            await self._read(revision=None)
 
     async def wait_until_first(self, local: LocalContenders, until: float | None) -> None:
         """Raises TimeoutError if another key is still ahead at `until`, and LeaseLost if its own was deleted."""
@@ -164,12 +166,13 @@ class Place:
                     # Behind a waiting task of the same client no watch, and so no connection, is needed.
                     end_of_wait = local.end_of_wait(key)
                     if end_of_wait is None:
-                        await self._deletion(key, revision)
+                        await self._wait_for_deletion(key, after=revision)
                     else:
                         await end_of_wait.wait()
-            await self._read(None)
+            await self._read(revision=None)
 
-    async def _deletion(self, key: bytes, after: int) -> None:
+    async def _wait_for_deletion(self, key: bytes, after: int) -> None:
+        """Returns when `key` is deleted after that revision, or if the history is too short to tell."""
         with suppress(Compacted):
             async with self._client.watch(key, start=after + 1) as watch:
                 async for event in watch:
@@ -178,7 +181,10 @@ class Place:
             raise ConnectionLost(_CLOSED)
 
     async def _read(self, revision: int | None) -> None:
-        """Finds an older contender. Pages may be of different revisions, because older contenders only disappear."""
+        """Sets `_ahead` to an older contender, or to None if there is none. `revision=None` reads the present state.
+
+        Pages may be of different revisions, because older contenders only disappear.
+        """
         end = self._end
         page_size = _FIRST_PAGE_KEYS
         saw_own_key = False

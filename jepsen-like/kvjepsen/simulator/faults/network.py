@@ -76,7 +76,7 @@ class CutLink(Partition, PairFault):
     def draw(cls, rng: random.Random, plan: Schedule) -> list[PlannedFault]:
         if rng.random() > cls.chance:
             return []
-        return [PlannedFault(0.0, 1.0, cls.name, tuple(cls.draw_nodes(rng, plan)))]
+        return [PlannedFault(at_s=0.0, until_s=1.0, kind=cls.name, nodes=tuple(cls.draw_nodes(rng, plan)))]
 
     @staticmethod
     def links(fault: PlannedFault, hosts: Sequence[str]) -> list[Link]:
@@ -84,7 +84,7 @@ class CutLink(Partition, PairFault):
 
 
 class _PartitionOfAll(Partition):
-    """Its targets are all nodes in some order, also those that lose no link."""
+    """A partition whose `nodes` are all nodes in a random order, including those that lose no link."""
 
     @classmethod
     def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:
@@ -129,9 +129,14 @@ class Ring(_PartitionOfAll):
         nodes = fault.nodes
         if len(nodes) <= 3:
             return _links_between(nodes[:1], nodes[1:2])
-        # Neighbours are one place apart, or are the first and the last node.
-        places = product(range(len(nodes)), repeat=2)
-        return [(nodes[one], nodes[other]) for one, other in places if 1 < abs(one - other) < len(nodes) - 1]
+
+        links = []
+        for source, target in product(range(len(nodes)), repeat=2):
+            # Neighbours are one place apart, or are the first and the last node.
+            distance = abs(source - target)
+            if 1 < distance < len(nodes) - 1:
+                links.append((nodes[source], nodes[target]))
+        return links
 
 
 class Reset(PairFault):
@@ -147,7 +152,7 @@ class Reset(PairFault):
 
 
 class CannotDial(FaultKind):
-    """The first node cannot open connections to the second, or else to any node."""
+    """The first node cannot open connections to the second or, if it is the only target, to any node."""
 
     name = "cannot-dial"
 
@@ -168,7 +173,7 @@ class LatencySpikes(FaultKind):
 
     def __init__(self, cluster: SimCluster, shared: SharedFaultState) -> None:
         super().__init__(cluster, shared)
-        self._percent = 0
+        self._percent = 0  # the sum over the active faults, which may overlap
 
     @classmethod
     def draw_nodes(cls, rng: random.Random, plan: Schedule) -> Iterable[str]:

@@ -58,8 +58,9 @@ class ElectionRules(Observer):
         self._transfer_terms: set[int] = set()  # in which a leader has asked this node to campaign
         self._vote_requests: dict[tuple[str, int], VoteRequest] = {}  # by candidate and term
 
-        self._arrivals_s: dict[tuple[int, int], float] = {}  # by term and sequence number; NO_MESSAGE for keepalives
-        self._contact = _Contact("", 0, -math.inf)  # the last that this node has answered
+        # When each message of a leader arrived, by term and sequence number. A keepalive has the number NO_MESSAGE.
+        self._arrivals_s: dict[tuple[int, int], float] = {}
+        self._contact = _Contact(leader="", term=0, at_s=-math.inf)  # the last one that this node has answered
         self._silent_ticks: Counter[str] = Counter()  # by peer, since its last message
         # The sequence numbers and times of the last appends, by follower and term.
         self._last_appends: defaultdict[tuple[str, int], deque[tuple[int, float]]] = defaultdict(
@@ -79,7 +80,7 @@ class ElectionRules(Observer):
         elif type(message) is VoteRequest and not message.pre:
             self._vote_requests[peer, message.term] = message
         elif type(message) is TimeoutNow:
-            self._transfer_terms.add(message.term + 1)
+            self._transfer_terms.add(message.term + 1)  # the campaign will be for the next term
 
     def on_send(self, peer: str, message: Message) -> None:
         if type(message) is Append:
@@ -91,7 +92,7 @@ class ElectionRules(Observer):
         elif type(message) is ReadRoundReply and is_keepalive(message):
             self._record_contact(peer, message.term, NO_MESSAGE)
         elif type(message) is VoteRequest:
-            self._check_sent_vote(self.node.name, message)
+            self._check_sent_vote(self.node.name, message)  # a candidate votes for itself
         elif type(message) is VoteReply and message.granted:
             self._check_sent_vote(peer, message)
 
@@ -124,7 +125,10 @@ class ElectionRules(Observer):
         if not message.pre:
             if durable != (message.term, candidate):
                 self.fail("R5", f"sends {message} while its durable term and vote are {durable}")
-        elif durable != (journal.term, journal.voted_for):
+            return
+
+        # A pre-vote, or a request for one.
+        if durable != (journal.term, journal.voted_for):
             self.fail("R8", f"sends {message} while its term or vote is being synced")
         elif self._is_in_contact() or self.engine.status().role == "leader":
             self.fail("R7", f"sends {message} although it has a leader")
@@ -145,6 +149,7 @@ class ElectionRules(Observer):
     # -- contact
 
     def _record_contact(self, leader: str, term: int, seq: int) -> None:
+        """This node answers the message `seq` of `leader`. The contact counts from when that message arrived."""
         at_s = self._arrivals_s.get((term, seq), -math.inf)
         if at_s > self._contact.at_s:
             self._contact = _Contact(leader, term, at_s)
@@ -165,7 +170,7 @@ class ElectionRules(Observer):
             self.fail("R14", f"campaigns within an election timeout of a message of {leader}")
 
         if term != self.journal.term:
-            return
+            return  # the last contact was with the leader of another term
         for stream in self.cluster.network.streams:
             is_from_leader = stream.loop is loop and stream.other.host == leader
             if is_from_leader and loop.local(stream.unread_since_s) < self._contact_ends_s():
@@ -179,9 +184,12 @@ class ElectionRules(Observer):
         responsive = []
         for peer, progress in leadership.progress.items():
             if appends := self._last_appends[peer, leadership.term]:
-                seq, sent_s = appends[0]
-                has_stayed_connected = seq >= progress.first_connection_seq and self.engine.peer(peer) is not None
-                if has_stayed_connected and sent_s < progress.last_message_s:
+                oldest_seq, oldest_sent_s = appends[0]
+                has_stayed_connected = (
+                    oldest_seq >= progress.first_connection_seq and self.engine.peer(peer) is not None
+                )
+                has_answered_since = oldest_sent_s < progress.last_message_s
+                if has_stayed_connected and has_answered_since:
                     responsive.append(peer)
         if self.is_majority_with(responsive):
             self.fail("R14", f"steps down for the silence of {responsive}, to which it has sent too few heartbeats")
@@ -190,12 +198,14 @@ class ElectionRules(Observer):
         """Runs at each tick while this node leads `term`."""
         if not self.engine.leads or self.engine.term != term:
             return
-        self._silent_ticks.update(self.journal.configuration.voters)
+
+        self._silent_ticks.update(self.journal.configuration.voters)  # adds one tick for each voter
         responsive = {name for name, ticks in self._silent_ticks.items() if ticks <= _SILENT_TICKS_MAX}
         if not self.is_majority_with(responsive):
             self.fail("R10", f"still leads term {term}, with recent messages of only {sorted(responsive)}")
         self.process.loop.call_later(self._timeout_s / _TICKS_PER_TIMEOUT, self._check_quorum, term)
 
     def _check_keepalives(self) -> None:
+        """Called when this node takes a role other than leader. A leader's keepalive is a ReadRound."""
         if any(type(self.engine.keepalive(name)) is ReadRound for name in self.journal.configuration.names):
             self.fail("R15", "sends a leader's keepalives, but does not lead")

@@ -35,15 +35,18 @@ from kvstore.storage.disk import Disk
 from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimCluster, SimProcess
-from kvstore.testing.disk import KEPT, LOST, SimDisk
+from kvstore.testing.disk import KEPT, LOST, Fate, SimDisk
 
 _UNTIL_S: Final = 6.0  # when key rotations, backups and changes of the data bound end
 _POLL_S: Final = 0.1
 _ROTATION_S_MAX: Final = 15.0
 _BACKUP_DIR: Final = "backups"
+_NEARLY_FULL_BYTES: Final = 500
+_AMPLE_BYTES: Final = 1 << 30
 
 
 def _key_ring(active: int, *others: int) -> KeyRing:
+    """A ring with the keys of these numbers, each made from its number. PLAIN stands for no encryption."""
     return KeyRing(active, {number: number.to_bytes(32) for number in (active, *others) if number != PLAIN})
 
 
@@ -64,15 +67,16 @@ class StorageRun(SimWorkload):
         if ENCRYPTION in self._features:
             # Each node has its own key. A third of them begin without encrypting.
             for number, name in enumerate(cluster.names, 1):
-                cluster.vaults[name] = Vault(_key_ring(rng.choice((PLAIN, number, number)), number), rng.randbytes)
+                active_key = rng.choice((PLAIN, number, number))
+                cluster.vaults[name] = Vault(_key_ring(active_key, number), rng.randbytes)
 
     def _on_boot(self, process: SimProcess, opened: DataDirectory) -> None:
         assert process.node is not None
-        put = opened.snapshots.put
+        real_put = opened.snapshots.put
 
         def check_and_put(temporary: str, info: SnapshotInfo) -> SnapshotInfo:
             self._check_snapshot(process.name, opened.disk, temporary, opened.vault)
-            return put(temporary, info)
+            return real_put(temporary, info)
 
         opened.snapshots.put = check_and_put  # type: ignore[method-assign]
 
@@ -120,13 +124,14 @@ class StorageRun(SimWorkload):
             await asyncio.sleep(rng.uniform(0.0, 2 * _POLL_S))
 
     def _disk_after_power_loss(self, host: str) -> SimDisk:
-        disk = self._cluster.disks[host].after_crash(self._rng.choice((LOST, self._rng.randrange)))
-        disk.capacity_bytes = SimDisk().capacity_bytes
+        fate: Fate = self._rng.choice((LOST, self._rng.randrange))  # all unsynced data is lost, or a random part of it
+        disk = self._cluster.disks[host].after_crash(fate)
+        disk.capacity_bytes = SimDisk().capacity_bytes  # the copy has room, even if the original is full
         return disk
 
     def _reopen(self, disk: SimDisk, opened: DataDirectory) -> object:
         """Open and close the copy of a data directory on `disk`, and return a summary of it. Raises LocalError."""
-        bootstrap = Bootstrap(opened.identity.name, {}, "")
+        bootstrap = Bootstrap(opened.identity.name, members={}, cluster_token="")
         vault = opened.vault
         copy = open_directory(disk, opened.path, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=vault)
         with closing(copy.journal) as journal, closing(copy.hints) as hints:
@@ -138,15 +143,15 @@ class StorageRun(SimWorkload):
         intact = self._disk_after_power_loss(host)
         intact_summary = self._reopen(intact, opened)
 
-        for folder_name in ("journal", "intents", "snapshots"):
+        for folder_name in ("journal", "intents", "snapshots"):  # "intents" holds the hints
             folder = f"{opened.path}/{folder_name}"
             for path in (f"{folder}/{name}" for name in intact.list(folder) if name.endswith((".seg", ".snap"))):
-                disk = intact.after_crash(KEPT)
+                disk = intact.after_crash(KEPT)  # a whole copy
                 size = len(intact.read(path))
                 offset = rng.choice((rng.randrange(size), rng.randrange(50), size - rng.randint(1, 50)))
                 damage = rng.choice((disk.flip, disk.cut))
                 damage(path, offset)
-                with suppress(CorruptData):
+                with suppress(CorruptData):  # refusing to open is correct
                     if self._reopen(disk, opened) != intact_summary:
                         self._fail(f"damage goes unnoticed: {path} of {host}, at offset {offset}")
 
@@ -184,12 +189,14 @@ class StorageRun(SimWorkload):
         """Run scheduled backups onto a second disk of the host, which is full now and then."""
         host = process.name
         rng = self._rng
+        # The disk outlives the process. A restart loses a random part of its unsynced data.
         disk = self._backup_disks.get(host, SimDisk()).after_crash(rng.randrange)
         self._backup_disks[host] = disk
 
         schedule = backup_schedule.Schedule(
             _BACKUP_DIR, every_s=rng.choice((1, 3)), keep=rng.randint(1, 2), keep_daily=rng.randint(0, 1)
         )
+        # The backups' worker thread is replaced by the simulated loop's executor.
         no_thread = SimpleNamespace(submit=partial(process.loop.run_in_executor, None), close=lambda _timeout_s: None)
         with mock.patch.object(backup_schedule, "_DaemonWorker", return_value=no_thread):
             backups = backup_schedule.ScheduledBackups(
@@ -208,7 +215,7 @@ class StorageRun(SimWorkload):
 
         checked = 0
         while not process.ended and self._cluster.time.now < _UNTIL_S:
-            disk.fill(rng.choice((500, 1 << 30, 1 << 30, 1 << 30)))
+            disk.fill(free_bytes=rng.choice((_NEARLY_FULL_BYTES, _AMPLE_BYTES, _AMPLE_BYTES, _AMPLE_BYTES)))
             await asyncio.sleep(_POLL_S)
             if backups.made_total > checked:
                 checked = backups.made_total
@@ -228,9 +235,14 @@ class StorageRun(SimWorkload):
         rng = self._rng
         unbounded = node.quota.bytes_max
         while self._cluster.time.now < _UNTIL_S:
-            node.quota.bytes_max = rng.choice((unbounded, int(node.machine.data_bytes * rng.uniform(0.8, 1.3))))
-            await node.low_memory.report("simulated" if rng.random() < 0.05 else None)
-            await asyncio.sleep(min(rng.uniform(0.2, 1.5), _UNTIL_S + _POLL_S - self._cluster.time.now))
+            near_size = int(node.machine.data_bytes * rng.uniform(0.8, 1.3))
+            node.quota.bytes_max = rng.choice((unbounded, near_size))
+            low_memory_reason = "simulated" if rng.random() < 0.05 else None
+            await node.low_memory.report(low_memory_reason)
+
+            left_s = _UNTIL_S + _POLL_S - self._cluster.time.now
+            await asyncio.sleep(min(rng.uniform(0.2, 1.5), left_s))
+
         node.quota.bytes_max = unbounded
         await node.low_memory.report(None)
 

@@ -31,6 +31,7 @@ from kvstore.testing.loop import EPOCH_MS
 _CLIENTS: Final = 6
 _WAIT_S: Final = 0.6
 _BACKUP: Final = "GET /v1/snapshot"
+# The fields of responses whose values later requests reuse.
 _NUMBERS: Final = re.compile(rb'"(revision|id|session)":(\d+)')
 _TEXTS: Final = re.compile(rb'"(receipt|cursor)":("[^"]+")')
 # Auth with an odd password would lock all clients out.
@@ -74,8 +75,8 @@ class RequestsWorkload(Workload):
         self._exchanges: list[Exchange] = []
         self._sent_at_one: defaultdict[str, list[Write]] = defaultdict(list)
         """The writes at level ONE, by the node that they were sent to."""
-        self._names: dict[str, bool] = {}
-        """The unique idempotency keys, and whether the feature level was too low for each."""
+        self._name_may_be_ignored: dict[str, bool] = {}
+        """For each idempotency key that was sent: whether the feature level was too low for its route to honour it."""
         self._refused_values: list[bytes] = []
         self._shown = bytearray()
         """All successful responses."""
@@ -92,7 +93,7 @@ class RequestsWorkload(Workload):
         return self.rng.choice(sorted(self.redis.cluster.processes) or self.nodes)
 
     async def _take_turn(self, node: str) -> None:
-        await self._send_random(node, None)
+        await self._send_random(node, token=None)
 
     async def _send_random(self, node: str, token: str | None, **keys: Sequence[str]) -> tuple[Any, Any]:
         """Returns the request and its first response. `keys` replaces the usual keys of each kind."""
@@ -101,7 +102,8 @@ class RequestsWorkload(Workload):
             await self._send_pipeline(node, token, USUAL_DATA)
 
         self.counts["requests"] += 1
-        source = rng.choice(rng.choice(self._topics))
+        topic = rng.choice(self._topics)
+        source = rng.choice(topic)
         value = unique_value(self.counts["requests"])
         draw = Draw(
             rng.getrandbits(32),
@@ -136,9 +138,12 @@ class RequestsWorkload(Workload):
             await self.pause(0.05)
 
     def _related_values(self, value: str) -> dict[str, Sequence[Any]]:
-        """Usual values for each field, mostly the last few that responses had. `value` is unique to the request."""
+        """Usual values for each field, mostly the last few that responses had. `value` is unique to the request.
+
+        `Draw` describes the keys. "If-Match.1" is the number at offset 1 of that header's example.
+        """
         seen = self._seen
-        leases = self._seen["id"][-3:]
+        leases = seen["id"][-3:]
         return {
             **dict.fromkeys(("revision", "min_revision", "from", "If-Match.1"), seen["revision"][-20:]),
             **dict.fromkeys(("session", "KV-Session.0"), seen["session"][-2:]),
@@ -150,6 +155,7 @@ class RequestsWorkload(Workload):
             "KV-Stamp": seen["KV-Stamp"][-2:],
             "KV-Pending": seen["KV-Stamp"][-2:],
             "at_ms": (EPOCH_MS + int(1000 * self.rng.uniform(0, self.now)),),
+            # Of the settings that each database has, only those of database 1 are used.
             "settings.name": [name for name in ALL_SETTING_BOUNDS if not re.match(r"db(?!1_)", name)],
             "NewValue.value": (1, 2, 100, 1_000, 60_000, 1 << 20),
             "prefix": ("", "k", "k1", "x"),
@@ -161,7 +167,9 @@ class RequestsWorkload(Workload):
         self._sent_at_one[node] += writes_at_one(pipeline)
         with closing(await self.connect(node)) as connection:
             login = [("AUTH", token)] if token else []
-            replies = (await connection.request(*login, *pipeline, timeout_s=_WAIT_S))[len(login) :]
+            all_replies = await connection.request(*login, *pipeline, timeout_s=_WAIT_S)
+
+        replies = all_replies[len(login) :]
         self._shown += repr([reply for reply in replies if isinstance(reply, bytes | list)]).encode()
         return replies
 
@@ -169,13 +177,14 @@ class RequestsWorkload(Workload):
         self, node: str, token: str | None, request: HttpRequest, name: str
     ) -> list[Reply | None]:
         """Send a request. Some writes get a `name`, and are sent again to any node, at any level."""
-        if not (request.takes("Idempotency-Key") and self.rng.random() < 0.4):
+        is_repeated = request.takes("Idempotency-Key") and self.rng.random() < 0.4
+        if not is_repeated:
             return [await self._send(node, token, request)]
 
         request.headers["Idempotency-Key"] = name
         store = self.redis.cluster.node(node)
-        level = store.machine.feature_level if store else 0
-        self._names[name] = "admin" in request.permission and level < NAMED_ADMINISTRATION
+        feature_level = store.machine.feature_level if store else 0
+        self._name_may_be_ignored[name] = "admin" in request.permission and feature_level < NAMED_ADMINISTRATION
 
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
@@ -191,7 +200,8 @@ class RequestsWorkload(Workload):
         headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
         reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
 
-        described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
+        summary = None if reply is None else (reply.status, reply.body[:500])
+        described = f"{request!r:.500} at {node} gave {summary}"
         self.redis.cluster.note(described)
         if reply is None:
             return None
@@ -200,18 +210,25 @@ class RequestsWorkload(Workload):
         if not request.documents(reply.status, reply.body) and not Excuse.FAILED_BACKUP.covers(is_disk_error):
             raise Violation(f"an internal or undocumented error: {described}")
 
+        self._record_reply(node, request, reply)
+        return reply
+
+    def _record_reply(self, node: str, request: HttpRequest, reply: Reply) -> None:
+        """Keep a reply for the final checks, and its values for later requests."""
         sent_at_one = tuple(self._sent_at_one[node])
         self._exchanges.append(
             Exchange(request.route, request.target, request.headers, request.body, *reply, sent_at_one)
         )
-        if reply.status < 300 and request.route != _BACKUP:  # a backup also has names and refusals
+
+        # A backup is left out, because it also holds the names of writes and their refusals.
+        if reply.status < 300 and request.route != _BACKUP:
             self._shown += reply.body
-            self.counts["acknowledged"] += request.takes("Idempotency-Key")  # only writes do
+            is_write = request.takes("Idempotency-Key")
+            self.counts["acknowledged"] += int(is_write)
             for field, json_value in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
                 self._seen[field.decode()].append(json.loads(json_value))
         if _is_pending_write(request.route, reply.status):
             self._seen["KV-Stamp"].append(reply.headers["KV-Stamp"])
-        return reply
 
     async def _get(self, voters: Sequence[str], target: str) -> bytes:
         """Repeat a read on the healed cluster until it succeeds."""
@@ -222,6 +239,7 @@ class RequestsWorkload(Workload):
             await self.pause(0.1)
 
     async def finish(self, voters: Sequence[str]) -> None:
+        """Read the final contents, and replace the response to each write at ONE with its final receipt."""
         self._shown += await self._get(voters, "/v1/dump?prefix=")
         for position, exchange in enumerate(self._exchanges):
             if _is_pending_write(exchange.route, exchange.status):
@@ -234,10 +252,11 @@ class RequestsWorkload(Workload):
         `repeated_after_ms` has the log time between the first and the last entry of each name.
         """
         window_ms = default_settings()[IDEMPOTENCY_WINDOW_MS]
-        for name, may_be_ignored in self._names.items():
+        for name, may_be_ignored in self._name_may_be_ignored.items():
             if not is_applied_twice(name, self._exchanges) or Excuse.HELD_LEVEL.covers(may_be_ignored):
                 continue
-            if not Excuse.EXPIRED_NAME.covers(repeated_after_ms.get(name.encode(), 0) >= window_ms):
+            has_expired = repeated_after_ms.get(name.encode(), 0) >= window_ms
+            if not Excuse.EXPIRED_NAME.covers(has_expired):
                 raise Violation(f"a named write was applied twice: {name}")
 
         checker = ResponseChecker(changes)
@@ -258,8 +277,8 @@ def _is_pending_write(route: str, status: int) -> bool:
 
 def _refuses_value(value: bytes, pipeline: Pipeline, replies: list[Any]) -> bool:
     """Whether every command that has `value` was refused. In a transaction, the reply to EXEC decides."""
-    own = [reply for words, reply in zip(pipeline, replies, strict=True) if value in words]
-    deciding = replies[-1:] if b"QUEUED" in own else own
+    replies_to_value = [reply for words, reply in zip(pipeline, replies, strict=True) if value in words]
+    deciding = replies[-1:] if b"QUEUED" in replies_to_value else replies_to_value
     return all(outcome_of(reply) == "not_applied" for reply in deciding)
 
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import count, cycle
+from itertools import cycle
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
@@ -42,12 +42,15 @@ _PERMISSION: Final = (_VERBS, _KEY, successor(_KEY))
 _FORBIDDEN_REQUESTS_CHANCE: Final = 0.5  # for each user
 _TOKEN_EXPIRES_S: Final = 4e9
 _SIGNING_KEY: Final = bytes(limits.SIGNING_KEY_BYTES)
+_KEEP_PREVIOUS_KEY: Final = 0
+_DROP_OTHER_KEYS: Final = 1
+_LONG_AGO_MS: Final = 1  # in Unix time
 
 
 def _grants(name: str) -> list[Op]:
     """The changes that create a user and its role, which are both called `name`."""
     return [
-        commands.auth(auth.KEY_ADD, _SIGNING_KEY, 0),
+        commands.auth(auth.KEY_ADD, _SIGNING_KEY, _KEEP_PREVIOUS_KEY),
         commands.auth(auth.USER_ADD, name, b"password"),
         commands.auth(auth.ROLE_ADD, name),
         commands.auth(auth.ROLE_GRANT, name, *_PERMISSION),
@@ -68,8 +71,8 @@ def revocations(name: str) -> dict[str, list[Op]]:
         "user deleted": [delete_user],
         "user replaced": [delete_user, add_user, grant_role],
         "password changed": [commands.auth(auth.USER_PASSWORD, name, b"new")],
-        "old password expired": [commands.auth(auth.USER_ROTATE, name, b"new", 1)],
-        "signing keys forgotten": [commands.auth(auth.KEY_ADD, _SIGNING_KEY, 1)],
+        "old password expired": [commands.auth(auth.USER_ROTATE, name, b"new", _LONG_AGO_MS)],
+        "signing keys forgotten": [commands.auth(auth.KEY_ADD, _SIGNING_KEY, _DROP_OTHER_KEYS)],
     }
 
 
@@ -80,7 +83,7 @@ class _AlwaysEnabled(Authenticator):
 
 @dataclass(slots=True)
 class _User:
-    """Its access is taken away by `revocation`, which is in effect from the log index `revoked_index` on."""
+    """A user whose access is taken away by `revocation`, which is in effect from the log index `revoked_index` on."""
 
     name: str
     token: str
@@ -101,9 +104,9 @@ class PermissionProber(Prober):
         self._last_revoked: _User | None = None
 
     async def run(self) -> None:
-        ways = [*revocations("")]
+        ways = list(revocations(""))  # only their descriptions
         self.rng.shuffle(ways)
-        for number, way in zip(count(), cycle(ways)):
+        for number, way in enumerate(cycle(ways)):
             await self.pause(0.6)
             # A name is never used again, so that a delayed grant cannot undo a revocation.
             if user := await self._create_user(f"prober-{number}", way):
@@ -126,6 +129,7 @@ class PermissionProber(Prober):
         revisions = await self._change(_grants(name))
         if revisions is None:
             return None
+        # A signing key and a password are each numbered by the revision that created them.
         key_number, password_version, *_ = revisions
         token = tokens.sign(tokens.ShortToken(name, password_version, _TOKEN_EXPIRES_S), [(key_number, _SIGNING_KEY)])
         return _User(name, token, revocation)
@@ -137,7 +141,8 @@ class PermissionProber(Prober):
             store = self._store(user, node)
             for name, request in REQUESTS_BY_VERB[verb](target).items():
                 with suppress(KvError):
-                    if await request(store) and self.is_active:
+                    was_served = await request(store)
+                    if was_served and self.is_active:
                         raise Violation(f"a request was served without {auth.NAMES[verb]}: {name} at {node.name}")
 
         if target := await self._create_target(user, verb):
@@ -162,7 +167,8 @@ class PermissionProber(Prober):
             return None
         target = target._replace(lease=revisions[-1])
         puts = [commands.put(key, b"", lease=target.lease) for key in (target.open_key, target.key)]
-        return target if await self._change(puts) else None
+        was_written = await self._change(puts)
+        return target if was_written else None
 
     async def _use_and_revoke(self, user: _User) -> None:
         await asyncio.sleep(0.15)  # followers learn of the user
@@ -215,7 +221,8 @@ class PermissionProber(Prober):
                 values += [event.record.value for event in events if event.record]
 
         # The user's name is written just after its revocation.
-        if user.name.encode() in values and user.revoked_index < math.inf:
+        is_revoked = user.revoked_index < math.inf
+        if is_revoked and user.name.encode() in values:
             raise Violation(f"revoked access was used: a watch at {node.name} went on ({user.revocation})")
         self.checked += 1
 
@@ -232,6 +239,7 @@ class PermissionProber(Prober):
             else:
                 await write_key(store, commands.put(_KEY, b"forbidden"), level, TIMEOUT_S)
 
+            # The request was served: a refusal would have raised.
             if not Excuse.OLD_ROLE.covers(may_serve):
                 raise Violation(f"revoked access was used: a {kind} at {level.value} at {host} ({user.revocation})")
 

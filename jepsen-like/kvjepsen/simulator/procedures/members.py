@@ -88,10 +88,13 @@ class MemberChanges:
             for flag in ("join", "peers"):
                 cluster.flags[name].pop(flag, None)
 
-            # Old flags describe a new cluster if it was restored, or if all founders use them on empty disks (rule M6).
-            leaves_a_founder = (self._reset_founders | {name}) < set(founders)
-            may_reset = leaves_a_founder and not cluster.invariants.restored_index
-            Excuse.SECOND_CLUSTER.covers(name in founders and not may_reset)
+            # A founder's flags would found a second cluster if this one was restored, or if every founder used them on
+            # an empty disk (rule M6).
+            is_founder = name in founders
+            intact_founders = set(founders) - self._reset_founders - {name}
+            may_reset = is_founder and bool(intact_founders) and not cluster.invariants.restored_index
+            if is_founder and not may_reset:
+                Excuse.SECOND_CLUSTER.use()
             if may_reset and self._rng.random() < 0.4:
                 cluster.note(f"{name} keeps the flags of a founder")
                 self._reset_founders.add(name)
@@ -128,14 +131,15 @@ class MemberChanges:
     async def _interrupt_catch_up(self, name: str) -> None:
         """Restart a new node after its first boot, and when it has stored more entries. It may lose its `join` flag."""
         cluster = self._cluster
-        index = 0
+        last_index = 0
         for _ in range(self._rng.randint(1, 4)):
-            while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= index:
+            # Wait until the node runs, and has stored more entries than before its last restart.
+            while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= last_index:
                 leader = cluster.node(cluster.leader() or "")
                 may_get_entries = leader is not None and name in leader.engine.configuration.names
                 poll_s = 0.002 if may_get_entries else 0.02
                 await asyncio.sleep(poll_s)
-            index = node.engine.status().last_index
+            last_index = node.engine.status().last_index
 
             if self._rng.random() < 0.5:
                 cluster.note(f"{name} loses its join flag")
@@ -146,7 +150,9 @@ class MemberChanges:
     async def move(self, name: str) -> None:
         """Restart `name` at a new address. It must find the leader by itself, so no other address changes meanwhile."""
         cluster = self._cluster
-        Excuse.SINGLE_MOVE.covers(any(lock.locked() for lock in self._locks.values()))
+        if any(lock.locked() for lock in self._locks.values()):
+            Excuse.SINGLE_MOVE.use()  # it has to wait for another procedure
+
         async with AsyncExitStack() as stack:
             for lock in self._locks.values():
                 await stack.enter_async_context(lock)
@@ -160,6 +166,7 @@ class MemberChanges:
                 await self._wait_until_addresses_are_stored()
 
     async def _wait_until_addresses_are_stored(self) -> None:
+        """Wait until the committed configuration has every member's present address, and all members have stored it."""
         cluster = self._cluster
         while len((committed := self._committed()).members) > 1:
             moved = [
@@ -186,7 +193,11 @@ class MemberChanges:
         for data, index, _ in reversed(cluster.invariants.committed):
             if data[:1] == CONFIGURATION and index > cluster.invariants.restored_index:
                 return _decode_configuration(data)
-        return Configuration(1, tuple(Member(name, f"{name}:{PORT}", "", True, "") for name in cluster.first_names))
+
+        founders = [
+            Member(name, peer=f"{name}:{PORT}", http="", voter=True, identity="") for name in cluster.first_names
+        ]
+        return Configuration(1, tuple(founders))
 
     def _has_stored(self, member: Member, index: int) -> bool:
         """Whether the registered data directory of `member` still exists, and has the log up to `index`."""
@@ -197,16 +208,17 @@ class MemberChanges:
         """Whether `member` stands for a lost disk, or a delayed request has added it at its former address."""
         if member.is_unregistered_learner:
             return member.peer != str(self._cluster.peer_address(member.name))
-        return member.name in self._cluster.wiped and not self._has_stored(member, 0)
+        return member.name in self._cluster.wiped and not self._has_stored(member, index=0)
 
     def _can_spare(self, name: str) -> bool:
         """Whether a majority remains without the disk of `name`, even if all pending changes take effect."""
         committed = self._committed()
         if any(monitor.journal.configuration.index > committed.index for monitor in self._cluster.monitors.values()):
-            return False
+            return False  # a change is not committed yet
 
         intact = {
             member.name for member in committed.members if member.voter and self._has_stored(member, committed.index)
         }
-        is_registered = not any(member.is_unregistered_founder for member in committed.members)
-        return is_registered and len(intact - {name, *self._leaving}) >= majority(len(committed.members))
+        all_are_registered = not any(member.is_unregistered_founder for member in committed.members)
+        remaining = intact - {name, *self._leaving}
+        return all_are_registered and len(remaining) >= majority(len(committed.members))

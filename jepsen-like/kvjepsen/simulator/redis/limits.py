@@ -24,7 +24,7 @@ def _error(code: str) -> Failure:
     return Failure(code, "", "not_applied")
 
 
-# Input, and its replies. The server closes the connection after a malformed one.
+# Input, and its replies. This workload's keys begin with "f", and "f:never" is never written.
 _ODD_INPUT: Final[tuple[tuple[bytes, list[Reply]], ...]] = (
     (b"PING\r\n\r\nECHO \"a b\\x21\\n\"\nECHO 'it\\'s'\r\n", [b"PONG", b"a b!\n", b"it's"]),
     (b"*0\r\n*1\r\n$4\r\nPING\r\n", [b"PONG"]),
@@ -36,6 +36,7 @@ _ODD_INPUT: Final[tuple[tuple[bytes, list[Reply]], ...]] = (
     (encode(("GET", b"f" * 5 * _KIB), ("SCAN", 12345)), [_error("TOOLARGE"), _error("ERR")]),
     (encode(("MGET", "f", b"f" * 13 * _KIB, "f"), ("PING",)), [_error("TOOLARGE"), b"PONG"]),
 )
+# Input, and the code of its error. The server then closes the connection.
 _MALFORMED_INPUT: Final = (
     (b"*x\r\n", "ERR"),
     (b"*1\r\n:1\r\n", "ERR"),
@@ -101,9 +102,9 @@ class LimitsWorkload(Workload):
             self.leave(connection)
 
     async def _expect(self, connection: Connection, expected: Sequence[Reply], *, stalled: bool = False) -> bool:
-        """Read replies. Returns False at a transient error, after which the others are undefined.
+        """Read and check replies. Returns False at a transient error, after which the others are undefined.
 
-        If the client has `stalled`, a server without memory for the rest of its pipeline may refuse that.
+        `stalled`: the client has not read for a while, so the server may refuse the rest of its pipeline.
         """
         for wanted in expected:
             timeout_s = _HEALED_TIMEOUT_S if self._healed else TIMEOUT_S
@@ -144,7 +145,7 @@ class LimitsWorkload(Workload):
             await self._expect_disconnection(connection)
 
     def _send_echoes(self, connection: Connection) -> list[Reply]:
-        """Send a long pipeline, in which the commands queue up behind a read. Returns its replies."""
+        """Send a long pipeline, in which the commands queue up behind a read. Returns the expected replies."""
         size = self.rng.choice((10, 400, 1_200))
         texts = [b"%d" % number + b" " * size for number in range(self.rng.randint(20, 40))]
         connection.send(("GET", "f:never"), *(("ECHO", text) for text in texts))
@@ -182,28 +183,35 @@ class LimitsWorkload(Workload):
         count = self.rng.randint(4, 30)
         connection.send(("SET", "f:large", value))
         if await self._expect(connection, [b"OK"]):
+            gets = [("GET", "f:large")] * count
+            mget_keys = ["f:large"] * 8
             connection.socket.pause_reading()
-            connection.send(*[("GET", "f:large")] * count, ("MGET", *["f:large"] * 8))
+            connection.send(*gets, ("MGET", *mget_keys))
             await self.pause(0.2)
             connection.socket.resume_reading()
-            await self._expect(connection, [*[value] * count, [value] * 8], stalled=True)
+
+            get_replies = [value] * len(gets)
+            mget_reply = [value] * len(mget_keys)
+            await self._expect(connection, [*get_replies, mget_reply], stalled=True)
 
     async def _read_large_collection(self, connection: Connection) -> None:
         """Each write can be repeated without effect, so the reply to the read is known."""
-        pairs = [part for member in _MEMBERS for part in (b"1", member)]
-        ranking = [part for member in _MEMBERS for part in (member, b"1")]
+        score_first = [part for member in _MEMBERS for part in (b"1", member)]
+        member_first = [part for member in _MEMBERS for part in (member, b"1")]
         choices: list[tuple[Command, Command, list[bytes]]] = [
-            (("ZADD", "f:ranking", *pairs), ("ZRANGE", "f:ranking", 0, -1, "WITHSCORES"), ranking),
-            (("HSET", "f:hash", *ranking), ("HGETALL", "f:hash"), ranking),
+            (("ZADD", "f:ranking", *score_first), ("ZRANGE", "f:ranking", 0, -1, "WITHSCORES"), member_first),
+            (("HSET", "f:hash", *member_first), ("HGETALL", "f:hash"), member_first),
             (("SADD", "f:set", *_MEMBERS), ("SMEMBERS", "f:set"), _MEMBERS),
             (("SADD", "f:set", *_MEMBERS), ("SUNION", "f:set", "f:never"), _MEMBERS),
             (("SADD", "f:set", *_MEMBERS), ("SRANDMEMBER", "f:set", len(_MEMBERS)), _MEMBERS),
         ]
 
         write, read, expected = self.rng.choice(choices)
-        replies = await connection.request(write, read)
-        if not any(isinstance(reply, Failure) for reply in replies) and sorted(replies[1]) != sorted(expected):
-            raise Violation(f"a wrong reply to {connection.name}: {replies[1]} for {read}")
+        write_reply, read_reply = await connection.request(write, read)
+        if isinstance(write_reply, Failure) or isinstance(read_reply, Failure):
+            return
+        if sorted(read_reply) != sorted(expected):
+            raise Violation(f"a wrong reply to {connection.name}: {read_reply} for {read}")
 
     async def _connect_too_often(self, connection: Connection) -> None:
         address = f"{connection.name}-pool"
