@@ -367,7 +367,8 @@ async def get_usage(services: Services, request: Request, raw_key: str, query: s
 
     level = parse.READ_LEVEL.of(params)
     deadline = _deadline(params)
-    prefixes, largest, next_start = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
+    usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
+    prefixes, largest, next_start = usage
     prefix_bodies = [_prefix_body(name, *totals) for name, totals in prefixes.items()]
     largest = await _with_remaining_time(services, largest, level, deadline)
 
