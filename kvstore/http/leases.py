@@ -302,7 +302,7 @@ class _Lines:
         self._rest = b""  # what has been read, but not taken yet
 
     def take_waiting(self, bytes_max: int) -> list[KeepAliveBody]:
-        """Takes and decodes the complete lines that have been read already, up to `bytes_max` of them.
+        """Takes and decodes the complete lines that have been read already, within the next `bytes_max` bytes.
 
         It stops at a malformed line, which is left to `next`.
         """
