@@ -141,7 +141,7 @@ def command_or_none(value: Any) -> str:
         words = shlex.split(text(value))
     except ValueError:
         words = []  # refused below
-    if (value and not words) or "\0" in value:
+    if (value != "" and not words) or "\0" in value:
         raise ValueError("is not a command with its arguments")
     return text(value)
 

@@ -276,6 +276,12 @@ def test_a_bad_variable_and_a_bad_file_are_named(file):
         load(path=path)
 
 
+@pytest.mark.parametrize("value", ["false", "0", "[]", "true", '["echo", "secret"]'])
+def test_key_command_that_is_not_text_is_refused_without_being_shown(file, value):
+    with pytest.raises(ConfigError, match=r"kv\.toml\): is not a command with its arguments$"):
+        load(path=file(f"[serve]\nencryption_key_command = {value}\n"))
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
