@@ -67,6 +67,7 @@ class KeyFile:
             log.warning("key_readable_by_everybody", key=self._path, advice="chmod 600")
 
     def _file_signature(self) -> tuple[int, int, int]:
+        """The file's time, size and inode. On failure, resets `_seen`, so that the file is read once it is back."""
         try:
             status = os.stat(self._path)
         except OSError as error:
@@ -120,12 +121,12 @@ def _usable_keys(rows: list[dict[str, Any]]) -> dict[str, Key]:
         except BadKey as error:
             ignored[position] = error
             continue
-        if kid in keys:
+        if kid in keys:  # unlike a missing id, this refuses the whole file: either key could be the one that is meant
             raise BadKey("each key must have a unique kid")
         keys[kid] = key
 
     for position, reason in ignored.items():
         if not keys:
-            raise reason
+            raise reason  # no key is usable, so the first reason becomes the file's error
         log.warning("token_key_ignored", position=position, reason=str(reason))
     return keys

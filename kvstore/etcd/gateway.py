@@ -118,10 +118,8 @@ _STATUS: Final = {
     Code.UNAUTHENTICATED: 401,
 }
 
-# Making JSON of a small message costs about this many items of `kvstore.util.slices`. A larger one is converted field
-# by field.
-_MESSAGE_ITEMS: Final = 8
-_SMALL_BYTES_MAX: Final = 1_024
+_MESSAGE_ITEMS: Final = 8  # making JSON of a small message costs about this many items of `kvstore.util.slices`
+_SMALL_BYTES_MAX: Final = 1_024  # a larger message is converted field by field
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -168,6 +166,8 @@ class Gateway:
         unready_reason = self._services.gate.not_ready()
         if path in probes.CHECKS:
             return Reply(*probes.report(path, query, unready_reason), content_type="text/plain; charset=utf-8")
+
+        # Only /health is left.
         if unready_reason is not None:
             return Reply(503, _encode({"health": "false", "reason": unready_reason}))
         return Reply(200, _encode({"health": "true", "reason": ""}))
@@ -210,17 +210,19 @@ class Gateway:
                 account.touch()
                 account.add(size)
 
-            parts = Parts(hold)
-            call.parts = parts
-            account.evict = parts.evict
-            last_part = await self._services.unary(method, request, call)
-            answer = await _document(last_part)
+            pages = Parts(hold)
+            call.parts = pages
+            account.evict = pages.evict
+            last_page = await self._services.unary(method, request, call)
+            answer = await _document(last_page)
             if account.closed:  # the budget has evicted it
                 raise EtcdError(*TOO_MANY_REQUESTS)
 
-            if not parts.size:
+            if not pages.size:
                 return Reply(200, _encode(answer))
-            chunks = _chunked_range(parts, answer, account)
+
+            # The account must outlive this call. Taking the first, empty chunk enters the generator's `with account`.
+            chunks = _chunked_range(pages, answer, account)
             await anext(chunks)  # from here on, the generator closes the account
             stack.pop_all()
             return Reply(200, body=b"", parts=chunks)
@@ -342,6 +344,7 @@ async def _chunked_range(parts: Parts, end: dict[str, Any], account: Account) ->
     """
     with account:
         yield b""
+        # The pieces add up to {"header":{...},"kvs":[...],"count":...}.
         yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
         comma = b""
         async for part in parts.taken():

@@ -269,7 +269,7 @@ def complete(session: Session, line: str) -> "tuple[str, list[CompletionItem]]":
         return "", []  # within quotes
 
     incomplete = ""
-    if words and not line[-1].isspace():  # the last word is still being typed
+    if words and not line[-1].isspace():
         incomplete = words.pop()
     if words[:1] == ["kv"]:
         del words[0]

@@ -66,6 +66,7 @@ class RotatingLog:
         self._open()
 
     def write(self, data: bytes) -> None:
+        """Append `data`, and rotate the file each time that it becomes full."""
         while len(data) > (room := self._bytes_max - self._size):
             # Cut at the end of the line that fills the file.
             newline = data.find(b"\n", max(0, room - 1))
@@ -74,7 +75,7 @@ class RotatingLog:
             elif self._size + len(data) < 2 * self._bytes_max:
                 break  # a line that has not ended yet may grow the file to twice its size
             else:
-                cut = len(data)
+                cut = len(data)  # too long even for that: the line continues in the next file
             self._append(data[:cut])
             data = data[cut:]
             self._rotate()
@@ -126,6 +127,14 @@ class RotatingLog:
 class Shim:
     """Supervises the process of one task: starts it, logs its output, restarts it and stops it. The entry point is
     `run`.
+
+        phase         `_pid`  `_kill_at`  `_exit_code`  ends when
+        waiting       0       None        None          `_start_at` is due
+        running       set     None        None          `_stop` is called, or the main process exits
+        stopping      set     set         None          the main process exits
+        orphans left  set     set         set           the last orphan exits
+
+    Once no process is left, `_on_exit` returns to waiting. With `_shutting_down`, the shim exits instead.
     """
 
     def __init__(self, directory: str, task: dict[str, Any]) -> None:
@@ -140,8 +149,8 @@ class Shim:
         self._pid = 0  # of the main process; 0 once it and all its descendants have exited
         self._started_at = 0.0
         self._backoff_s = _BACKOFF_S_MIN
-        self._start_at: float | None = 0.0  # when the next start is due; None if none is planned
-        self._kill_at: float | None = None  # when SIGKILL is due; None unless the service is being stopped
+        self._start_at: float | None = 0.0  # when the next start is due (the first: at once); None if none is planned
+        self._kill_at: float | None = None  # when SIGKILL is due: during a stop, or for the orphans of a crash
         self._shutting_down = False  # no more restarts: the shim exits after the service
         self._stop_requested = False  # SIGTERM has arrived; `_reconcile` acts on it
         self._stop_reason = ""  # why the shim itself has stopped the process
@@ -214,6 +223,7 @@ class Shim:
 
     def _poll_timeout_ms(self) -> int:
         due_at = self._kill_at if self._pid else self._start_at
+        # `due_at` is never 0.0 here: `_reconcile` has made the first start already.
         pause_s = due_at - time.monotonic() if due_at else _IDLE_POLL_S
 
         only_orphans_remain = self._exit_code is not None

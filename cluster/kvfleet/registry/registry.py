@@ -7,7 +7,7 @@ A host is "silent" once its agent's lease has expired.
    on silent hosts are also returned, marked as such.
 3. If at least two hosts, and at least a third of all hosts, are silent, the outage is taken to be wider than those
    hosts: rule 2 then applies to every service.
-4. The instances of a host that has been silent for an hour are no longer returned.
+4. The instances of a host that has been silent for an hour are no longer returned, except during such an outage.
 
 Lease expiry is an entry in the store's log. So while the store has no majority, no host becomes silent and responses do
 not change.
@@ -32,6 +32,8 @@ def _first_index(revision: int) -> int:
 
     After a restore, revisions have 14 digits or more. Their gaps are smaller, so that indexes stay below 2**53: a
     client in JavaScript could not send back a larger one, and its queries would never block.
+
+    The gap is 1,000 up to a revision of about 10**12, and 10 from there on: revision 7 has the index 7,000.
     """
     return min(1_000 * revision, 10**15 + 10 * revision)
 
@@ -68,7 +70,7 @@ class Registry:
     def __init__(self, now: Callable[[], float]) -> None:
         """`now`: any monotonic clock, in seconds."""
         self.index = 0
-        """Grows with every change: the store's revision times 1,000, plus the changes that the store has not confirmed.
+        """Grows with every change: `_first_index` of the store's revision, plus the changes that it has not confirmed.
         So agents that see a change give it the same index, and a new agent reuses none for another state.
         """
         self._now = now
@@ -167,7 +169,7 @@ class Registry:
         periodically.
         """
         if self._widespread_outage:
-            return []
+            return []  # the silent hosts may well be serving (rules 3 and 4)
 
         expired = [
             host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_HOST_EXPIRY_S
@@ -214,19 +216,22 @@ class Registry:
             # By rule 3, this can change every service that has an instance on a silent host.
             names |= {name for host in self._silent_since for name, _ in self._by_host[host]}
 
-        # A service that this agent has changed by itself gets another index, once the store's revision has advanced.
+        # The index of a change that this agent has made by itself may mean another state at another agent. So the
+        # service gets a new index, based on the store's revision, once that has advanced.
         if revision > self._revision:
             self._revision = revision
             names = names | self._unconfirmed
             self._unconfirmed = set()
         else:
             self._unconfirmed |= names
+
         if not names and not hosts_changed:
             return
 
         self.index = max(_first_index(revision), self.index + 1)
         self._changed |= dict.fromkeys(names, self.index)
-        for name in (*names, ""):
+
+        for name in (*names, ""):  # "" is the whole registry
             for future in self._waiters.pop(name, ()):
                 if not future.done():
                     future.set_result(None)

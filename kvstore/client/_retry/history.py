@@ -29,15 +29,18 @@ _ONLY_ENDPOINT_TRIES: Final = 3
 
 
 class History:
-    """The failed attempts of one operation, and the error that describes them best."""
+    """The failed attempts of one operation, and the error that describes them best.
 
-    __slots__ = ("_endpoints", "_named", "_problem", "_seen", "_settled", "_unknown", "_write")
+    A write is `named` if it has a session sequence or an idempotency key: it is applied once, however often it is sent.
+    """
+
+    __slots__ = ("_endpoints", "_named", "_problem", "_seen", "_settled_count", "_unknown", "_write")
 
     def __init__(self, endpoints: tuple[str, ...], *, write: bool, named: bool) -> None:
         self._endpoints = endpoints
         self._write = write
         self._named = named
-        self._settled = 0  # consecutive failures that waiting will not change
+        self._settled_count = 0  # consecutive failures that waiting will not change
         self._seen: dict[str, AttemptFailed] = {}  # by endpoint, if its last attempt got no response
         self._problem: KvError | None = None  # the last error that was received
         self._unknown: KvError | ConnectionLost | None = None  # the last failure that left the outcome unknown
@@ -66,6 +69,7 @@ class History:
             raise self._unknown from failure
 
     def _record_error(self, failure: KvError) -> None:
+        """Record an error response. Returns if another attempt is allowed, and raises the final error otherwise."""
         self._problem = failure
         if isinstance(failure, IdempotencyExpired):
             if not self.outcome_unknown:
@@ -79,14 +83,14 @@ class History:
         if failure.outcome == "unknown":
             self._unknown = failure
             if self._named:
-                return
+                return  # a retry cannot apply it twice (rule 2)
         elif self._unknown is not None and failure.outcome != "committed" and not _is_result(failure):
             # The refusal of a retry says nothing about the earlier attempt (rule 4).
             raise self._unknown from failure
         raise failure
 
     def settled(self, failure: KvError | AttemptFailed) -> bool:
-        """Whether, with this failure, waiting will not change the result (rule 7)."""
+        """Count this failure, and return whether waiting will no longer change the result (rule 7)."""
         if isinstance(failure, KvError) and (failure.retry_after_s or 0) > limits.TIMEOUT_MS_MAX / 1000:
             return True
         if names_are_full(failure) and not self.outcome_unknown:
@@ -94,8 +98,8 @@ class History:
 
         final_types = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
         is_final = isinstance(failure, final_types) and not isinstance(failure, QueueTimedOut)
-        self._settled = self._settled + 1 if is_final else 0
-        return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * round_length(self._endpoints)
+        self._settled_count = self._settled_count + 1 if is_final else 0
+        return self._settled_count >= limits.RETRY_SETTLED_ROUNDS_MAX * round_length(self._endpoints)
 
     def final_error(self) -> KvError | LocalError:
         """The error to raise when no further attempt is allowed: a node's error, or else the connection failures."""

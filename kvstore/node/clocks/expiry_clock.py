@@ -10,12 +10,14 @@ as each leader continues from where the clock really is. Therefore:
    its log. The clocks of other terms may be ahead of that reading.
 4. Entries can be old when they arrive. Only readings that a leader sends directly (`ClockMonitor`) show where the
    clock is now. An estimate is *current* unless it is far behind the highest of those.
-5. A new leader without a current estimate asks the voters for theirs, before it appends a reading. If none has one, it
-   marks its entries as `resumed`, so that the lost time counts as downtime (rule D4).
+5. A new leader without a current estimate asks the voters for theirs, before it appends a reading. If none has one, its
+   clock has missed an unknown time: a *downtime*. It records that in the log, by the flag `resumed` of its readings
+   (rule D4 of `expiry_deadlines`).
 
 For example, n1 leads term 3 and sends the reading 9,000 to n2. Two seconds later n2 is elected, and continues from
 11,000. Had n2 restarted meanwhile, it would know only the reading in its last entry, say 4,000. Keys would then expire
-up to seven seconds late, so it first asks n3.
+up to seven seconds late, so it first asks n3. If n3 answers 11,000, n2 continues from there. If all three have
+restarted, n2 continues from 4,000 and records a downtime.
 
 `tests/property/models/expiry_clock.pml` is a model of these rules.
 """
@@ -63,6 +65,22 @@ class _Estimate:
 class ExpiryClock:
     """The clock against which keys expire. The leader advances it, and followers estimate its value.
 
+    A leader is in one of four phases, until `follow` makes it a follower again:
+
+        phase                `_has_downtime`  `is_asking`  `has_unrecorded_downtime`
+        current              no               no           no
+        asking               yes              yes          yes
+        downtime unrecorded  yes              no           yes
+        downtime recorded    yes              no           no
+
+        from                 event                                      to
+        follower             `lead`, with a current estimate            current
+        follower             `lead` without one; deadlines may exist    asking
+        follower             `lead` without one; no deadlines           downtime unrecorded
+        asking               `on_answer` makes its estimate current     current
+        asking               `stop_asking`                              downtime unrecorded
+        downtime unrecorded  `on_applied`, for its own first reading    downtime recorded
+
     `monotonic` returns the time of a monotonic clock in seconds.
     """
 
@@ -74,9 +92,9 @@ class ExpiryClock:
         # What the applied entries show.
         self._term = 0  # of the last applied reading, or of the snapshot that holds it
         self._applied_reading = (0, 0)  # its term and value
-        self._last_downtime_term = 0  # the last term whose leader has resumed the clock (rule 5)
+        self._recorded_downtime_term = 0  # the last term whose leader has recorded a downtime (rule 5)
 
-        # The readings that came directly from leaders since the clock was last resumed (rule 4).
+        # The readings that came directly from leaders since the last recorded downtime (rule 4).
         self._direct_term = 0  # the latest of their terms; 0 if there was no such reading
         self._highest_direct = _Estimate()
 
@@ -84,10 +102,10 @@ class ExpiryClock:
         self._led_term = 0  # 0 on a follower
         self._led_offset_ms = 0.0
         self._log_terms: set[int] = set()  # those whose clocks it may continue (rule 3)
-        self._has_lost_time = False  # its best estimate is not current, so it marks its entries `resumed`
+        self._has_downtime = False  # the estimate from which it continues is not current (rule 5)
         self._entries_carry_readings = False  # a reading was found among the unapplied entries, or appended since
-        self._settled = asyncio.Event()  # clear while it asks the voters
-        self._settled.set()
+        self._not_asking = asyncio.Event()  # clear while it asks the voters
+        self._not_asking.set()
 
         self.on_state_replaced()
 
@@ -125,21 +143,22 @@ class ExpiryClock:
         """Update the estimates after the state was loaded from a snapshot."""
         machine = self._state.machine
         self._applied_reading = machine.deadlines.clock_term, machine.deadlines.clock_ms
+        # A snapshot does not store `clock_term`. The term of its last entry is that one or a later one (rule 3).
         self._on_applied_reading(machine.applied_term, machine.deadlines.clock_ms)
 
     def _on_applied_reading(self, term: int, ms: int) -> None:
         self._update_estimate(term, ms)
         self._term = max(self._term, term)
 
-        resumed_term = self._state.machine.deadlines.resumed_term
-        if resumed_term == self._last_downtime_term:
+        downtime_term = self._state.machine.deadlines.resumed_term
+        if downtime_term == self._recorded_downtime_term:
             return
 
-        # The clock was set back on purpose, so earlier readings no longer show where it should be.
-        self._last_downtime_term = resumed_term
+        # A new downtime: its leader's clock is behind, so earlier readings no longer show where the clock should be.
+        self._recorded_downtime_term = downtime_term
         self._direct_term = 0
         self._highest_direct = _Estimate()
-        if self._led_term and self._led_term == resumed_term:
+        if self._led_term and self._led_term == downtime_term:
             # This leader's downtime is in the log now, so its clock is the one to compare estimates with.
             self.on_reading(self._led_term, self.now_ms())
 
@@ -192,10 +211,10 @@ class ExpiryClock:
         self._led_term = term
         self._start_clock()
 
-        # Asking delays writes, and lost time matters only to deadlines. Unapplied entries may create some.
+        # Asking delays writes, and a downtime matters only to deadlines. Unapplied entries may create some.
         may_have_deadlines = has_unapplied_reading or len(self._state.machine.deadlines) > 0
-        if self._has_lost_time and may_have_deadlines:
-            self._settled.clear()
+        if self._has_downtime and may_have_deadlines:
+            self._not_asking.clear()
 
     def _scan_back_to_last_reading(self, unapplied: Iterable[LogEntry]) -> bool:
         """Take in the last reading of the log, and set `_log_terms` to the terms from there on (rule 3).
@@ -223,8 +242,8 @@ class ExpiryClock:
     def _start_clock(self) -> None:
         """Continue from the best estimate. If it is current, no voter needs to be asked for a better one."""
         self._led_offset_ms = self._starting_offset_ms()
-        self._has_lost_time = not self._is_current(self._led_offset_ms)
-        if not self._has_lost_time:
+        self._has_downtime = not self._is_current(self._led_offset_ms)
+        if not self._has_downtime:
             self.on_reading(self._led_term, self.now_ms())
             self.stop_asking()
 
@@ -235,7 +254,7 @@ class ExpiryClock:
     @property
     def is_asking(self) -> bool:
         """Whether this leader waits for the voters' estimates. It must append no reading meanwhile (rule 5)."""
-        return not self._settled.is_set()
+        return not self._not_asking.is_set()
 
     def on_answer(self, term: int, ms: int) -> None:
         """Take in one of a voter's `current_estimates`."""
@@ -245,11 +264,11 @@ class ExpiryClock:
 
     def stop_asking(self) -> None:
         """Continue from the best estimate so far."""
-        self._settled.set()
+        self._not_asking.set()
 
     async def settled(self) -> None:
         """Return once no answer of a voter can move the clock any more."""
-        await self._settled.wait()
+        await self._not_asking.wait()
 
     def follow(self) -> None:
         """Go back to estimating the expiry clock, because this node is no longer the leader."""
@@ -264,8 +283,8 @@ class ExpiryClock:
 
     @property
     def has_unrecorded_downtime(self) -> bool:
-        """Whether this leader has restarted the clock after a downtime, and has not recorded that in the log yet."""
-        return bool(self._led_term) and self._has_lost_time and self._last_downtime_term != self._led_term
+        """Whether this leader continues after a downtime, and no applied entry records that yet."""
+        return bool(self._led_term) and self._has_downtime and self._recorded_downtime_term != self._led_term
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
         """The clock value to store in the next log entry, whose operations are `ops`.
@@ -278,7 +297,7 @@ class ExpiryClock:
             if not has_level and not any(op in ops for op in _ENABLE_DEADLINES_OPS):
                 return None
             self._entries_carry_readings = True
-        return new_tuple(ClockReading, (self.now_ms(), self._has_lost_time))
+        return new_tuple(ClockReading, (self.now_ms(), self._has_downtime))
 
     def reading_for_followers(self) -> tuple[int, int] | None:
         """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.

@@ -36,7 +36,7 @@ def exists(view: View, arguments: list[bytes]) -> Reply:
 def delete(view: View, arguments: list[bytes]) -> Reply:
     """DEL key..."""
     keys = dict.fromkeys(arguments[1:])
-    if view.upgraded:
+    if view.upgraded:  # to feature level 7, whose steps need no read
         return view.defer([steps.Delete((key,)) for key in keys], lambda *deleted: sum(deleted))
     existing = [key for key in keys if view.has(key)]
     for key in existing:
@@ -62,6 +62,7 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
         deleted, absent = await delete_strings(services.batcher, client.session.write_level, keys)
         if absent:  # they may hold another type, whose creation this node has not applied yet
             await services.executor.wait_until_fresh(Level.QUORUM, ())
+        # Only the keys of other types are left to delete.
         keys = [key for key in absent if services.store.machine.kind_of(key) not in (None, steps.STRING)]
         if not keys:
             return deleted
@@ -102,6 +103,7 @@ EXPIRY_OPTIONS: Final = {"EX": 1_000, "PX": 1, "EXAT": 1_000, "PXAT": 1}
 # The replies of TTL and PTTL for a missing key, and for one without a time to live.
 _ABSENT: Final = -2
 _PERSISTENT: Final = -1
+# GT and LT are listed only as valid options: `expire` never makes a step of them.
 _CONDITIONS: Final = {"NX": steps.IF_PERSISTENT, "XX": steps.IF_VOLATILE, "GT": steps.ALWAYS, "LT": steps.ALWAYS}
 
 
@@ -112,7 +114,7 @@ def ttl_of(view: View, option: str, written: bytes, command: str) -> int:
         raise invalid_time(command)
     if option.endswith("AT"):
         ms -= view.host_clock.wall_ms()
-    return ttl_ms_of(ms, 1, command) if ms > 0 else 0
+    return ttl_ms_of(ms, 1, command) if ms > 0 else 0  # the unit is 1 ms
 
 
 def _conditions(arguments: Sequence[bytes]) -> set[str]:
@@ -149,6 +151,7 @@ def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
     conditions = _conditions(arguments[3:])
     ttl_ms = ttl_of(view, option, arguments[2], upper(arguments[0]).lower())
     compares_ttls = bool(conditions & {"GT", "LT"})
+    # Here a `ttl_ms` of 0 means "over". It must not reach the step, where 0 means "never expires".
     if view.upgraded and ttl_ms and not compares_ttls:
         step_condition = steps.ALWAYS
         if conditions:

@@ -38,7 +38,7 @@ _SHEBANG_FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluste
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
 _FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
-_LUA_EVENT_BYTES: Final = 256  # the memory that the tables and the id of one event take in Lua
+_LUA_EVENT_BYTES: Final = 256  # an allowance for the tables and the id of one event in Lua
 _NO_LUA: Final = f"this script needs Lua, which is not installed on this node: {install_command('lupa')}"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()

@@ -35,6 +35,7 @@ _MARK_SENT: Final = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
 _HUGE_ARRAY: Final = re.compile(rb"\*\d{5}")
 _HUGE_RESP3_AGGREGATE: Final = re.compile(rb"[>~%|]\d{5}")
 # A word of an inline command. The groups: a bare part, which a part in double or in single quotes may follow.
+# For example, `a"b c"` has the bare part `a` and the double-quoted part `b c`.
 _WORD: Final = re.compile(
     rb"""([^ \t\r\n"']*)(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\'|\\(?!'))*)')?(?:\s+|\Z)""", re.DOTALL
 )
@@ -197,7 +198,10 @@ class _IncrementalParser:
         return parsed
 
     def _step(self) -> Item | None:
-        """Take the next header, argument or line out of the buffer. Returns the command if that completes it."""
+        """Take the next header, argument or line out of the buffer. Returns the command if that completes it.
+
+        None means "no command yet". `take` goes on if the step has consumed input or begun to skip, and else waits.
+        """
         if self._skip:
             skipped = min(self._skip, len(self._buffer))
             del self._buffer[:skipped]
@@ -262,7 +266,7 @@ class _IncrementalParser:
         if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
             if self._blocked:
-                return None
+                return None  # the header stays in the buffer, so the next `take` asks again
         if self._refusal is not None:
             self._discarded_bytes += encoded_bytes
             if self._discarded_bytes > limits.REDIS_SKIPPED_BYTES_MAX:
@@ -280,7 +284,10 @@ class _IncrementalParser:
         return self._argument_done()
 
     def _refused(self, length: int) -> Refused | None:
-        """Why an argument of this length is thrown away with its command, if it is. Sets `_blocked` if it must wait."""
+        """Check an argument of this length against the limits, and ask `admit` for its memory.
+
+        Returns the refusal if its command is to be thrown away. Otherwise `_blocked` says whether it must wait.
+        """
         if length > limits.VALUE_BYTES_MAX:
             return Refused(
                 too_large(f"an argument of {length:,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed").reply

@@ -72,12 +72,14 @@ _SCRIPT: Final = b"return redis.call(unpack(ARGV))"
 
 def sources() -> dict[str, Callable[[Draw], Pipeline]]:
     """The function that draws a pipeline, for each command that writes, takes keys or has a syntax."""
+    # `keys[0]` is the position of the first key, or 0 if there is none.
     drawn = (command for command in COMMANDS if command.writes or command.keys[0] or _syntax_of(command))
     return {command.name: partial(_pipeline, command) for command in drawn}
 
 
 def _pipeline(command: Command, draw: Draw) -> Pipeline:
     setup: Pipeline = [(b"SELECT", b"1")] if draw.chance(0.15) else []
+    # "alone" has twice the weight. A command that works at level ONE is sent at that level instead of in a pipeline.
     form = draw.choice(("alone", "alone", "one" if command.at_one else "pipeline", "transaction", "script"))
     words = _words(command, draw, form)
 
@@ -97,7 +99,11 @@ def _pipeline(command: Command, draw: Draw) -> Pipeline:
 
 
 def _words(command: Command, draw: Draw, form: str) -> tuple[bytes, ...]:
-    """Draw one call of `command`. A value's field is named after the last keyword before it, or else its position."""
+    """Draw one call of `command`.
+
+    Each value is drawn under a label, such as "XAUTOCLAIM alone COUNT number": the command, the form, the last keyword
+    before the value (or else its position), and its kind.
+    """
     words = [command.name]
     keyword = ""
     for position, token in enumerate(_arguments(command, draw)):
@@ -122,6 +128,7 @@ def _arguments(command: Command, draw: Draw) -> list[str]:
 
     # As in Redis, the arity counts the name too, and a negative one is a minimum.
     count = command.arity if command.arity > 0 else -command.arity + draw.choice((0, 0, 1, 2))
+    # Fixed positions depend only on the number of arguments. Where they vary (`keys_in`), take the first for a key.
     keys = (1,) if command.keys_in else command.key_positions([b""] * count)
     group = command.group.replace("sorted-set", "zset")
     key = group if group in KINDS else "key"
