@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from array import array
 from typing import TYPE_CHECKING, Final
 
 from kvcli import output
@@ -20,7 +21,7 @@ class Live:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         # As of the previous progress line.
-        self._latencies_reported = 0
+        self._latencies_reported: dict[str, int] = {}  # how many, by operation
         self._reported_at = time.monotonic()
         self._operations_reported = 0
 
@@ -39,13 +40,16 @@ class Live:
 
     def progress_line(self, tally: Tally) -> str:
         """Rate and latency since the previous call, and the errors so far."""
-        latencies_s = tally.headline_s()
+        new_latencies_s = array("d")
+        for name in tally.headline:
+            latencies_s = tally.calls_s[name]
+            new_latencies_s += latencies_s[self._latencies_reported.get(name, 0) :]
+            self._latencies_reported[name] = len(latencies_s)
+
         now = time.monotonic()
-        new_latencies_s = latencies_s[self._latencies_reported :]
         new_operations = tally.total - self._operations_reported
         rate = new_operations / max(now - self._reported_at, 1e-9)
 
-        self._latencies_reported = len(latencies_s)
         self._operations_reported = tally.total
         self._reported_at = now
 

@@ -177,6 +177,16 @@ class TestOutput:
         now = 104.0
         assert live.progress_line(tally) == "0/s, 1 errors"
 
+    def test_progress_takes_the_new_latencies_of_every_operation(self) -> None:
+        live = Live(Plan("put", ENDPOINT))
+        tally = Tally(["get", "put"])
+        tally.record_success("put", 0.0, 0.009)
+        live.progress_line(tally)
+
+        tally.record_success("get", 0.0, 0.001)
+        tally.record_success("put", 0.0, 0.004)
+        assert live.progress_line(tally).endswith("p50 1.00 ms, p99 4.00 ms")
+
 
 class TestCommand:
     @pytest.mark.parametrize(
