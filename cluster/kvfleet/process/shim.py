@@ -93,18 +93,18 @@ class RotatingLog:
 
     def _append(self, data: bytes) -> None:
         """Append `data`. A full disk must not stop the service: lost bytes are counted, and the count logged later."""
+        rest = data
         try:
             if self._lost_bytes:
                 notice = b"\n[agent] %d bytes of output are lost: the disk was full\n" % self._lost_bytes
                 self._size += os.write(self._fd, notice)
                 self._lost_bytes = 0
-            rest = data
             while rest:
                 written = os.write(self._fd, rest)
                 self._size += written
                 rest = rest[written:]
         except OSError:
-            self._lost_bytes += len(data)
+            self._lost_bytes += len(rest)
         self._at_line_end = data.endswith(b"\n")
 
     def _rotate(self) -> None:

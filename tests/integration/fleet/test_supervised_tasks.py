@@ -172,6 +172,17 @@ def test_logging_continues_when_the_file_cannot_be_rotated(tmp_path: Path, monke
     assert b"lost" not in b"".join(path.read_bytes() for path in log_files(tmp_path))
 
 
+def test_only_unwritten_output_counts_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = shim.RotatingLog(str(tmp_path / "log"), 1000, 5)
+    with monkeypatch.context() as patch:
+        patch.setattr(shim.os, "write", Mock(side_effect=[4, OSError, OSError]))
+        log.write(b"123456789\n")  # the disk is full after four bytes
+        log.write(b"ab\n")  # not even the notice fits
+
+    log.write(b"next\n")
+    assert last_lines(tmp_path, 2) == [b"[agent] 9 bytes of output are lost: the disk was full", b"next"]
+
+
 def test_memory_and_open_file_limits_are_enforced(supervisor: Supervisor) -> None:
     hungry = f"{sys.executable} -c 'import time; x = bytearray(200 << 20); time.sleep(100)'"
     start(supervisor, "hungry", hungry, memory_mib=100)
