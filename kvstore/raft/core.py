@@ -222,7 +222,7 @@ class Core(SyncObj):
     applied_index: int
     """Highest index applied."""
 
-    # Python mangles `self.__name` in the class SyncObj to `self._SyncObj__name`.
+    # Python prefixes the private names of the class SyncObj with `_SyncObj`.
     _SyncObj__raftCommitIndex = _redirect_to("commit_index")
     _SyncObj__raftLastApplied = _redirect_to("applied_index")
 
@@ -301,7 +301,7 @@ class Core(SyncObj):
     # -- calls into the library
 
     def _call_library(self, call: Callable[..., None], *arguments: Any, may_send: str | None) -> list[_Sent]:
-        """Call PySyncObj, and return what it has sent: only messages of the type `may_send`, so none with None."""
+        """Call PySyncObj, and return the messages that it has sent, which must be of the type `may_send`."""
         global _now_s
         _now_s = self.now_s
         call(*arguments)
