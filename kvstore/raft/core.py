@@ -438,9 +438,9 @@ class Core(SyncObj):
         """Reset the election timeout to a new random duration."""
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
 
-    def hasten_election(self, within_s: float, after_s: float = 0.0) -> None:
-        """Start the next election after `after_s` plus a random part of `within_s`, unless it is due sooner."""
-        soon = self.now_s + after_s + self._rng.uniform(0.0, within_s)
+    def hasten_election(self, within_s: float) -> None:
+        """Start the next election at a random time within `within_s` seconds, unless it is already due sooner."""
+        soon = self.now_s + self._rng.uniform(0.0, within_s)
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     def expire_election_timeout(self) -> None:

@@ -35,8 +35,6 @@ from kvstore.transport.messages import VoteReply, VoteRequest
 SLOW_VOTES_S_MAX: Final = 10.0
 # Long enough for several attempts to connect, in either direction.
 UNREACHABLE_AFTER_S: Final = 2.0
-# One each for TCP, TLS, the members' handshake and the first message.
-RECONNECT_ROUND_TRIPS: Final = 4
 
 
 class FirstElection:
@@ -165,15 +163,13 @@ class Elections:
         self._leader_contact_s = self._context.now_s
         self._context.core.postpone_election()
 
-    def on_leader_disconnected(self, round_trip_s: float) -> None:
-        """Grant votes from now on, but give the leader time to reconnect: its connection may only have been reset."""
+    def on_leader_disconnected(self) -> None:
+        """Grant votes from now on, but campaign only after a failed redial or at the election timeout.
+
+        The connection may only have been reset, and the TLS handshakes of a busy leader outlast several heartbeats.
+        """
         self._leader_contact_s = self.leader_message_s = float("-inf")
         self._has_leader_disconnected = True
-
-        # A failed redial ends this wait. But a redial hangs if the leader's address is gone, or a proxy holds it.
-        heartbeat_s = self._context.settings.heartbeat_s
-        reconnect_s = heartbeat_s + RECONNECT_ROUND_TRIPS * round_trip_s
-        self._context.core.hasten_election(2 * heartbeat_s, after_s=reconnect_s)
 
     def on_connected(self, peer: Peer) -> None:
         """Notice a peer that has restarted so fast that no redial failed."""

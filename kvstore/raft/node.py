@@ -412,12 +412,10 @@ class RaftNode:
             self._roles.leadership.disconnected(name)
         self._host.peer_gone(name)
 
-    def peer_lost(self, name: str, round_trip_s: float = float("inf")) -> None:
+    def peer_lost(self, name: str) -> None:
         """Called by the transport when the peer `name` has closed its connection to this node."""
         if name == self._core.leader:
-            self._read_clock()
-            self._elections.on_leader_disconnected(round_trip_s)
-            self._stepper.schedule()
+            self._elections.on_leader_disconnected()
         self._host.peer_gone(name)
 
     def peer_dial_failed(self, name: str) -> None:

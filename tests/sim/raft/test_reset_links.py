@@ -26,7 +26,7 @@ def reset_links(cluster, *names):
 def test_reset_fails_no_request_and_causes_no_election(size, down, round_trip_s, whose):
     with closing(LinkedCluster(size, round_trip_s=round_trip_s)) as cluster:
         leader, follower, *_ = cluster.voters
-        cluster.run_for(3.0)  # until the round trips are measured
+        cluster.run_for(3.0)
         if down:
             cluster.kill(cluster.voters[-1])
             cluster.run_for(0.5)
@@ -155,15 +155,30 @@ def test_followers_give_up_a_killed_leader_before_the_election_timeout(seed, res
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(10)))
-def test_followers_give_up_a_killed_leader_early_if_their_redials_hang(seed):
+def test_killed_leader_is_replaced_like_a_silent_one_if_the_redials_hang(seed):
     with closing(LinkedCluster(3, seed=seed)) as cluster:
         leader, *followers = cluster.voters
-        cluster.run_for(4.0)  # until the round trips are measured
-
         cluster.kill(leader)
         cluster.network.powered_off.add(leader)  # as when its address ends with its container
-        cluster.run_for(3 * cluster.settings.heartbeat_s + 0.02)
+        puts = [cluster.tasks.start(cluster.try_request(name, "put", QUORUM, timeout_s=5.0)) for name in followers]
+
+        cluster.run_for(cluster.settings.election_s_max + 0.02)
         assert all(cluster.node(name).engine.leader != leader for name in followers)
+        assert [cluster.run(put) for put in puts] == [None, None]
+
+
+def test_slow_handshakes_after_a_reset_cause_no_election(cluster):
+    leader, follower, _ = cluster.voters
+    cluster.run_for(4.0)
+    put = cluster.tasks.start(cluster.try_request(follower, "put", ALL, timeout_s=5.0))
+
+    reset_links(cluster, leader)
+    cluster.pause(leader)  # it computes the TLS handshakes of all its links
+    cluster.run_for(0.2)
+    cluster.resume(leader)
+
+    assert cluster.run(put) is None
+    assert cluster.elections == 0
 
 
 def test_reset_fails_no_write_at_all_with_a_short_timeout(cluster):
