@@ -161,6 +161,10 @@ class Command(NamedTuple):
         """Whether it can have `count` arguments."""
         return count == self.arity if self.arity > 0 else count >= -self.arity
 
+    def needs_of(self, arguments: Sequence[bytes]) -> str:
+        """The permissions that it needs with these arguments."""
+        return self.needs if self.needs_for is None else self.needs_for(arguments)
+
     def key_positions(self, arguments: Sequence[bytes]) -> Sequence[int]:
         """The positions of the arguments that are keys. Raises CommandError."""
         if self.keys_in is not None:

@@ -38,7 +38,7 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
     if command.needs in BY_ITSELF:
         return permissions.any_user
 
-    needs = command.needs if command.needs_for is None else command.needs_for(arguments)
+    needs = command.needs_of(arguments)
     if needs == "known":
         return permissions.any_user
     verbs = [VERBS[word] for word in needs.split()]

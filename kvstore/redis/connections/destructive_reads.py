@@ -33,7 +33,7 @@ _REMOVE_NOTHING: Final = frozenset(
     {
         *_ENQUEUE,
         *_MOVES,
-        *("LPUSHX", "RPUSHX", "LINSERT", "SADD", "HSETNX", "SETNX", "PUBLISH", "EXPIRE", "PEXPIRE", "PERSIST"),
+        *("LPUSHX", "RPUSHX", "LINSERT", "SADD", "HSETNX", "SETNX", "PUBLISH", "PERSIST"),
         *("EVAL", "EVALSHA"),  # the commands of a script are noted one by one
     }
 )
@@ -53,7 +53,7 @@ def is_empty(reply: Reply) -> bool:
 def is_destructive(command: Command, arguments: Sequence[bytes], *, is_nested: bool, follows_read: bool) -> bool:
     """Whether the write `command` may take data for good. `is_nested`: it is in a transaction or script."""
     name = command.name
-    if name in _REMOVE_NOTHING:
+    if not _may_remove(command, arguments):
         return False
     if name in _POPS:
         return is_nested  # otherwise the elements return to their queue (`handouts`)
@@ -62,6 +62,12 @@ def is_destructive(command: Command, arguments: Sequence[bytes], *, is_nested: b
     if name in ("LTRIM", "ZREMRANGEBYRANK"):
         return not _caps_length(name, start=arguments[2], stop=arguments[3])
     return is_nested and name in _DESTRUCTIVE_OPTIONS and _DESTRUCTIVE_OPTIONS[name] in map(upper, arguments[3:])
+
+
+def _may_remove(command: Command, arguments: Sequence[bytes]) -> bool:
+    if command.name in ("EXPIRE", "PEXPIRE"):
+        return command.needs_of(arguments) == "delete"  # with a time of 0 or less
+    return command.name not in _REMOVE_NOTHING
 
 
 def _caps_length(name: str, start: bytes, stop: bytes) -> bool:
@@ -87,7 +93,7 @@ class WatchedTransaction:
     def on_write(self, command: Command, arguments: Sequence[bytes]) -> None:
         if command.name in _ENQUEUE:
             self._enqueues |= arguments[1] not in self._session.watched
-        elif command.name not in _REMOVE_NOTHING:
+        elif _may_remove(command, arguments):
             self._removes |= not self._session.watched.keys().isdisjoint(command.keys_of(arguments))
 
 
