@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from kvstore.errors import MembersUnreachable, NoQuorum
+from kvstore.errors import MembersUnreachable, NoQuorum, PreconditionFailed
 from tests.support.long_cases import long_after, long_except
 from tests.support.store.linked_cluster import LinkedCluster
 from tests.support.store.sim_levels import ALL, ONE, QUORUM, run_until, start_write
@@ -205,6 +205,19 @@ def test_level_all_is_checked_again_after_a_lost_response(cluster, is_voter_stal
     else:
         assert put.result().acked == 3
     assert machine.revision == revision
+
+
+def test_refused_write_at_all_waits_for_no_voter_after_a_lost_response(cluster):
+    leader, follower, other = cluster.voters
+    engine = cluster.node(leader).engine
+    commit_index = engine.status().commit_index
+    put = start_write(cluster, follower, b"k", b"v", ALL, condition=99, timeout_s=5.0)
+    run_until(cluster, lambda: engine.status().commit_index > commit_index)
+
+    cluster.hang_disk(other, 60)
+    cluster.network.reset(follower, leader)
+    cluster.run_for(0.2)
+    assert isinstance(put.exception(), PreconditionFailed)
 
 
 def test_handshakes_alone_keep_no_leader_in_office(cluster):
