@@ -3,7 +3,7 @@
     python -m tests.bench.levels [--page docs/internals/consistency.md]
 
 Three nodes run on this machine. For the distance, a second cluster has proxies that delay the data between its nodes.
-The client is next to its node. tests/sim/store/test_level_costs.py checks the columns of round trips and syncs.
+The client is next to its node. tests/sim/levels/test_level_costs.py checks the columns of round trips and syncs.
 """
 
 import argparse
