@@ -78,7 +78,7 @@ OPEN_ADVICE = (
     "see kv auth enable, or give --tls-client-auth required."
 )
 MISSING_ADVICE = (
-    "This directory is empty, so it votes only once all first members of a new cluster have connected. Start "
+    "This directory is empty, so it votes only once all founders of a new cluster have connected. Start "
     "them; if the cluster is new and one cannot come, start a majority with --bootstrap-incomplete. If this member has "
     "lost its data, remove it, add it again, and start it with --join."
 )

@@ -29,7 +29,7 @@ What must fit together:
 
 - `election_ms_min` is more than three times `heartbeat_ms`, and `election_ms_max` is above `election_ms_min`.
 - `peers` gives each node an address of its own, and has at most {peers_max} other nodes.
-- The first members of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
+- The founders of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
   the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
 - `listen`, `listen_redis`, `listen_sentinel`, `listen_etcd` and the peer addresses are addresses of their own.
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,

@@ -186,7 +186,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "NAME=HOST:PORT",
         (),
         peers,
-        "The first members of the cluster, by their peer addresses. Give all nodes the same list; the node itself may "
+        "The founders of the cluster, by their peer addresses. Give all nodes the same list; the node itself may "
         "be left out. Separate them by commas, repeat the flag, or use a list in the file. Without any, the node is a "
         "cluster of one. Later, a member that has moved to another address is also looked for there.",
         flag="--peer",
@@ -219,7 +219,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "true|false",
         False,
         switch,
-        "Hold the first election of a new cluster although some of its first members cannot be reached for 2 s. Give "
+        "Hold the first election of a new cluster although some of its founders cannot be reached for 2 s. Give "
         "it to a majority of them, once, and then remove it: an initialized data directory ignores it, but an emptied "
         "one does not. Never for a member that has lost its data: remove that one and add it again.",
     ),

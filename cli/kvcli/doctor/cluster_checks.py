@@ -252,7 +252,7 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
     if ANOTHER_DIRECTORY in refusal:  # its disk was lost, most likely
         return replace
     if _ANOTHER_CLUSTER in refusal and view.commit_index <= 1:  # this cluster has never had a leader
-        return "give all first members the same --peer list of all of them and the same --cluster-token; restart them"
+        return "give all founders the same --peer list of all of them and the same --cluster-token; restart them"
     if _ANOTHER_CLUSTER in refusal and any(alarm.get("code") == "fenced" for alarm in view.alarms):
         return f"leave {name} as it is: it belongs to the restored cluster"
     if _ANOTHER_CLUSTER in refusal:

@@ -101,7 +101,7 @@ spec:
   serviceName: kvstore-peers
   # The number of members. Change it only in this file: the next `kubectl apply` would undo a `kubectl scale`.
   replicas: 3
-  # All at once: the first election of a new cluster needs every first member.
+  # All at once: the first election of a new cluster needs every founder.
   podManagementPolicy: Parallel
   # A rolling update ignores the disruption budget, and would stop kvstore-2 while kvstore-0 is down. The null removes the
   # default from an existing StatefulSet.

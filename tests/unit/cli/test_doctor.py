@@ -464,7 +464,7 @@ def test_snapshot_transfer_shows_progress_and_a_repeated_one_is_a_problem(instal
     [
         (ANOTHER_FOUNDING, 9, "find out which of the two holds your data"),
         (ANOTHER_CLUSTER, 9, "if n3 alone was restored"),
-        (ANOTHER_CLUSTER, 1, "give all first members the same --peer"),
+        (ANOTHER_CLUSTER, 1, "give all founders the same --peer"),
         ("the certificate has expired", 9, "renew the expired certificate"),
     ],
 )
