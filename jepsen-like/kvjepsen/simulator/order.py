@@ -6,7 +6,7 @@
 import asyncio
 import math
 import random
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sized
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -264,9 +264,7 @@ class OrderClient(SimWorkload):
             return Excuse.UNREACHABLE_HOLDER
 
         full_nodes = {name for fault in self._recent_faults(began_s, FULL_DISKS) for name in fault.nodes}
-        voter_count = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
-        no_majority_has_room = bool(full_nodes) and 2 * len(full_nodes) >= voter_count
-        return Excuse.FULL_DISKS if no_majority_has_room else None
+        return Excuse.FULL_DISKS if self._leaves_no_majority(full_nodes) else None
 
     def has_lost_disk(self, sequence: RequestSequence, write: Operation) -> bool:
         """Whether the node that acknowledged `write` has been wiped since `sequence` began."""
@@ -303,13 +301,23 @@ class OrderClient(SimWorkload):
             link for fault in partitions for link in PARTITIONS_OF_ALL[fault.kind].links(fault, self._cluster.names)
         )
         lossy = {name for fault in self._recent_faults(since_s, [PacketLoss.name]) for name in fault.nodes}
-        unreachable = lost_peers(holder, cut_links) | lossy
+        cut_off = lost_peers(holder, cut_links)
 
         terms = range(sequence.first_term, max(self._terms(), default=0) + 1)
         leaders = set(map(self._cluster.invariants.leader_of, terms))
-        if holder in leaders:
-            return bool(unreachable)
-        return bool(unreachable & {op.node, *leaders})
+        if (cut_off | lossy) & {op.node, *leaders}:
+            return True
+        if holder not in leaders:
+            return False
+
+        # Loss at other followers delays a leader only if it has no majority without them.
+        impaired = [name for name in self._cluster.names if self._was_impaired(name, since_s)]
+        return bool(cut_off) or (bool(lossy) and self._leaves_no_majority(impaired))
+
+    def _leaves_no_majority(self, names: Sized) -> bool:
+        """Whether the voters other than `names` may be too few for a majority."""
+        voter_count = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
+        return bool(names) and 2 * len(names) >= voter_count
 
     def _terms(self) -> list[int]:
         nodes = map(self._cluster.node, self._cluster.processes)
