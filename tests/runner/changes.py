@@ -37,7 +37,7 @@ TESTS_BY_FOLDER: Final = {
     "kvstore/transport": "unit/net integration/server integration/tls sim/raft",
     "kvstore/ui": "browser",
     "kvstore/util": "unit sim",
-    "kvstore/workers": "unit/server integration/server sim/store sim/redis",
+    "kvstore/workers": "unit/server integration/server sim/store sim/levels sim/redis",
     "cli": "unit/cli integration/cli sim/tables",
     "cluster": "unit/cluster integration/cluster",
     "cluster/kvfleet": "unit/fleet integration/fleet sim/fleet",
