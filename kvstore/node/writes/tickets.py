@@ -19,7 +19,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore import limits
 from kvstore.errors import KvError, NoLeader
 from kvstore.model import commands, features
 from kvstore.model.commands import Op
@@ -111,7 +110,7 @@ class IssuedTickets:
         After True, a ticket without `results` will never be applied.
         """
         context = self._context
-        leaders = context.leaders.to_try(deadline, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX)
+        leaders = context.leaders.to_try(deadline, read=False, gives_up_early=True)
         while not (self._is_resolved(ticket) or ticket.is_void) and context.loop.time() < deadline:
             try:
                 await context.leaders.wait_for_running_election(deadline)

@@ -167,6 +167,21 @@ def test_killed_leader_is_replaced_like_a_silent_one_if_the_redials_hang(seed):
         assert [cluster.run(put) for put in puts] == [None, None]
 
 
+def test_writes_outlast_a_hanging_redial_with_long_election_timeouts():
+    with closing(LinkedCluster(3, heartbeat_s=0.2, election_s_min=2.0, election_s_max=3.0)) as cluster:
+        leader, follower, _ = cluster.voters
+        in_flight = start_write(cluster, follower, b"a", b"v", timeout_s=5.0)
+        cluster.run_for(0.003)
+
+        cluster.kill(leader)
+        cluster.network.powered_off.add(leader)
+        cluster.run_for(0.005)
+        later = start_write(cluster, follower, b"b", b"v", timeout_s=5.0)
+
+        cluster.run_for(3.0)
+        assert (in_flight.exception(), later.exception()) == (None, None)
+
+
 def test_slow_handshakes_after_a_reset_cause_no_election(cluster):
     leader, follower, _ = cluster.voters
     cluster.run_for(4.0)

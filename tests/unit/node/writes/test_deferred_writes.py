@@ -201,6 +201,4 @@ async def test_write_that_no_leader_accepts_is_retried_briefly_and_then_refused(
 
     assert isinstance(request.results[0], NoLeader)
     assert node.groups[-1]._is_retry
-    node.context.leaders.to_try.assert_called_once_with(
-        DEADLINE_S, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX
-    )
+    node.context.leaders.to_try.assert_called_once_with(DEADLINE_S, read=False, gives_up_early=True)

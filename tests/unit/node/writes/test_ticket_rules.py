@@ -5,7 +5,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.model import commands, features
 from kvstore.model.commands import Ticket
@@ -135,9 +134,7 @@ async def test_leader_that_cannot_close_the_ticket_is_tried_only_briefly(followe
     follower.context.calls.call.side_effect = NoLeader("deposed")
 
     assert not await follower.resolve_at_once()
-    follower.context.leaders.to_try.assert_called_once_with(
-        DEADLINE_S, read=False, same_leader_s_max=limits.FORWARD_RETRY_S_MAX
-    )
+    follower.context.leaders.to_try.assert_called_once_with(DEADLINE_S, read=False, gives_up_early=True)
 
 
 async def test_outcome_stays_unknown_at_the_deadline(follower):
