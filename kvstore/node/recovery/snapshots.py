@@ -189,7 +189,7 @@ class Compaction:
         try:
             _, file = await self.open_current_snapshot(state, deadline)
         except StorageFull:
-            # Deletes may be refused while the reserve is lent, so the attempt must not be futile. That is why it asks
+            # Writes may be refused while the reserve is lent, so the attempt must not be futile. That is why it asks
             # for room for the uncompressed state.
             with self._journal.lending_reserve(state.machine.size_bytes):
                 _, file = await self.open_current_snapshot(state, deadline)

@@ -117,7 +117,7 @@ def test_leader_finishes_a_queued_call_before_it_closes_its_ticket(trio, monkeyp
 def test_lagging_follower_applies_the_log_before_it_takes_a_write_for_lost(trio, monkeypatch):
     follower = trio.cluster.node(trio.follower)
     monkeypatch.setattr(follower.engine._stepper, "on_message", lambda *_: None)  # calls still arrive
-    monkeypatch.setattr(follower.engine._elections, "on_leader_disconnected", lambda _round_trip_s: None)
+    monkeypatch.setattr(follower.engine._elections, "on_leader_disconnected", lambda: None)
     trio.hold_responses()
     put = trio.start_put()
     trio.reset_connections()
