@@ -336,13 +336,16 @@ class WatchOptions(NamedTuple):
 
 
 class Cursor(NamedTuple):
-    """The start of the next page: after the key `after`, at `revision` (0: the current one), in a range of `total`
-    keys.
-    """
+    """The start of the next page: after the key `after`, at `revision`, in a range of `total` keys."""
 
     after: bytes
     revision: int
     total: int
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether `revision` and `total` hold for the next page. Otherwise it is read at the current revision."""
+        return self.revision > 0
 
 
 class RangeOptions(NamedTuple):
@@ -359,6 +362,13 @@ class RangeOptions(NamedTuple):
     count_only: bool
     revision: int | None
     text: bool
+
+    @property
+    def pinned_revision(self) -> int | None:
+        """The revision that the cursor or the query asks for, or None for the current one."""
+        if self.cursor is not None and self.cursor.is_pinned:
+            return self.cursor.revision
+        return self.revision
 
 
 def split_target(target: str) -> tuple[str, str]:
