@@ -32,7 +32,9 @@ from kvstore.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.errors import KvError, LocalError
 from kvstore.http import HttpServer
+from kvstore.model import commands
 from kvstore.raft.context import RaftSettings
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.telemetry.metrics import Metrics
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
@@ -49,6 +51,11 @@ _STEP_S_MAX: Final = 60.0  # for one call of `run_in_loop`
 # A lease is renewed every third of its TTL, so a host that is silent for less than this keeps its lease.
 _SILENT_S_MIN: Final = limits.FLEET_LEASE_S / 2
 _RECOVERY_S_MAX: Final = 40.0
+
+
+def _only_advances_log_time(entry: LogEntry) -> bool:
+    data, _index, _term = entry
+    return data[:1] == REGULAR_ENTRY and list(commands.decode(data[1:]).ops) == [commands.expire_keys(0)]
 
 
 class Hosts:
@@ -88,19 +95,25 @@ class Hosts:
 
     @contextmanager
     def expect_no_writes(self) -> Iterator[None]:
-        """Raise Violation if the fleet writes during the block, in which no node may restart."""
+        """Raise Violation if the fleet writes during the block. No node may restart meanwhile.
+
+        The store itself may add one entry for each session that expires.
+        """
         node = self.cluster.node(self.cluster.names[0])
         assert node is not None
-        index_before = self.last_index
-        revision_before = node.machine.revision
+        log = self.cluster.invariants.committed
+        began_s = self.now_s
+        length_before = len(log)
         sessions_before = node.machine.sessions_open
 
         yield
 
-        entries = self.last_index - index_before
-        expired_sessions = sessions_before - node.machine.sessions_open  # the store needs at most one entry for each
-        if entries > expired_sessions or node.machine.revision != revision_before:
-            raise Violation(f"a quiet fleet has added {entries} entries to the log")
+        entries = log[length_before:]
+        expired_sessions = sessions_before - node.machine.sessions_open
+        if len(entries) > expired_sessions or not all(map(_only_advances_log_time, entries)):
+            raise Violation(
+                f"a quiet fleet has added {len(entries)} entries to the log in {self.now_s - began_s:.0f} s"
+            )
 
     def address(self, _host: str) -> str:
         """The IP address of a host."""

@@ -1,12 +1,15 @@
 """Host agents with a cluster on virtual time: long idle periods, store outages and random faults."""
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from kvfleet.registry import agent as agents
 from kvjepsen.simulator.fleet import MUTANTS, Hosts, Violation, simulate_services
+from kvstore.errors import NotFound
+from kvstore.model import commands
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
 
 
@@ -58,6 +61,27 @@ def test_a_registration_counts_as_a_write_of_the_fleet(start_hosts: Callable[...
 
     with pytest.raises(Violation, match="a quiet fleet has added"), hosts.expect_no_writes():
         hosts.cluster.run_for(5)  # the agent publishes the instance in the background
+
+
+def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: Callable[..., Hosts]) -> None:
+    hosts = start_hosts("n1")
+    cluster = hosts.cluster
+    machine = cluster.node("n1").machine
+
+    def write(op: commands.Op) -> None:
+        cluster.run(cluster.request("n1", lambda node: node.write(op, timeout_s=1.0)))
+
+    def delete_nothing_and_wait() -> None:
+        with suppress(NotFound):
+            write(commands.delete(b"absent"))
+        while machine.sessions_open:
+            cluster.run_for(10)
+
+    for _ in range(3):  # they expire together, in one entry
+        write(commands.open_session())
+
+    with pytest.raises(Violation, match="added 2 entries"), hosts.expect_no_writes():
+        delete_nothing_and_wait()
 
 
 @short_and_long_durations(1, 10)
