@@ -315,7 +315,7 @@ class OrderClient(SimWorkload):
         return bool(cut_off) or (bool(lossy) and self._leaves_no_majority(impaired))
 
     def _leaves_no_majority(self, names: Sized) -> bool:
-        """Whether the voters other than `names` may be too few for a majority."""
+        """Whether losing `names` may cost the cluster its majority."""
         voter_count = min(len(monitor.journal.configuration.voters) for monitor in self._cluster.monitors.values())
         return bool(names) and 2 * len(names) >= voter_count
 

@@ -6,13 +6,14 @@ from unittest import mock
 import pytest
 
 from kvjepsen.checking.excuses import counting_excuses
+from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import History, InjectedFaults, Violation
 from kvjepsen.simulator.generator import make_schedule
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.nodes import check_level_all
 from kvjepsen.simulator.invariants.order import check_last_writes
 from kvjepsen.simulator.invariants.replay import CommittedLog
-from kvjepsen.simulator.order import OrderClient
+from kvjepsen.simulator.order import OrderClient, RequestSequence
 from kvjepsen.simulator.plan import PlannedFault
 from kvstore.model import settings
 from kvstore.state.contents import Contents
@@ -156,6 +157,19 @@ def test_packet_loss_must_hit_a_link_that_the_holder_needs(new_scene, lossy, is_
     scene = new_scene()
     scene.faults.append(PlannedFault(0, 99, "packet-loss", (getattr(scene, lossy),), 20))
     assert bool(scene.put_and("read").excuses) == is_excused
+
+
+@pytest.mark.parametrize("is_other_follower_paused", [False, True])
+def test_packet_loss_at_a_follower_delays_a_leader_only_without_a_healthy_majority(new_scene, is_other_follower_paused):
+    scene = new_scene()
+    lossy, other = scene.bystander, scene.holder
+    scene.faults.append(PlannedFault(0, 99, "packet-loss", (lossy,), 20))
+    if is_other_follower_paused:
+        scene.faults.append(PlannedFault(0, 99, "pause", (other,)))
+    sequence = RequestSequence(began_s=0, first_term=scene.cluster.invariants.last_elected_term)
+    read = Operation(1, t_ns=None, process="client", f="read", key="k", value=None, node=other, level="quorum")
+
+    assert scene.client._was_cut_off(scene.leader, read, sequence, since_s=0) == is_other_follower_paused
 
 
 def test_unreachable_holder_does_not_excuse_the_loss_of_a_later_write(new_scene):
