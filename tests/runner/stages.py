@@ -114,6 +114,7 @@ _HOSTS: Final = {
 }
 _SLOWEST_SERVICES: Final = ("tests/e2e/fleet/test_scaling.py", "tests/e2e/fleet/test_tutorial.py")
 _LIBRARIES: Final = "tests/e2e/store/test_long_lived_clients.py"
+_UPGRADES: Final = "tests/e2e/operations/test_rolling_upgrade.py"
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
 
@@ -121,7 +122,7 @@ def all_stages(commit: str) -> list[Stage]:
     """Every stage: first those that belong in every change, then the long ones."""
     other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
     other_sim = (f"--ignore={path}" for path in (_SIMULATOR, _ADMINISTRATION, *_SIMULATED_CLIENTS))
-    without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES)]
+    without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)]
     return [
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
@@ -143,6 +144,7 @@ def all_stages(commit: str) -> list[Stage]:
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
         _long_tests("libraries", _LIBRARIES, processes=2),
+        _long_tests("upgrades", _UPGRADES),
         _long_tests("services", *_SLOWEST_SERVICES),
         *(_long_tests(f"hosts-{name}", path, processes=0) for name, path in _HOSTS.items()),
         _long_tests("harness", "tests/e2e/harness", f"--ignore={_SERVER_MUTANTS}", f"--ignore={_ODDS}"),
