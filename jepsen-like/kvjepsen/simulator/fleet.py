@@ -101,19 +101,18 @@ class Hosts:
         """
         node = self.cluster.node(self.cluster.names[0])
         assert node is not None
-        log = self.cluster.invariants.committed
+        committed = self.cluster.invariants.committed
         began_s = self.now_s
-        length_before = len(log)
+        index_before = self.last_index
+        committed_before = len(committed)
         sessions_before = node.machine.sessions_open
 
         yield
 
-        entries = log[length_before:]
+        added = self.last_index - index_before  # committed or not
         expired_sessions = sessions_before - node.machine.sessions_open
-        if len(entries) > expired_sessions or not all(map(_only_advances_log_time, entries)):
-            raise Violation(
-                f"a quiet fleet has added {len(entries)} entries to the log in {self.now_s - began_s:.0f} s"
-            )
+        if added > expired_sessions or not all(map(_only_advances_log_time, committed[committed_before:])):
+            raise Violation(f"a quiet fleet has added {added} entries to the log in {self.now_s - began_s:.0f} s")
 
     def address(self, _host: str) -> str:
         """The IP address of a host."""

@@ -8,9 +8,10 @@ import pytest
 
 from kvfleet.registry import agent as agents
 from kvjepsen.simulator.fleet import MUTANTS, Hosts, Violation, simulate_services
-from kvstore.errors import NotFound
+from kvstore.errors import DeadlineExceeded, NotFound
 from kvstore.model import commands
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
+from tests.support.store.sim_levels import NODES, isolate, write
 
 
 def short_and_long_durations(short: int, long: int) -> pytest.MarkDecorator:
@@ -63,22 +64,31 @@ def test_a_registration_counts_as_a_write_of_the_fleet(start_hosts: Callable[...
         hosts.cluster.run_for(5)  # the agent publishes the instance in the background
 
 
+def test_an_uncommitted_entry_counts_as_a_write_of_the_fleet(start_hosts: Callable[..., Hosts]) -> None:
+    hosts = start_hosts(*NODES)
+    leader = hosts.cluster.leader()
+    isolate(hosts.cluster, leader)
+
+    with pytest.raises(Violation, match="added 1 entries"), hosts.expect_no_writes(), suppress(DeadlineExceeded):
+        write(hosts.cluster, leader, b"k", b"v", timeout_s=0.02)
+
+
 def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: Callable[..., Hosts]) -> None:
     hosts = start_hosts("n1")
     cluster = hosts.cluster
     machine = cluster.node("n1").machine
 
-    def write(op: commands.Op) -> None:
+    def execute(op: commands.Op) -> None:
         cluster.run(cluster.request("n1", lambda node: node.write(op, timeout_s=1.0)))
 
     def delete_nothing_and_wait() -> None:
         with suppress(NotFound):
-            write(commands.delete(b"absent"))
+            execute(commands.delete(b"absent"))
         while machine.sessions_open:
             cluster.run_for(10)
 
     for _ in range(3):  # they expire together, in one entry
-        write(commands.open_session())
+        execute(commands.open_session())
 
     with pytest.raises(Violation, match="added 2 entries"), hosts.expect_no_writes():
         delete_nothing_and_wait()
