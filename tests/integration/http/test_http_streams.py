@@ -9,6 +9,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoQuorum
+from kvstore.http import parse
 from kvstore.model import commands, stream_actions
 from kvstore.model.primitives import Level
 from kvstore.model.streams import pack_fields
@@ -57,6 +58,18 @@ async def test_a_pinned_cursor_keeps_its_revision_at_any_level(node, first_query
     third = (await conn.request("GET", f"{target}&level={later_level}&cursor={second['cursor']}")).json
 
     assert [record["value"] for record in third["records"]] == [last_value]
+
+
+@pytest.mark.parametrize(("revision", "count"), [(2, 1_000), (0, 2)], ids=["pinned", "not pinned"])
+async def test_a_pinned_cursor_saves_counting_the_range_again(node, revision, count):
+    conn = await node.connect()
+    for key in "ab":
+        await conn.request("PUT", f"/v1/kv/{key}", body=b"v")
+    cursor = parse.cursor(parse.Cursor(b"a", revision, total=1_000), reverse=False)
+
+    page = (await conn.request("GET", f"/v1/kv?prefix=&cursor={cursor}")).json
+
+    assert page["count"] == count
 
 
 async def test_ndjson_streams_the_whole_range(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
