@@ -344,7 +344,7 @@ class Cursor(NamedTuple):
 
     @property
     def is_pinned(self) -> bool:
-        """Whether `revision` and `total` hold for the next page. Otherwise it is read at the current revision."""
+        """Whether the next page is read at `revision`. 0 stands for the current revision."""
         return self.revision > 0
 
 
@@ -364,11 +364,14 @@ class RangeOptions(NamedTuple):
     text: bool
 
     @property
+    def pinned_cursor(self) -> Cursor | None:
+        """The cursor, if its revision and its total hold for this page."""
+        return self.cursor if self.cursor is not None and self.cursor.is_pinned else None
+
+    @property
     def pinned_revision(self) -> int | None:
         """The revision that the cursor or the query asks for, or None for the current one."""
-        if self.cursor is not None and self.cursor.is_pinned:
-            return self.cursor.revision
-        return self.revision
+        return self.revision if self.pinned_cursor is None else self.pinned_cursor.revision
 
 
 def split_target(target: str) -> tuple[str, str]:
