@@ -10,8 +10,9 @@ from kvfleet.registry import agent as agents
 from kvjepsen.simulator.fleet import MUTANTS, Hosts, Violation, simulate_services
 from kvstore.errors import DeadlineExceeded, NotFound
 from kvstore.model import commands
+from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
-from tests.support.store.sim_levels import NODES, isolate, write
+from tests.support.store.sim_levels import NODES, isolate, running, write
 
 
 def short_and_long_durations(short: int, long: int) -> pytest.MarkDecorator:
@@ -76,19 +77,16 @@ def test_an_uncommitted_entry_counts_as_a_write_of_the_fleet(start_hosts: Callab
 def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: Callable[..., Hosts]) -> None:
     hosts = start_hosts("n1")
     cluster = hosts.cluster
-    machine = cluster.node("n1").machine
-
-    def execute(op: commands.Op) -> None:
-        cluster.run(cluster.request("n1", lambda node: node.write(op, timeout_s=1.0)))
+    machine = running(cluster, "n1").machine
 
     def delete_nothing_and_wait() -> None:
         with suppress(NotFound):
-            execute(commands.delete(b"absent"))
-        while machine.sessions_open:
-            cluster.run_for(10)
+            write(cluster, "n1", b"absent", None)
+        cluster.run_for(machine.settings[SESSION_WINDOW_MS] / 1_000 + 60)
+        assert machine.sessions_open == 0
 
     for _ in range(3):  # they expire together, in one entry
-        execute(commands.open_session())
+        cluster.run(cluster.request("n1", lambda node: node.write(commands.open_session(), timeout_s=1.0)))
 
     with pytest.raises(Violation, match="added 2 entries"), hosts.expect_no_writes():
         delete_nothing_and_wait()
