@@ -50,11 +50,15 @@ class MemberChanges:
         return len(self._tasks)
 
     def settle(self) -> bool:
-        """Return whether no procedure is left. If none runs, first begin one for each member that is outdated."""
-        if not self._tasks:
-            for member in self._committed().members:
-                if self._is_outdated(member):
-                    self._tasks.start(self.add(member.name))
+        """Return whether no change is left. If none runs, first begin a procedure for each member that is outdated."""
+        # A leader goes on with a forwarded change after its request has timed out, and so after its procedure.
+        nodes = filter(None, map(self._cluster.node, self._cluster.processes))
+        if self._tasks or any(node.calls_pending for node in nodes):
+            return False
+
+        for member in self._committed().members:
+            if self._is_outdated(member):
+                self._tasks.start(self.add(member.name))
         return not self._tasks
 
     # -- procedures
