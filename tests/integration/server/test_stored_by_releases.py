@@ -321,7 +321,7 @@ async def test_unconfirmed_pop_returns_with_the_deadline_of_its_list(stored, tmp
         await asyncio.to_thread(check)
 
 
-@pytest.mark.parametrize("stored", [as_param(path) for path in OF_LATER_LEVELS], ids=case_id)
+@pytest.mark.parametrize("stored", OF_LATER_LEVELS, ids=case_id)
 async def test_results_that_depend_on_a_feature_level_stay_the_same(stored, tmp_path, monkeypatch):
     field, level = LATER_LEVELS[stored.name.partition("-")[0]]
     recorded = recorded_contents(stored)

@@ -74,7 +74,6 @@ def test_an_uncommitted_entry_counts_as_a_write_of_the_fleet(start_hosts: Callab
         write(hosts.cluster, leader, b"k", b"v", timeout_s=0.02)
 
 
-@pytest.mark.long
 def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: Callable[..., Hosts]) -> None:
     hosts = start_hosts("n1")
     cluster = hosts.cluster

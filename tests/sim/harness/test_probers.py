@@ -105,7 +105,6 @@ def test_delayed_read_index_does_not_serve_a_later_read(delay_s):
     cluster.close()
 
 
-@pytest.mark.long
 def test_watch_that_skips_an_installed_snapshot_is_noticed():
     def skip(watches, copy=Watches._copy_changes_to_backlog):
         watches._captured = max(watches._captured, watches.state.machine.compacted)
@@ -116,7 +115,6 @@ def test_watch_that_skips_an_installed_snapshot_is_noticed():
     check_detection("watches reads", faults, bug, "a watch differs", history_revisions_max=4)
 
 
-@pytest.mark.long
 def test_progress_that_overtakes_events_is_noticed():
     bug = patch.object(Watch, "offered_revision", property(lambda watch: watch._watches.state.machine.revision))
     check_detection("watches reads leases revocations", CALM, bug, "a watch goes back", WATCH_QUEUE_CHANGES_MAX=1)
@@ -177,7 +175,6 @@ def test_forbidden_requests_lack_nothing_but_the_permission(verb):
     cluster.close()
 
 
-@pytest.mark.long
 def test_write_that_runs_again_below_its_floor_is_noticed():
     def keep_floor(sessions, session, floor, forget=Sessions._forget_below):
         forget(sessions, session, floor)

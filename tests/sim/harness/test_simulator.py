@@ -110,7 +110,6 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, 
     assert [run(each).trace_hash for each in plans] == [each.trace_hash for each in mixed]
 
 
-@pytest.mark.long
 def test_every_workload_checks_something() -> None:
     busy = MIXED_PLAN._replace(cache=True, order=True, expiry=True, probers=True, redis=("one",))
     with deferred_gc():
@@ -298,8 +297,9 @@ def test_failure_report_has_replay_command_and_trace(tmp_path, monkeypatch):
     assert "leads term" in text
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("jobs", "sent"), [("1", signal.SIGINT), ("2", signal.SIGTERM)])
+@pytest.mark.parametrize(
+    ("jobs", "sent"), [("1", signal.SIGINT), pytest.param("2", signal.SIGTERM, marks=pytest.mark.long)]
+)
 def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, sent: int) -> None:
     command = [sys.executable, "-m", "kvcli", "chaos", "simulate", "--seeds", "100000", "--jobs", jobs, "-o", "json"]
     with subprocess.Popen(
@@ -323,7 +323,6 @@ def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, 
     assert "Traceback" not in stderr
 
 
-@pytest.mark.long
 def test_a_campaign_that_is_killed_leaves_no_process() -> None:
     command = [sys.executable, "-m", "kvcli", "chaos", "simulate", "--seeds", "100000", "--jobs", "2"]
     with subprocess.Popen(

@@ -25,7 +25,6 @@ def test_a_wrong_server_is_found(monkeypatch, bug):
     assert first_problem(PLAN).startswith("Violation: no order of the Redis commands")
 
 
-@pytest.mark.long
 def test_a_search_that_gives_up_fails_the_run(monkeypatch):
     assert problem_of(PLAN) == ""
     monkeypatch.setattr(limits, "CHECK_REDIS_STATES_MAX", 1)
