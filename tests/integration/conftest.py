@@ -1,6 +1,7 @@
 """Fixtures of the integration tests."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from unittest.mock import patch
 
 import pytest
 
@@ -11,7 +12,15 @@ from kvstore.model.features import LEVEL
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.servers.http_server import HttpFixture
+from tests.support.servers.loop_clock import LoopClock
 from tests.support.servers.memory_store import MemoryStore
+
+
+@pytest.fixture(autouse=True)
+def _one_clock() -> Iterator[None]:
+    """Nodes and workers in this process read the clock that their timers use."""
+    with patch("kvstore.server.SystemClock", LoopClock), patch("kvstore.workers.process.SystemClock", LoopClock):
+        yield
 
 
 @pytest.fixture

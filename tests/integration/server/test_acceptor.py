@@ -9,10 +9,12 @@ import pytest
 import uvloop
 
 from kvstore.net.acceptor import Acceptor, listen_at
+from tests.support.open_files import needs_many_open_files
 from tests.support.servers.redis_server import RedisFixture
 from tests.support.steady import eventually
 
 
+@needs_many_open_files
 def test_waiting_connections_are_accepted_in_a_few_turns():
     async def turns_to_accept(count):
         async with RedisFixture(drain_s=0.0) as node:

@@ -22,10 +22,10 @@ from kvstore.encryption.envelope import WrongKey
 from kvstore.model.features import COLLECTIONS, VALUE_STAMPS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
-from kvstore.util.clock import SystemClock
 from tests.golden.releases import level_9
 from tests.golden.releases.clients import LONG_S, HttpClient, redis, wait_until
 from tests.golden.releases.make import AGE_S, KEYS, LATER_LEVELS, contents
+from tests.support.servers.loop_clock import LoopClock
 
 RELEASES = Path(__file__).parents[2] / "golden" / "releases"
 DIRECTORIES = sorted(path.with_name(path.name.removesuffix(".tar.xz")) for path in RELEASES.glob("*/*.tar.xz"))
@@ -60,9 +60,9 @@ def _restore_process_settings() -> Iterator[None]:
 
 def set_wall_clock(now_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Sets the clock of nodes started from now on to `now_ms`, because idempotency keys expire."""
-    behind_ms = SystemClock().wall_ms() - now_ms
+    behind_ms = LoopClock().wall_ms() - now_ms
 
-    class Clock(SystemClock):
+    class Clock(LoopClock):
         def wall_ms(self) -> int:
             return super().wall_ms() - behind_ms
 
