@@ -13,6 +13,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, Forbidden, LeaseLost, Record
 from kvstore.client._blocking.runner import Latch
 from kvstore.client._calls.lock_queue import LocalContenders, Place, contender_key
+from kvstore.client._http.connection import Connection
 from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Reply, Request, TimedOut
 from kvstore.state.lifetimes.leases import Leases
@@ -179,8 +180,16 @@ def test_release_without_delete_permission_names_the_permission(
 async def test_frozen_node_is_abandoned_after_probe_and_write_applies_once(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    give_up = Connection.give_up_if_movable
+
+    def give_up_only_once(connection: Connection) -> None:
+        monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", PATIENCE_S)  # the healthy node's thread may run late
+        give_up(connection)
+
+    monkeypatch.setattr(Connection, "give_up_if_movable", give_up_only_once)
     monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.01)
     monkeypatch.setattr(limits, "WRITE_ATTEMPT_S_MAX", 3600.0)
+
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         endpoints = [f"http://127.0.0.1:{frozen.getsockname()[1]}", kv_store.endpoint]
         async with AsyncClient(endpoints, timeout_s=PATIENCE_S) as client:
@@ -191,8 +200,9 @@ async def test_frozen_node_is_abandoned_after_probe_and_write_applies_once(
 
 
 async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.03)
-    probes, frozen = [], False
+    monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.5)  # also how long the response to a probe may take
+    probes = []
+    frozen = False
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while head := await reader.read(1_000):

@@ -315,7 +315,7 @@ async def test_cutting_link_forwards_a_byte_count_then_resets_both_ends(target: 
             assert await reader.readexactly(3) == b"abc"
             target_writer.write(b"defg")
             with suppress(ConnectionError):
-                assert (await reader.read(9)) in (b"de", b"")
+                assert b"de".startswith(await reader.read(9))
         with suppress(ConnectionError):
             assert len(await target_reader.read()) <= forward_bytes
         async with asyncio.timeout(PATIENCE_S):

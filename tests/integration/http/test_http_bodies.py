@@ -70,15 +70,21 @@ async def test_bodies_over_the_shared_budget_are_refused_before_being_read(
 async def test_body_budget_is_released_however_a_request_ends(
     node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
+    monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 4.0)  # below the timeout of a request
     partial = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
-    stalling, disconnecting = await node.connect(), await node.connect()
+    stalling = await node.connect()
+    disconnecting = await node.connect()
     await stalling.send(partial)
     await disconnecting.send(partial)
     await eventually(lambda: node.server.budget.used == 1_200)
+
     disconnecting.writer.transport.abort()
+    await eventually(lambda: node.server.budget.used == 600)
+
+    asyncio.get_running_loop().advance(limits.HTTP_BODY_READ_S_MAX)
     assert (await stalling.reply()).status == 400
     await eventually(lambda: node.server.budget.used == 0)
+
     node.store.fail = NoQuorum("lost")
     await node.request("PUT", "/v1/kv/a", body=b"x" * 300_000)
     assert node.server.budget.used == 0

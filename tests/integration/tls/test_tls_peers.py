@@ -233,6 +233,8 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
             hello = framing.Hello(1, CLUSTER, "b", "id-b", incarnation, "http://b")
             peer.writer.write(framing.encode_greeting(hello))
             assert isinstance(await peer.read_greeting(), framing.Hello)
+            peer.writer.write_eof()
+            await peer.read_rest()  # until the node has closed its end too
             await peer.close()
         assert a.transport.stats.handshakes_refused == 0
         peer = await RawPeer.dial(a.address)

@@ -38,9 +38,9 @@ class JobTerminal:
     """Runs a command under that shell on a pseudo-terminal, and lets a test type and read there."""
 
     def __init__(self, *command: str) -> None:
-        self.pid, self._terminal = pty.fork()
-        if self.pid == 0:
-            os.execv(sys.executable, [sys.executable, "-m", "tests.support.cli.terminal", *command])
+        self._terminal, shell_end = pty.openpty()  # pty.fork could deadlock, because this process has threads
+        self._shell = subprocess.Popen([sys.executable, "-m", __name__, *command], stdin=shell_end)
+        os.close(shell_end)
         self.shown = ""
         self._seen = 0
 
@@ -49,7 +49,7 @@ class JobTerminal:
 
     def __exit__(self, *_: object) -> None:
         os.close(self._terminal)  # hangs up, which ends all processes on the terminal
-        os.waitpid(self.pid, 0)
+        self._shell.wait()
 
     def type(self, text: str) -> None:
         """Send keystrokes. The terminal interprets control characters."""
@@ -69,4 +69,5 @@ class JobTerminal:
 
 
 if __name__ == "__main__":
+    os.login_tty(sys.stdin.fileno())
     shell(sys.argv[1:])
