@@ -5,6 +5,7 @@ detect.
 import json
 import os
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
 from kvjepsen.odds.protocols import SENDERS
 from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
+from tests.support.long_cases import long_after
 from tests.support.steady import wait_for
 
 MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
@@ -76,10 +78,9 @@ def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
     assert "--budget 4" not in json.loads((tmp_path / "odds.json").read_text())["command"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("nodes", "fault"),
-    [("1,2", "kill"), *((nodes, fault) for fault in ("kill", "pause", "isolate") for nodes in "34"), ("5", "kill")],
+    long_after(1, [("1,2", "kill"), *product("34", ("kill", "pause", "isolate")), ("5", "kill")]),
 )
 def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, fault: str, tmp_path: Path) -> None:
     """A second run finds that every subset of nodes has already been tested."""

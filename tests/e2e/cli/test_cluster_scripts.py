@@ -1,0 +1,53 @@
+"""The scripts in cluster/ start a cluster that survives the loss of its leader."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from kvcluster.lifecycle import destroy
+from tests.support.commands import ROOT, environment_with_kv
+from tests.support.steady import STEADY, wait_for
+
+
+@pytest.fixture
+def shell(tmp_path):
+    """Runs a command beside a copy of the scripts, which use this Python and install nothing. Returns its output."""
+    scripts = tmp_path / "cluster"
+    scripts.mkdir()
+    for script in ROOT.glob("cluster/*.sh"):
+        shutil.copy(script, scripts)
+    with (scripts / "setup.sh").open("a") as setup:
+        setup.write("setup_venv() { KV_VENV=$KV_ROOT; }\n")
+    variables = environment_with_kv(tmp_path) | STEADY
+
+    def run(command, *, status=0):
+        done = subprocess.run(command.split(), cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
+        assert done.returncode == status, done.stderr
+        return done.stdout.strip()
+
+    yield run
+    if (tmp_path / "kv-cluster").exists():
+        destroy(tmp_path / "kv-cluster")
+
+
+def test_acknowledged_write_survives_a_failover(shell, tmp_path):
+    def nodes_with(field, value):
+        status = json.loads(shell("cluster/status.sh -o json"))
+        return [node["name"] for node in status["nodes"] if node.get(field) == value]
+
+    endpoints = ",".join(json.loads(shell("cluster/up.sh -o json"))["endpoints"])
+    options = f"--endpoints {endpoints} --timeout 60"
+    shell(f"kv put color blue {options}")
+    (old_leader,) = wait_for(lambda: nodes_with("role", "leader"))
+
+    shell("cluster/kill-leader.sh")
+
+    assert shell(f"kv get color {options}") == "blue"
+    assert nodes_with("state", "dead") == [old_leader]
+    shell(f"kv delete color {options}")
+    shell(f"kv get color {options}", status=1)
+
+    shell("cluster/down.sh --purge")
+    assert not (tmp_path / "kv-cluster").exists()
