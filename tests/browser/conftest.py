@@ -19,7 +19,7 @@ from kvcluster.supervisor import Cluster
 from kvjepsen import report
 from kvstore.client import Client
 from tests.support.harness.chaos_runs import write_run
-from tests.support.programs.chromium import CHROMIUM, SANDBOX
+from tests.support.programs.chromium import CHROMIUM, ENVIRONMENT, SANDBOX
 from tests.support.steady import STEADY
 from tests.support.web_page import MonitoredPage
 
@@ -45,7 +45,8 @@ def browser() -> Iterator[Any]:
     with sync_playwright() as playwright:
         # Resolve the test's foreign domains to this machine.
         names = "--host-resolver-rules=MAP *.example 127.0.0.1"
-        chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=[*SANDBOX, "--disable-gpu", names])
+        options = [*SANDBOX, "--disable-gpu", "--no-proxy-server", names]
+        chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=options, env=ENVIRONMENT)
         yield chromium
         chromium.close()
 

@@ -33,6 +33,7 @@ def environment() -> dict[str, str]:
     """This process's environment with these sources, no `kv` settings, and default output buffering."""
     inherited = without_settings(os.environ)
     inherited.pop("PYTHONUNBUFFERED", None)
+    inherited.pop("PYTEST_ADDOPTS", None)  # some tests run pytest
     return inherited | {"PYTHONPATH": SOURCES}
 
 

@@ -14,8 +14,10 @@ from kvjepsen.run import capabilities
 from kvjepsen.run.plan import Plan, read_scenario
 from kvjepsen.run.runner import HISTORY, RESULTS, run
 from kvjepsen.workloads import WORKLOADS
+from tests.support.open_files import needs_many_open_files
 
 
+@needs_many_open_files
 def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -> None:
     """A short run with a power loss, cut client connections, two simultaneous faults and a partition.
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvjepsen import report
 from tests.support.harness.chaos_runs import write_run
-from tests.support.programs.chromium import CHROMIUM, SANDBOX, needs_chromium
+from tests.support.programs.chromium import CHROMIUM, ENVIRONMENT, SANDBOX, needs_chromium
 
 pytestmark = needs_chromium
 
@@ -24,7 +24,7 @@ def browse(page: Path, profile: Path, *arguments: str) -> subprocess.CompletedPr
         "--enable-logging=stderr",
     ]
     command = [str(CHROMIUM), *options, *SANDBOX, f"--user-data-dir={profile}", *arguments, page.as_uri()]
-    return subprocess.run(command, capture_output=True, timeout=120, check=True)
+    return subprocess.run(command, env=ENVIRONMENT, capture_output=True, timeout=120, check=True)
 
 
 @pytest.mark.long

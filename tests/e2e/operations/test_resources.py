@@ -15,6 +15,7 @@ from kvcluster.topology import free_ports
 from kvstore import limits
 from kvstore.client import Client, Put
 from kvstore.errors import KvError, LocalError
+from tests.support.open_files import needs_many_open_files
 from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
@@ -46,6 +47,7 @@ def run_node(directory, *options, tls=None):
 @pytest.mark.parametrize(
     "variant", ["plain", pytest.param("tls", marks=pytest.mark.long), pytest.param("workers", marks=pytest.mark.long)]
 )
+@needs_many_open_files
 def test_connections_of_all_protocols_leave_descriptors_for_the_journal(tmp_path, variant):
     options, tls = ["--workers=1"] if variant == "workers" else [], None
     if variant == "tls":

@@ -20,6 +20,7 @@ from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore import limits
 from kvstore.redis.wire.error_replies import MEANINGS
+from tests.support.open_files import needs_many_open_files
 from tests.support.steady import STEADY, wait_for
 
 NO_RETRY = Retry(NoBackoff(), 0)
@@ -219,6 +220,7 @@ def test_redis_benchmark_runs_without_errors(cluster: Cluster) -> None:
     assert "CONFIG" not in done.stderr
 
 
+@needs_many_open_files
 def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> None:
     where = redis_address(cluster, "n2")
     connections = [socket.create_connection(where) for _ in range(300)]

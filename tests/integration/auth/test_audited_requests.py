@@ -11,6 +11,7 @@ from kvstore.config.settings import AUDIT_DEFAULT, AUDIT_KINDS
 from kvstore.model import commands
 from kvstore.telemetry.audit import AuditSink
 from tests.support.long_cases import long_except
+from tests.support.open_files import needs_many_open_files
 from tests.support.security import senders
 from tests.support.security.permission_table import LEADER, OPERATIONS, RANGE, Etcd, Http
 
@@ -56,6 +57,7 @@ def requests_for(sender):
 
 
 @pytest.mark.parametrize("sender", SENDERS)
+@needs_many_open_files
 async def test_every_write_has_one_entry_with_its_user_by_default(accounts, sender):
     store = accounts.store
     misrecorded = []

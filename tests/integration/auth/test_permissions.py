@@ -16,6 +16,7 @@ from kvstore.model.auth import NAMES, PART_OF, VERBS, verb_names
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.connections.access import BY_ITSELF
 from tests.support.long_cases import long_except
+from tests.support.open_files import needs_many_open_files
 from tests.support.security.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
 from tests.support.security.senders import (
     ALLOWED,
@@ -88,6 +89,7 @@ NAMED_IN_HELP = {
 
 @pytest.mark.parametrize("protocol", long_except([http_sender, redis_sender, grpc_sender], [http_sender]))
 @pytest.mark.parametrize(("option", "value"), NAMED_IN_HELP)
+@needs_many_open_files
 async def test_option_of_user_admit_allows_only_what_its_help_names(option, value, protocol) -> None:
     accounts = accounts_with_stream()
     ((verbs, prefix),) = grants_of(**{option: (value,)})

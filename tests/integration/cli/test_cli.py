@@ -21,6 +21,7 @@ from tests.support.cli.golden_output import check_golden
 from tests.support.commands import environment
 from tests.support.fork_server import ForkServer
 from tests.support.long_cases import long_except
+from tests.support.open_files import needs_many_open_files
 from tests.support.servers.memory_store import MemoryStore
 
 OUTPUT_MODES = ("simple", "table", "json", "raw")
@@ -63,6 +64,7 @@ def run_in_process(arguments: list[str]) -> tuple[int, bytes]:
         sys.stdout = stdout
 
 
+@needs_many_open_files
 async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KV_ENDPOINTS", "KV_TIMEOUT", "COLUMNS"):
         monkeypatch.setenv(name, kv.env[name])

@@ -10,6 +10,8 @@ from kvjepsen.run.capabilities import why_no_nftables
 from kvstore.transport.packet_loss import read_counts
 from tests.support.store.peers import PATIENCE_S, raw_listener
 
+pytestmark = pytest.mark.root
+
 
 def test_total_packet_loss_blocks_connections_silently() -> None:
     if reason := why_no_nftables():

@@ -132,7 +132,7 @@ def test_agent_warns_at_its_start_of_a_user_that_it_cannot_become(monkeypatch, t
     assert problems == ["only root can run something as daemon", "this host has no user no-such-user"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.root
 def test_agent_warns_of_a_directory_that_its_user_cannot_reach(tmp_path) -> None:
     tmp_path.chmod(0o700)
     with capture_logs() as logs:

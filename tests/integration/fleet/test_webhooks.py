@@ -28,6 +28,7 @@ from kvfleet.events.webhooks import (
 from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost
+from tests.support.open_files import needs_many_open_files
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 from tests.support.store.machines import with_settings
@@ -287,6 +288,7 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
     assert receiver.requests == []
 
 
+@needs_many_open_files
 async def test_hanging_or_endless_receivers_block_no_other_webhook(client: AsyncClient, receiver: Receiver) -> None:
     hanging = 101  # more connections than the library opens by default
     for number in range(hanging):

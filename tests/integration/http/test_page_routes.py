@@ -46,16 +46,17 @@ async def node(tmp_path: Path) -> AsyncIterator[HttpFixture]:
 
 async def test_every_page_file_is_served_with_type_etag_and_policy(node: HttpFixture) -> None:
     assert {"index.html", "style.css", "app.js", "vendor/uPlot.js", "vendor/uPlot.LICENSE.txt"} <= set(ui.files())
+    conn = await node.connect()
     for name, file in ui.files().items():
-        got = await node.request("GET", f"/ui/{name}")
+        got = await conn.request("GET", f"/ui/{name}")
         assert (got.status, got.body) == (200, file.body)
         assert got.headers["X-Content-Type-Options"] == "nosniff"
         policy = got.headers["Content-Security-Policy"]
         assert policy == (ui.FRAME_POLICY if name == ui.FRAME else ui.PAGE_POLICY)
         assert ("unsafe" in policy) == (name == ui.FRAME)
-        head = await node.request("HEAD", f"/ui/{name}")
+        head = await conn.request("HEAD", f"/ui/{name}")
         assert (head.status, head.body, head.headers["ETag"]) == (200, b"", got.headers["ETag"])
-        again = await node.request("GET", f"/ui/{name}", f"If-None-Match: {got.headers['ETag']}")
+        again = await conn.request("GET", f"/ui/{name}", f"If-None-Match: {got.headers['ETag']}")
         assert (again.status, again.body) == (304, b"")
         assert (again.headers["ETag"], again.headers["Cache-Control"]) == (got.headers["ETag"], "no-cache")
         assert "Content-Length" not in again.headers

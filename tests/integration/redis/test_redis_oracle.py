@@ -7,7 +7,6 @@ import asyncio
 import random
 import re
 import shutil
-import subprocess
 from hashlib import sha1
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import Metrics
 from tests.support.long_cases import long_except
+from tests.support.programs.redis_server import real_redis
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.servers.redis_server import TextRedisConnection
 
@@ -120,26 +120,18 @@ def normalize(words, reply):
 
 
 @pytest.fixture
-async def connect_to_redis(tmp_path_factory):
+async def connect_to_redis():
     """Opens a connection of the given class to a new redis-server."""
-    path, connections = tmp_path_factory.mktemp("redis") / "socket", []
-    command = ["redis-server", "--port", "0", "--unixsocket", path, "--save", "", "--hz", "500"]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    connections = []
+    with real_redis("--hz", "500") as path:
 
-    async def connect(connection_class):
-        connections.append(connection_class(*await asyncio.open_unix_connection(path)))
-        return connections[-1]
+        async def connect(connection_class):
+            connections.append(connection_class(*await asyncio.open_unix_connection(path)))
+            return connections[-1]
 
-    try:
-        async with asyncio.timeout(30):
-            while not path.exists():
-                await asyncio.sleep(0.05)
         yield connect
-    finally:
         for connection in connections:
             connection.writer.close()
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture

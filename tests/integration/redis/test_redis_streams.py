@@ -9,7 +9,6 @@ import json
 import os
 import random
 import re
-import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -23,6 +22,7 @@ from kvstore.model.features import LEVEL
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.streams import COMMANDS
 from kvstore.telemetry.metrics import Metrics
+from tests.support.programs.redis_server import real_redis
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.servers.redis_server import RedisConnection, TextRedisFixture
 from tests.support.store.machines import with_settings
@@ -187,27 +187,11 @@ async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore
 
 
 @asynccontextmanager
-async def redis_server(folder: Path) -> AsyncIterator[JsonConnection]:
-    program = shutil.which("redis-server")
-    if program is None:
-        pytest.skip("redis-server is not installed (cluster/install-extras.sh)")
-    path = folder / "socket"
-    options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(folder)]
-    process = await asyncio.create_subprocess_exec(program, *options, stdout=asyncio.subprocess.DEVNULL)
-    try:
-        async with asyncio.timeout(30):
-            while True:
-                try:  # the path exists shortly before the server listens
-                    conn = JsonConnection(*await asyncio.open_unix_connection(str(path)))
-                except OSError:
-                    await asyncio.sleep(0.02)
-                else:
-                    break
+async def redis_server() -> AsyncIterator[JsonConnection]:
+    with real_redis() as path:
+        conn = JsonConnection(*await asyncio.open_unix_connection(path))
         yield conn
         conn.writer.close()
-    finally:
-        process.terminate()
-        await process.wait()
 
 
 def script_commands() -> list[list[str]]:
@@ -218,9 +202,9 @@ async def script_replies(conn: JsonConnection) -> list[Any]:
     return [[" ".join(words), normalize(words, await conn.call(*words))] for words in script_commands()]
 
 
-async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection, tmp_path: Path) -> None:
+async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection) -> None:
     if os.environ.get("KV_GOLDEN") == "write":
-        async with redis_server(tmp_path) as real:
+        async with redis_server() as real:
             lines = [json.dumps(each) for each in await script_replies(real)]
         GOLDEN.write_text("[\n" + ",\n".join(lines) + "\n]\n", encoding="utf-8")
     expected = json.loads(GOLDEN.read_text(encoding="utf-8"))
@@ -290,10 +274,10 @@ def random_command(rng: random.Random) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-async def test_any_command_sequence_gets_the_replies_of_redis(redis: JsonConnection, tmp_path: Path, seed: int) -> None:
+async def test_any_command_sequence_gets_the_replies_of_redis(redis: JsonConnection, seed: int) -> None:
     rng = random.Random(seed)
     sent: list[str] = []
-    async with redis_server(tmp_path) as real:
+    async with redis_server() as real:
         for _ in range(2_000):
             words = random_command(rng)
             sent.append(" ".join(words))
@@ -323,7 +307,7 @@ XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | E
 """
 
 
-async def test_transaction_behaves_as_in_redis_server(redis: JsonConnection, tmp_path: Path) -> None:
+async def test_transaction_behaves_as_in_redis_server(redis: JsonConnection) -> None:
     async def transaction_replies(conn: JsonConnection) -> list[Any]:
         """The server's replies, with ids replaced by their ordinal numbers."""
         ids: list[str] = []
@@ -343,5 +327,5 @@ async def test_transaction_behaves_as_in_redis_server(redis: JsonConnection, tmp
             found.append([command, without_ids(await conn.call(*words))])
         return found
 
-    async with redis_server(tmp_path) as theirs:
+    async with redis_server() as theirs:
         assert await transaction_replies(redis) == await transaction_replies(theirs)

@@ -1,4 +1,4 @@
-"""`--cpu-report=FILE` lists the CPU seconds of each test, the costliest first, and prints the first few.
+"""`--cpu-report=FILE` lists the CPU seconds of each test, the costliest first.
 
 Unlike a duration, that hardly depends on what else runs. It includes the fixtures that the test sets up, and the child
 processes that were waited for during the test.
@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-PRINTED_TESTS = 15
 SESSION_TEARDOWN = "(teardown of the session)"
 
 
@@ -76,13 +75,10 @@ class CpuReport:
     def pytest_runtest_logreport(self, report):
         self._seconds.update(getattr(report, "cpu_s", {}))  # xdist's report of a crashed worker has none
 
-    def pytest_terminal_summary(self, terminalreporter, config):
-        if hasattr(config, "workerinput"):
+    def pytest_sessionfinish(self, session):
+        if hasattr(session.config, "workerinput"):
             return
 
         lines = [f"{seconds:8.3f} {test}\n" for test, seconds in self._seconds.most_common()]
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._path.write_text("".join(lines), encoding="utf-8")
-
-        terminalreporter.section(f"{self._seconds.total():.0f} CPU seconds; see {self._path}")
-        terminalreporter.write("".join(lines[:PRINTED_TESTS]))

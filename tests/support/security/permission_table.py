@@ -274,6 +274,7 @@ def other_redis_commands() -> list[Operation]:
             request = Redis(command.name + " a/1" * (abs(command.arity) - 1))
             operations.append(Operation("declared", command.needs, "a/", [request]))
         else:
+            assert not command.keys_in, f"the keys of {command.name} depend on its arguments: add it to OPERATIONS"
             operations.append(Operation("any user", "", None, [Redis(command.name)]))
     return operations
 

@@ -16,10 +16,11 @@ from kvcli import main
 from kvcli.display.odds_tables import percent
 from kvcli.help.sizes import duration
 from kvstore.util.install_hints import install_command
+from tests.support.cli.golden_output import check_golden
+from tests.support.commands import ROOT
 from tests.support.harness.exact_odds import is_served, probability_of
 from tests.support.long_cases import long_except
 
-GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
 DOCUMENT_FIELDS = [
     "n",
     "majority",
@@ -72,9 +73,7 @@ def test_output_of_each_mode_matches_the_golden_file() -> None:
             # The last digits of powers and logarithms depend on the processor.
             out = json.dumps(json.loads(out, parse_float=lambda text: float(f"{float(text):.12g}"))) + "\n"
         outputs.append(f"$ kv odds {arguments}\n{out}{err}\n")
-    if os.environ.get("KV_GOLDEN") == "write":
-        GOLDEN.write_text("".join(outputs), encoding="utf-8")
-    assert GOLDEN.read_text(encoding="utf-8") == "".join(outputs)
+    check_golden("odds", "".join(outputs))
 
 
 def test_json_output_has_the_exact_odds() -> None:
@@ -167,7 +166,7 @@ def test_invalid_arguments_are_reported(
 
 
 def test_table_of_layouts_on_the_sizing_page_is_true():
-    page = (GOLDEN.parents[3] / "docs/operations/sizing.md").read_text()
+    page = (ROOT / "docs/operations/sizing.md").read_text()
     shown = re.findall(r"(?m)^\| (\d[+\d]+) \| (yes|no) \| ([\d.]+) min", page)
     assert len(shown) == 4
     for layout, survives, minutes in shown:
@@ -178,7 +177,7 @@ def test_table_of_layouts_on_the_sizing_page_is_true():
 
 
 def test_comparison_of_layouts_in_the_readme_is_true():
-    readme = (GOLDEN.parents[3] / "README.md").read_text(encoding="utf-8")
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (arguments,) = re.findall(r"`kv odds (--zones .+?)`", readme)
     assert f"```text\n{kv(*arguments.split())[1]}```" in readme
 

@@ -3,7 +3,6 @@
 import io
 import itertools
 import json
-import os
 from unittest.mock import AsyncMock
 
 import pytest
@@ -20,9 +19,7 @@ from kvstore.model.results import ClusterView, MemberView
 from kvstore.redis.metrics import requests_of as redis_requests
 from kvstore.telemetry.meters import EtcdMeter, RedisMeter
 from kvstore.telemetry.metrics import Metrics
-from tests.support.commands import ROOT
-
-GOLDEN = ROOT / "tests" / "golden" / "cli"
+from tests.support.cli.golden_output import check_golden
 
 
 def metrics(gets: int, puts: int, failed: int = 0, *, others: int = 0) -> Samples:
@@ -179,10 +176,7 @@ def test_display_fits_eighty_columns_and_has_no_colour_without_a_terminal(second
     Console(file=out, width=80, no_color=True, highlight=False).print(picture(second_frame))
     text = "".join(f"{line.rstrip()}\n" for line in out.getvalue().splitlines())
     assert "\x1b" not in text
-    path = GOLDEN / "top.txt"
-    if os.environ.get("KV_GOLDEN") == "write":
-        path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
+    check_golden("top", text)
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 70])

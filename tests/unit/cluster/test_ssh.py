@@ -26,6 +26,7 @@ def _scripts(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
 
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="needs os.memfd_create, which this Python lacks")
 def test_session_starts_after_the_password():
     with Hosts(lambda *_: "admin", print) as hosts:
         assert hosts.connect("kv1").inventory("never-installed").data_id is None

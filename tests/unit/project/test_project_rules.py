@@ -27,9 +27,9 @@ def _git(*arguments: str) -> str:
 
 
 def _project_files() -> list[Path]:
-    """Tracked and unignored files. Without git (an unpacked archive), all files outside hidden folders."""
+    """The tracked files. Without git (an unpacked archive), all files outside hidden folders."""
     try:
-        names = _git("ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
+        names = _git("ls-files", "-z").split("\0")
     except (OSError, subprocess.CalledProcessError):
         return [
             p for p in ROOT.rglob("*") if p.is_file() and not any(x.startswith(".") for x in p.relative_to(ROOT).parts)
