@@ -5,6 +5,7 @@ set -uo pipefail
 
 # The tests' processes share the modules that they compile, so the set-up need not compile every installed one.
 unset PYTHONDONTWRITEBYTECODE
+ulimit -Sc 0 # a hung stage is aborted, and should leave no core files
 
 . "$(dirname "${BASH_SOURCE[0]}")/../cluster/setup.sh"
 cd "$KV_ROOT" && setup_venv dev || exit 1

@@ -12,10 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tests.runner.stages import SCRATCH, Stage
+from tests.runner.stages import SCRATCH, Size, Stage
 
 EXIT_S_MAX: Final = 20.0
 """How long processes get to exit, after an interrupt or at the end of their stage."""
+SILENCE_S_MAX: Final = {Size.SHORT: 900.0, Size.WIDE: 900.0, Size.LONG: 7_200.0}
+"""A stage that prints nothing for this long has hung. It is well above the time limit of a single test."""
+_STACKS_S: Final = 3.0  # for all processes of a hung stage to print their stacks
 _POLL_S: Final = 0.1
 
 
@@ -25,6 +28,8 @@ def _environment(stage: Stage, scratch: Path) -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if name not in dropped}
     if not stage.downloads:  # loading all CA certificates takes a tenth of each process's start
         environment |= {"SSL_CERT_FILE": "/nonexistent", "SSL_CERT_DIR": "/nonexistent"}
+    if not stage.is_pytest:  # pytest enables it without this variable, which its children would inherit
+        environment["PYTHONFAULTHANDLER"] = "1"
     return environment | {"TMPDIR": str(scratch)}
 
 
@@ -32,14 +37,15 @@ class StageProcess:
     """Starts `stage` in a process group of its own. Its output goes to a file until `wait` prints it."""
 
     def __init__(self, stage: Stage, root: Path, *, background: bool = False) -> None:
+        self._stage = stage
         self.scratch = Path(tempfile.mkdtemp())
         self.scratch.chmod(0o711)  # PostgreSQL runs as a user of its own, in a folder below
         self._output = self.scratch / "output.txt"
-        command = [argument.replace(SCRATCH, str(self.scratch)) for argument in stage.command]
+        self.command = [argument.replace(SCRATCH, str(self.scratch)) for argument in stage.command]
         self._started_at = time.time()
         with self._output.open("ab") as output:
             self._process = subprocess.Popen(
-                ["nice", "-n", "10", *command] if background else command,
+                ["nice", "-n", "10", *self.command] if background else self.command,
                 cwd=root,
                 env=_environment(stage, self.scratch),
                 stdin=subprocess.DEVNULL,
@@ -49,19 +55,34 @@ class StageProcess:
             )
 
     def wait(self, is_interrupted: Callable[[], bool]) -> int:
-        """Copy the output to standard output until the process has ended, and return its exit status.
+        """Print the output until the process has ended, and return its exit status. A hung stage is aborted.
 
         Raises InterruptedError once `is_interrupted` returns True.
         """
+        silence_s_max = SILENCE_S_MAX[self._stage.size]
+        hung_at = time.monotonic() + silence_s_max
         with self._output.open("rb") as output:
             while not is_interrupted():
                 status = self._process.poll()
-                shutil.copyfileobj(output, sys.stdout.buffer)
-                sys.stdout.buffer.flush()
+                if (self._stage.shows_progress or status) and (text := output.read()):
+                    sys.stdout.buffer.write(text)
+                    sys.stdout.buffer.flush()
+                    hung_at = time.monotonic() + silence_s_max
                 if status is not None:
                     return status
+
+                if time.monotonic() >= hung_at:
+                    print(f"\nThe stage has printed nothing for {silence_s_max:g} s. Its stacks:", flush=True)
+                    self._abort()
                 time.sleep(_POLL_S)
         raise InterruptedError
+
+    def _abort(self) -> None:
+        """End the stage with SIGABRT. Python then prints the stack of each thread, even if it is stuck in C."""
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGABRT)
+        time.sleep(_STACKS_S)
+        self.stop()
 
     @property
     def seconds(self) -> int:

@@ -10,6 +10,10 @@ def add(lines: list[str], seconds: float) -> str:
     counts = dict.fromkeys(OUTCOME_ORDER, 0)
     for line in lines:
         plain = re.sub(r"\x1b\[[0-9;]*m", "", line)
+        if not re.search(r" in [\d.]+s", plain):  # pytest was aborted
+            counts["error"] += 1
+            continue
+
         for number, word in re.findall(r"(\d+) ([a-z]+)", plain):
             known = word if word in counts else word.removesuffix("s")
             if known in counts:

@@ -14,11 +14,11 @@ from tests.runner.stages import STAGE_S_MAX, Stage
 class Run:
     """One run of `stages`.
 
-    A long run leaves out the stages that have passed on this commit, and goes on after a failure. Any other run ends
-    with the first stage that fails.
+    A long run omits the stages that have passed on this commit. `left_out` is a note for the summary.
     """
 
-    def __init__(self, stages: Sequence[Stage], root: Path, record: Record, *, long: bool) -> None:
+    def __init__(self, stages: Sequence[Stage], root: Path, record: Record, *, long: bool, left_out: str = "") -> None:
+        self._left_out = left_out
         self._root = root
         self._record = record
         self._long = long
@@ -37,28 +37,30 @@ class Run:
 
     def execute(self) -> int:
         """Return the exit status: 0 if no stage failed, 1 if one did, 130 after an interrupt."""
-        started_at, status = time.monotonic(), 0
+        started_at = time.monotonic()
+        status = 0
         try:
             for stage in self._to_run:
                 self._start(stage)
                 if not self._finish(stage):
                     status = 1
-                    if not self._long:
-                        break
         except InterruptedError:
             status = 130
         finally:
             for process in self._running.values():
                 process.stop()
                 process.remove_scratch()
+
         seconds = time.monotonic() - started_at  # less than the sum of the stages, because some overlap
         print("", *self._rows.values(), f"{seconds:5.0f} s  in all", sep="\n")
+        if self._left_out:
+            print(f"\n{self._left_out}")
         if self._pytest_summaries:
             print(pytest_summaries.add(self._pytest_summaries, seconds))
         return status
 
     def _start(self, stage: Stage) -> None:
-        print(f"\n== {stage.name}: {shlex.join((Path(stage.command[0]).name, *stage.command[1:]))}", flush=True)
+        print(f"== {stage.name}", flush=True)
         if stage.name not in self._running:
             self._running[stage.name] = StageProcess(stage, self._root)
         for other in self._to_run:
@@ -71,15 +73,20 @@ class Run:
         status = process.wait(lambda: self._interrupted)
         left_behind = process.left_behind()
         del self._running[stage.name]
-        seconds, detail = process.seconds, stage.detail
+
+        seconds = process.seconds
+        detail = stage.detail
         if stage.is_pytest:
             self._pytest_summaries.append(process.last_line)
             detail = process.last_line.strip("= ").rpartition(" in ")[0]
+
         for command in left_behind:
             print(f"left behind: {command}")
         if left_behind or status not in (0, stage.skip_status):
+            print(f"The command was: {shlex.join(process.command)}")
             self._set_row(stage.name, seconds, f"FAILED, temporary files are kept in {process.scratch}", detail)
             return False
+
         process.remove_scratch()
         if status != 0:
             outcome = "SKIPPED, at least in part"

@@ -4,6 +4,7 @@ import hashlib
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
@@ -14,11 +15,18 @@ SCRATCH: Final = "{scratch}"
 """Stands for the stage's temporary folder in a command."""
 
 
+class Size(StrEnum):
+    """The run to which a stage belongs."""
+
+    SHORT = "short"  # without options: what a newcomer waits for
+    WIDE = "wide"  # the rest of what CI runs
+    LONG = "long"
+
+
 @dataclass(frozen=True)
 class Stage:
     """One command, which passes if it exits with 0.
 
-    - `long`: it runs only with `--long`, or when it is named.
     - `starts_with`: if that stage runs too, this one starts at its turn, in the background and at low priority.
     - `skip_status`: the exit status with which the command says that it could not check everything.
     - `downloads`: it needs the system's CA certificates.
@@ -27,11 +35,16 @@ class Stage:
 
     name: str
     command: tuple[str, ...]
-    long: bool = False
+    size: Size = Size.SHORT
     starts_with: str | None = None
     skip_status: int | None = None
     downloads: bool = False
     detail: str = ""
+
+    @property
+    def shows_progress(self) -> bool:
+        """Whether its output appears while it runs. That of a quick check appears only if it fails."""
+        return self.is_pytest or self.size is Size.LONG
 
     @property
     def is_pytest(self) -> bool:
@@ -50,16 +63,32 @@ def _module(name: str, *arguments: str) -> tuple[str, ...]:
 def _tests(name: str, *paths: str, processes: int, marks: str = "not long") -> Stage:
     """A pytest stage. Tests that wait for sockets or clusters part of their time keep three processes busy."""
     options = (f"--basetemp={SCRATCH}/pytest", f"--cpu-report=.test-cpu/{name}.txt", "--dist=worksteal")
-    return Stage(name, _module("pytest", *options, f"-n{processes}", "-m", marks, *paths))
+    output = ("-q", "--brief", "-rfE")
+    return Stage(name, _module("pytest", *options, *output, f"-n{processes}", "-m", marks, *paths))
+
+
+def _wide_tests(name: str, *paths: str, processes: int, marks: str = "not long and not root") -> Stage:
+    return replace(_tests(name, *paths, processes=processes, marks=marks), size=Size.WIDE)
+
+
+def _perturbed_tests(name: str, commit: str, *paths: str) -> Stage:
+    """Tests of CI, in a random order and with random delays. These cost no CPU, so more processes share the work."""
+    seed = _seed_of(commit)
+    stage = _tests(f"perturbed-{name}", *paths, f"--stalls-seed={seed}", f"--shuffle={seed}", processes=6)
+    return replace(stage, size=Size.LONG)
+
+
+def _without(*paths: str) -> list[str]:
+    return [f"--ignore={path}" for path in paths]
 
 
 def _long_tests(name: str, *paths: str, processes: int = 3, marks: str = "long or hypothesis") -> Stage:
     """A stage of long tests. Property tests run again, because only here do they draw new examples."""
-    return replace(_tests(f"long-{name}", *paths, processes=processes, marks=marks), long=True)
+    return replace(_tests(f"long-{name}", *paths, processes=processes, marks=marks), size=Size.LONG)
 
 
 def _fuzzing(name: str, *options: str) -> Stage:
-    return Stage(name, _module("tests.fuzz", "--out", f"{SCRATCH}/fuzz", *options), long=True)
+    return Stage(name, _module("tests.fuzz", "--out", f"{SCRATCH}/fuzz", *options), size=Size.LONG)
 
 
 _FUZZ_OPTIONS: Final = {
@@ -84,7 +113,7 @@ def _combinations(name: str, commit: str, *options: str) -> Stage:
     """An enumeration of fault combinations. Its budget is so large that a slow machine does not fail it."""
     seed = _seed_of(commit)
     command = _program("kv", "chaos", "odds", "--simulate", f"--seed={seed}", "--budget=86400", *options)
-    return Stage(f"combinations-{name}", command, long=True, detail=f"seed {seed}")
+    return Stage(f"combinations-{name}", command, size=Size.LONG, detail=f"seed {seed}")
 
 
 def _client_combinations(quarter: int) -> Stage:
@@ -97,8 +126,21 @@ def _seeds(number: int, commit: str) -> Stage:
     first = _seed_of(commit) + (number - 1) * SEEDS_PER_STAGE
     options = ("--members", "--seed", str(first), "--seeds", str(SEEDS_PER_STAGE), "--jobs", "2", "--dir", SCRATCH)
     detail = f"seeds {first} to {first + SEEDS_PER_STAGE - 1}"
-    return Stage(f"seeds-{number}", _program("kv", "chaos", "simulate", *options), long=True, detail=detail)
+    return Stage(f"seeds-{number}", _program("kv", "chaos", "simulate", *options), size=Size.LONG, detail=detail)
 
+
+_UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
+_INTEGRATION: Final = ("tests/integration", "tests/e2e", "jepsen-like/regressions")
+_CORE_SIM: Final = ("tests/sim/raft", "tests/sim/levels", "tests/sim/storage")
+_CORE_INTEGRATION: Final = (
+    "tests/e2e/harness",
+    "tests/e2e/cli/test_cluster_scripts.py",
+    "tests/e2e/etcd/test_replication.py",
+    "tests/e2e/redis/test_redis_clients.py",
+    "tests/e2e/store/test_every_operation.py",
+    "tests/e2e/store/test_level_all.py",
+    "tests/integration/http",
+)
 
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _SIMULATOR: Final = "tests/sim/harness"
@@ -119,21 +161,42 @@ _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manu
 
 
 def all_stages(commit: str) -> list[Stage]:
-    """Every stage: first those that belong in every change, then the long ones."""
-    other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
-    other_sim = (f"--ignore={path}" for path in (_SIMULATOR, _ADMINISTRATION, *_SIMULATED_CLIENTS))
-    without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)]
+    """Every stage, from the short run to the long one."""
+    return [*_short_stages(), *_wide_stages(), *_long_stages(commit)]
+
+
+def _short_stages() -> list[Stage]:
     return [
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
         Stage("layers", _program("lint-imports")),
-        _tests("unit", "tests/unit", "tests/property", "tests/docs", processes=2),
-        Stage("newest-python", ("tests/newest_python.sh",), starts_with="lint", skip_status=3, downloads=True),
-        _tests("integration", "tests/integration", "tests/e2e", "jepsen-like/regressions", processes=3),
-        _tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
-        # These two only compute. Their turn comes last, so that they use the time in which other tests wait.
-        Stage("types", _program("mypy"), starts_with="unit"),
-        replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
+        _tests("unit", *_UNIT, processes=2),
+        _tests("integration-core", *_CORE_INTEGRATION, processes=3),
+        # It only computes, so it uses the time in which other tests wait.
+        replace(_tests("sim-core", *_CORE_SIM, processes=2), starts_with="integration-core"),
+    ]
+
+
+def _wide_stages() -> list[Stage]:
+    sim = _wide_tests("sim-rest", "tests/sim", *_without(*_CORE_SIM), processes=2)
+    return [
+        _wide_tests("integration-rest", *_INTEGRATION, *_without(*_CORE_INTEGRATION), processes=3),
+        _wide_tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
+        # CI runs the other wide stages as an ordinary user.
+        _wide_tests("as-root", *_INTEGRATION, processes=0, marks="root and not long"),
+        replace(sim, starts_with="integration-rest"),
+        Stage("types", _program("mypy"), Size.WIDE, starts_with="integration-rest"),
+        Stage("imports", _module("tests.tools.import_all"), Size.WIDE),
+    ]
+
+
+def _long_stages(commit: str) -> list[Stage]:
+    other_e2e = _without(*(f"tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness")))
+    other_sim = _without(_SIMULATOR, _ADMINISTRATION, *_SIMULATED_CLIENTS)
+    without_slowest = _without(*_HOSTS.values(), *_SLOWEST_SERVICES, _LIBRARIES, _UPGRADES)
+    return [
+        _perturbed_tests("core", commit, *_UNIT, *_CORE_INTEGRATION),
+        _perturbed_tests("rest", commit, *_INTEGRATION, *_without(*_CORE_INTEGRATION)),
         # Some property tests carry no mark, also among the unit tests.
         _long_tests("unit", "tests/unit", "tests/docs", processes=2, marks=""),
         _long_tests("property", "tests/property", processes=2, marks=""),
@@ -155,13 +218,13 @@ def all_stages(commit: str) -> list[Stage]:
         *(_fuzzing_only(target) for target in _FUZZ_OPTIONS),
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
-        Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
+        Stage("audit", _module("tests.tools.lock_audit"), size=Size.LONG, skip_status=3, downloads=True),
         *map(_client_combinations, range(4)),
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
         _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),
-        Stage("simulator-coverage", _module("tests.tools.simulator_coverage"), long=True),
-        Stage("mutant-search", _module("tests.tools.mutant_search", f"--seed={_seed_of(commit)}"), long=True),
+        Stage("simulator-coverage", _module("tests.tools.simulator_coverage"), size=Size.LONG),
+        Stage("mutant-search", _module("tests.tools.mutant_search", f"--seed={_seed_of(commit)}"), size=Size.LONG),
         *(_seeds(number, commit) for number in range(1, SEED_STAGES + 1)),
     ]  # fmt: skip
 
