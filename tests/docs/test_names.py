@@ -113,7 +113,7 @@ def test_mentioned_routes_exist(page: str) -> None:
 
 
 def test_mentioned_variables_exist() -> None:
-    known = {setting.env for setting in SETTINGS} | {FILE_ENV}
+    known = {setting.env for setting in SETTINGS} | {FILE_ENV, "KV_GOLDEN"}  # the last is read by the tests
     for command in every_command():
         options = [each.help or "" for each in command.params if isinstance(each, click.Option)]
         known.update(re.findall(VARIABLE, " ".join([command.get_help(CONTEXT), *options])))
