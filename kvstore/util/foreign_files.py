@@ -29,12 +29,14 @@ class ForeignFile(NamedTuple):
 
 def recognize(head: bytes, path: str) -> ForeignFile | None:
     """The kind of the file at `path` that begins with `head`; None if it is not known."""
-    server = "valkey-server" if b"valkey-ver" in head[:HEAD_BYTES] else "redis-server"
+    product = "valkey" if b"valkey-ver" in head[:HEAD_BYTES] else "redis"
+    wait_until_loaded = _wait_for(f"{product}-cli -p 6390 ping | grep -q PONG")
     if _APPEND_ONLY.match(head, endpos=HEAD_BYTES):
         return _with_commands(
             "an append-only file of Redis or Valkey",
             "Start that server in a copy of its whole data directory, and import each database",
-            f"{server} {_REDIS_OPTIONS} --appendonly yes &",
+            f"{product}-server {_REDIS_OPTIONS} --appendonly yes &",
+            wait_until_loaded,
             _REDIS_IMPORT,
         )
     if _RDB.match(head):
@@ -42,7 +44,8 @@ def recognize(head: bytes, path: str) -> ForeignFile | None:
         return _with_commands(
             "an RDB file of Redis or Valkey",
             "Start that server on it, and import each database",
-            f"{server} {_REDIS_OPTIONS} --dir {directory} --dbfilename {name} &",
+            f"{product}-server {_REDIS_OPTIONS} --dir {directory} --dbfilename {name} &",
+            wait_until_loaded,
             _REDIS_IMPORT,
         )
     if _BBOLT.match(head):
@@ -52,9 +55,16 @@ def recognize(head: bytes, path: str) -> ForeignFile | None:
             f"etcdctl snapshot restore {shlex.quote(path)} --data-dir restored.etcd",
             f"etcd --data-dir restored.etcd --listen-client-urls {_ETCD_URL} --advertise-client-urls {_ETCD_URL} "
             "--listen-peer-urls http://127.0.0.1:2391 &",
-            f"etcdctl --endpoints {_ETCD_URL} get --prefix '' -w json | kv import --skip-leased -",
+            _wait_for(f"etcdctl --endpoints {_ETCD_URL} endpoint health"),
+            f"etcdctl --endpoints {_ETCD_URL} --command-timeout 10m get --prefix '' -w json "
+            "| kv import --skip-leased -",
         )
     return None
+
+
+def _wait_for(check: str) -> str:
+    """A shell loop that ends when `check` succeeds, or the server in the background has exited."""
+    return f"while kill -0 $! && ! {check}; do sleep 1; done"
 
 
 def _with_commands(kind: str, instruction: str, *commands: str) -> ForeignFile:

@@ -96,7 +96,7 @@ def _print_problems(label: str, problems: list[Problem]) -> None:
         reasons.setdefault(problem.reason, []).append(problem.where)
 
     for reason, places in list(reasons.items())[:_LISTED_MAX]:
-        more = f" (and {len(places) - 1:,} more)" if len(places) > 1 else ""
+        more = f" (and {len(places) - 1:,} more, which -o json lists)" if len(places) > 1 else ""
         output.message(f"{label}: {places[0]}{more}: {reason}")
     if len(reasons) > _LISTED_MAX:
         unlisted = sum(len(places) for places in list(reasons.values())[_LISTED_MAX:])

@@ -173,6 +173,19 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
     return _text_field(item, "key"), value_field(item)
 
 
+def key_of(item: Any, form: str | None) -> bytes:
+    """The key of an item whose other members may be invalid; empty if it has no valid key."""
+    if not isinstance(item, dict):
+        return b""
+
+    key_members = {name: item[name] for name in ("key", "Key", "key_base64") if name in item}
+    try:
+        key, _ = decode_item(key_members | {"value": ""}, form or format_of(item))
+    except ValueError:
+        return b""
+    return key
+
+
 def format_of(item: dict[str, Any]) -> str:
     """The export format that has such items."""
     if "key_base64" in item or "value_base64" in item:

@@ -268,7 +268,7 @@ async def test_a_file_is_read_to_its_end_before_anything_is_written(kv: Kv, stor
     assert (done.code, json.loads(done.out)["keys"], dict(store.records)) == (7, 0, {})
     first, second = done.err.splitlines()
     assert first == "kv: nothing was imported, because data has errors:"
-    assert second.startswith("kv: not imported: data:2 (and 999 more): not JSON")
+    assert second.startswith("kv: not imported: data:2 (and 999 more, which -o json lists): not JSON")
 
 
 async def test_every_export_format_is_imported_under_another_prefix(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:

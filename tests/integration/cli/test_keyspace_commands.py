@@ -1,6 +1,7 @@
 """`kv get`, `export`, `import`, `delete`, `du` and `snapshot` with keys of all types."""
 
 import asyncio
+import base64
 import json
 import shlex
 import shutil
@@ -31,6 +32,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.store.keyspace import apply, contents, fill, new_store, run, serving
 
 HOUR_MS = 3_600_000
@@ -337,6 +339,57 @@ async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
     out, err = await kv("import file -o json")
     assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "TTL": 2}
     assert err.count("warning: ignored the member 'flags' of 1 key") == 1
+
+
+ETCD_RECORD = {"key": base64.b64encode(b"/config/7").decode(), "value": "MQ==", "create_revision": 2, "mod_revision": 2}
+LIST_RECORD = {"key": "/config/7", "type": "list", "value": ["a"]}
+
+
+@pytest.mark.parametrize(
+    ("record", "code"),
+    [
+        pytest.param(ETCD_RECORD | {"value": "eHh4" * 400_000}, 7, id="too large"),
+        pytest.param(ETCD_RECORD | {"lease": 5}, 0, id="leased"),
+        pytest.param(ETCD_RECORD | {"value": "?"}, 7, id="invalid value"),
+        pytest.param({"Key": "/config/7", "Flags": 0, "Value": "?"}, 7, id="invalid value of Consul"),
+        pytest.param(LIST_RECORD | {"ttl": "soon"}, 7, id="invalid time to live"),
+        pytest.param(LIST_RECORD | {"part": 1}, 7, id="first part missing"),
+        pytest.param(LIST_RECORD | {"more": True}, 7, id="last part missing"),
+    ],
+)
+async def test_import_names_the_key_of_a_skipped_record(kv, record: dict, code: int) -> None:
+    write_lines({"kvs": [{"key": "first", "value": "1"}, record]})
+
+    _, messages = await kv("import file --skip-leased --prefix copy", code=code)
+
+    assert "file:1: key '/config/7': " in messages
+
+
+async def test_counts_of_a_stream_beyond_64_bits_are_capped_in_replies_and_exports(kv, monkeypatch) -> None:
+    largest = 2**63 - 1
+    async with TextRedisFixture() as server, serving(server.store) as client:
+        monkeypatch.setenv("KV_ENDPOINTS", client.endpoints[0])
+        redis = await server.connect()
+        await redis.pipeline(f"XADD s 1 f v; XGROUP CREATE s g 0 ENTRIESREAD {largest}")
+        await redis.pipeline(f"XREADGROUP GROUP g c STREAMS s >; XCLAIM s g c 0 1 RETRYCOUNT {largest} IDLE 60000")
+
+        (event,) = await client.consume("s", "g", "c", idle_s=1)
+        await kv("export file")
+        await kv("import file --prefix copy/")
+
+        assert event.deliveries == largest
+        for command, count in {
+            "XPENDING s g - + 1": 1,
+            "XPENDING copy/s g - + 1": 1,
+            "XINFO GROUPS s": 1,
+            "XINFO STREAM s FULL": 3,
+        }.items():
+            assert str(await redis(command)).count(f" {largest}") == count, command
+
+        # Capping the state would change its digest.
+        group = server.store.machine.streams.get(b"s").groups[b"g"]
+        ((_, _, deliveries),) = group.pending.values()
+        assert deliveries == group.read == largest + 1
 
 
 @pytest.mark.parametrize(
