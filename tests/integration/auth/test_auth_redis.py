@@ -418,3 +418,17 @@ async def test_lock_script_that_expires_its_key_at_once_needs_delete(
     node.change(USER_GRANT, "r-write", "delete")
     assert await expire("0") == 1
     assert await conn.call("GET", "a/1") is None
+
+
+async def test_write_alone_can_replace_or_expire_a_stream_as_the_manual_warns(node: AuthRedisFixture) -> None:
+    node.store.apply(expire_keys(0))
+    root = await node.connect("root")
+    writer = await node.connect("r-write")
+    for stream in ("a/replaced", "a/expiring"):
+        await root.call("XADD", stream, "1-1", "f", "v")
+
+    assert await writer.call("SET", "a/replaced", "v") == "OK"
+    assert await writer.call("PEXPIRE", "a/expiring", "3600000") == 1
+
+    assert node.store.machine.streams.get(b"a/replaced") is None
+    assert await root.call("PTTL", "a/expiring") > 0
