@@ -19,6 +19,8 @@ it models:
 - **fall_behind(host)**: the host receives data more slowly than it is sent. It stays in contact, but what arrives is
   ever older.
 - **reset(a, b)**: a connection breaks; everything in flight on it, both ways, is lost; both ends are notified.
+- **forget(a, b)**: a firewall forgets the connections that a opened to b. It drops their data, and resets only the end
+  that sent it. An end that sends nothing is reset at its next keepalive probe. New connections work.
 - **process_ended(host)**: the kernel closes the sockets: what was written may still arrive (the seed decides), then the
   other side sees the end. Dialing is refused.
 - **power_lost(host)**: no peer is notified. What is on the wire arrives; then silence, until the other side writes to
@@ -40,11 +42,16 @@ from typing import Any, Final
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 SILENCE_S_MAX: Final = 5.0
+KEEPALIVE_IDLE_S: Final = 2.0
 RETRANSMIT_S_MAX: Final = 0.4
 RETRANSMIT_TIMEOUT_S: Final = 0.2  # Linux waits for this long, plus a round trip, before it first retransmits data
 SYN_TIMEOUT_S: Final = 1.0
 LAG_GROWTH: Final = 1.0  # seconds of delay that a host which falls behind adds for each second of traffic
 PACKET_S: Final = 0.005  # on a link with a bandwidth, a packet holds what the link carries in this time
+
+
+def _reset_error() -> ConnectionResetError:
+    return ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
 
 
 class _Socket:
@@ -109,6 +116,7 @@ class SimStream(asyncio.Transport):
         self.delivery_scheduled = False
         self.retransmissions = 0  # how often the first piece in flight has been lost
         self.closed = False  # this end no longer sends or receives
+        self.forgotten = False  # see `SimNetwork.forget`
         self.silent_since: float | None = None  # since when a block or a power loss has cut it off
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -279,9 +287,7 @@ class SimNetwork:
     def block_dialing(self, source: str, target: str) -> None:
         """Reset the connections that `source` has opened to `target`, and let its attempts to open others fail."""
         self._cannot_dial.add((source, target))
-        for stream in list(self.streams):
-            if stream.dialed and (stream.host, stream.other.host) == (source, target):
-                self._break_connection(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+        self.reset_dialed(source, target)
 
     def heal_dialing(self, source: str, target: str) -> None:
         """Let `source` open connections to `target` again."""
@@ -305,7 +311,24 @@ class SimNetwork:
         """Reset the connections between `source` and `target`, dropping the data in flight in both directions."""
         for stream in list(self.streams):
             if stream.host == source and stream.other.host == target:
-                self._break_connection(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+                self._break_connection(stream, _reset_error())
+
+    def reset_dialed(self, source: str, target: str) -> None:
+        """Like `reset`, for only the connections that `source` has opened."""
+        for stream in self._dialed(source, target):
+            self._break_connection(stream, _reset_error())
+
+    def forget(self, source: str, target: str, *, resets_target: bool = False) -> None:
+        """Break the connections that `source` has opened to `target`. Only `resets_target` notifies an end at once."""
+        for stream in self._dialed(source, target):
+            stream.forgotten = True
+            stream.other.forgotten = True
+            self._loop.call_later(KEEPALIVE_IDLE_S, self._break_connection, stream, _reset_error())
+            if resets_target:
+                self._break_end(stream.other, _reset_error())
+
+    def _dialed(self, source: str, target: str) -> list[SimStream]:
+        return [end for end in self.streams if end.dialed and (end.host, end.other.host) == (source, target)]
 
     def process_ended(self, host: str) -> None:
         """Close the sockets of `host`, as its kernel does when the process exits."""
@@ -409,6 +432,9 @@ class SimNetwork:
         if self._loses_packet(stream.host, stream.other.host):
             self._retransmit_later(stream)
             return
+        if stream.forgotten:
+            self._break_end(stream, _reset_error())
+            return
 
         stream.retransmissions = 0
         now = self.time.now
@@ -472,12 +498,15 @@ class SimNetwork:
         self._loop.call_later(self._round_trip_s(stream.host, stream.other.host), self._break_connection, stream, error)
 
     def _break_connection(self, stream: SimStream, error: Exception) -> None:
-        for end in (stream, stream.other):
-            self.lost_total += len(end.in_flight)
-            end.in_flight.clear()
-            end.in_flight_bytes = 0
-            end.close_with(error)
+        self._break_end(stream, error)
+        self._break_end(stream.other, error)
         self._remove_connection(stream)
+
+    def _break_end(self, end: SimStream, error: Exception) -> None:
+        self.lost_total += len(end.in_flight)
+        end.in_flight.clear()
+        end.in_flight_bytes = 0
+        end.close_with(error)
 
     def _remove_connection(self, stream: SimStream) -> None:
         self.streams.pop(stream, None)

@@ -13,6 +13,7 @@ RECOVERY_S = 10.0
 BOTH_WAYS = "-"
 ONE_WAY = ">"
 NO_DIALING = "!"
+LONG_TIMEOUTS = {"heartbeat_s": 0.2, "election_s_min": 1.5, "election_s_max": 2.5}
 
 
 @pytest.fixture
@@ -21,11 +22,11 @@ def start():
         yield lambda size, **options: clusters.enter_context(closing(LinkedCluster(size, **options)))
 
 
-def graphs(size, fault):
-    """Every set of dead links, up to the numbering of the followers. Voter 0 leads."""
+def graphs(size, fault, *, distinct=1):
+    """Every set of dead links, up to the numbering of all but the first `distinct` voters. Voter 0 leads."""
     is_directed = fault != BOTH_WAYS
     links = list(permutations(range(size), 2) if is_directed else combinations(range(size), 2))
-    numberings = [(0, *followers) for followers in permutations(range(1, size))]
+    numberings = [(*range(distinct), *others) for others in permutations(range(distinct, size))]
     link_type = tuple if is_directed else frozenset
 
     seen = set()
@@ -82,6 +83,61 @@ def test_every_graph_of_dead_links(start, size, fault, dead):
 
     if reach[0] == live:
         assert elections == 0
+
+
+def graphs_with_a_special_follower(*quick):
+    """The graphs of three and five voters, in which voter 1 differs from the other followers."""
+    for size in (3, 5):
+        for dead in graphs(size, BOTH_WAYS, distinct=2):
+            label = f"{size}:" + ",".join(f"{a}-{b}" for a, b in dead)
+            yield pytest.param(size, dead, id=label, marks=() if label in quick else pytest.mark.long)
+
+
+def cut_and_settle(cluster, dead):
+    """Cut the `dead` links, and check that elections end. Returns the voters that serve then."""
+    for a, b in dead:
+        cluster.cut(cluster.voters[a], cluster.voters[b])
+    cluster.serving()  # its writes make the logs differ
+    cluster.run_for(2 * RECOVERY_S)
+
+    elections = cluster.elections
+    cluster.run_for(RECOVERY_S)
+    serving = cluster.serving()
+    assert cluster.elections == elections <= 3
+    return serving
+
+
+@pytest.mark.parametrize(("size", "dead"), list(graphs_with_a_special_follower("3:1-2", "5:0-1,1-2,1-3")))
+def test_every_graph_with_a_preferred_voter(start, size, dead):
+    cluster = start(size, seed=str(dead), round_trip_s=0.06)
+    preferred = cluster.voters[1]
+    set_priority(cluster, preferred, 90)
+
+    serving = cut_and_settle(cluster, dead)
+
+    reach = reach_by_voter(cluster.voters, dead)
+    majorities = [reached for reached in reach if 2 * len(reached) > size]
+    assert len(serving) >= min(map(len, majorities), default=0)
+    if reach[0] in majorities:
+        assert len(serving) >= len(reach[0])
+    if len(reach[1]) == size:
+        assert cluster.leader() == preferred
+
+
+@pytest.mark.parametrize(("size", "dead"), list(graphs_with_a_special_follower("5:0-2")))
+def test_every_graph_with_a_hung_disk(start, size, dead):
+    cluster = start(size, seed=str(dead))
+    leader, hung, *_ = cluster.voters
+    cluster.hang_disk(hung, seconds=600.0)
+    assert cluster.run(cluster.try_request(leader, "put")) is None
+
+    serving = cut_and_settle(cluster, dead) - {hung}
+
+    its_links = [(1, other) for other in range(size) if other != 1]
+    reach = reach_by_voter(cluster.voters, [*dead, *its_links])
+    live = {name for name, reached in zip(cluster.voters, reach, strict=True) if len(reached) > 1}
+    if live in reach and 2 * len(live) > size:
+        assert serving >= live
 
 
 def test_leadership_goes_straight_to_the_voter_that_reaches_most(start):
@@ -160,6 +216,58 @@ def test_priority_outranks_reach(start):
     cluster.cut(leader, unreached)
     cluster.run_for(RECOVERY_S)
     assert cluster.elections == 0
+
+
+def test_preferred_voter_takes_over_once_its_links_are_repaired(start):
+    cluster = start(3)
+    _, preferred, other = cluster.voters
+    set_priority(cluster, preferred, 90)
+    cluster.cut(preferred, other)
+    cluster.run_for(RECOVERY_S)
+    assert cluster.elections == 0
+
+    cluster.network.heal_all()
+    cluster.run_for(RECOVERY_S)
+    assert (cluster.leader(), cluster.elections) == (preferred, 1)
+
+
+@pytest.mark.parametrize("is_one_down", [False, True], ids=["all up", "one down"])
+def test_distant_leader_yields_to_priority(start, is_one_down):
+    cluster = start(5, **LONG_TIMEOUTS)
+    leader, its_neighbour, preferred, *others = cluster.voters
+    for name in (leader, its_neighbour):
+        cluster.set_round_trip(name, preferred, *others, seconds=0.32)
+    if is_one_down:
+        cluster.kill(others[0])
+
+    set_priority(cluster, preferred, 90)
+    cluster.run_for(2 * RECOVERY_S)
+
+    assert (cluster.leader(), cluster.elections) == (preferred, 1)
+
+
+def test_long_link_of_the_preferred_voter_does_not_count_as_dead(start):
+    cluster = start(3, **LONG_TIMEOUTS)
+    _, preferred, other = cluster.voters
+    cluster.set_round_trip(preferred, other, seconds=0.36)
+
+    set_priority(cluster, preferred, 90)
+    cluster.run_for(2 * RECOVERY_S)
+
+    assert (cluster.leader(), cluster.elections) == (preferred, 1)
+
+
+def test_leader_whose_links_slow_down_gradually_steps_down(start):
+    """The followers must not take its delay for distance."""
+    cluster = start(3)
+    leader, *followers = cluster.voters
+    cluster.keep_writing(leader, every_s=0.2)
+
+    for round_trip_s, duration_s in [(0.2, 1.0), (0.45, 25.0), (0.65, RECOVERY_S)]:
+        cluster.set_round_trip(leader, *followers, seconds=round_trip_s)
+        cluster.run_for(duration_s)
+
+    assert cluster.leader() in followers
 
 
 @pytest.mark.long

@@ -1,5 +1,7 @@
 """A simulated cluster with the timeouts of production, for tests of the links between members."""
 
+from collections.abc import Sequence
+
 from kvstore.errors import KvError
 from kvstore.model.primitives import Level
 from kvstore.raft.context import RaftSettings
@@ -9,13 +11,24 @@ from kvstore.testing.cluster import SimCluster, silence_logs
 class LinkedCluster(SimCluster):
     """A running cluster. `voters` has the names, beginning with the first leader. Syncs take 5 ms."""
 
-    def __init__(self, size: int, *, seed: int | str = 0, round_trip_s: float = 0.002, **settings: float) -> None:
+    def __init__(
+        self,
+        size: int,
+        *,
+        seed: int | str = 0,
+        round_trip_s: float = 0.002,
+        spares: Sequence[str] = (),
+        feature_level: int | None = None,
+        **settings: float,
+    ) -> None:
         silence_logs()
         names = [f"n{number + 1}" for number in range(size)]
-        super().__init__(names, seed=seed, settings=RaftSettings(**settings), segment_bytes=1 << 18)
+        super().__init__(names, spares=spares, seed=seed, settings=RaftSettings(**settings), segment_bytes=1 << 18)
         self.network.delay_s = (0.5 * round_trip_s, 0.55 * round_trip_s)
         self.sync_s = dict.fromkeys(names, 0.005)
         self.periodic_checks = True
+        if feature_level is not None:
+            self.feature_levels_max = dict.fromkeys(names, feature_level)
 
         self.start_all()
         self.run_for(1.0 + 30 * round_trip_s)
@@ -33,6 +46,12 @@ class LinkedCluster(SimCluster):
         for peer in peers:
             self.network.block(name, peer)
             self.network.block(peer, name)
+
+    def set_round_trip(self, name: str, *peers: str, seconds: float) -> None:
+        """Change the distance between `name` and each of `peers`."""
+        for peer in peers:
+            for link in [(name, peer), (peer, name)]:
+                self.network.link_delay_s[link] = (0.5 * seconds, 0.55 * seconds)
 
     async def try_request(
         self, name: str, verb: str, level: Level = Level.QUORUM, *, timeout_s: float = 1.0

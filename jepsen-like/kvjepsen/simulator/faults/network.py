@@ -151,6 +151,25 @@ class Reset(PairFault):
         self.cluster.network.reset(*fault.nodes)
 
 
+class OneSidedReset(PairFault):
+    """A firewall forgets the connections that the first node has opened to the second.
+
+    The first node notices when it next sends. If `amount` is 1, the second notices before that.
+    """
+
+    name = "one-sided-reset"
+    chance = 0.25
+    duration_s = (0.001, 0.002)
+
+    @classmethod
+    def draw_amount(cls, rng: random.Random, plan: Schedule) -> int:
+        return rng.choice((0, 0, 1))
+
+    def inject(self, fault: PlannedFault) -> None:
+        source, target = fault.nodes
+        self.cluster.network.forget(source, target, resets_target=bool(fault.amount))
+
+
 class CannotDial(FaultKind):
     """The first node cannot open connections to the second or, if it is the only target, to any node."""
 
@@ -244,6 +263,7 @@ KINDS: Final = (
     Bridge,
     Ring,
     Reset,
+    OneSidedReset,
     CannotDial,
     LatencySpikes,
     SlowLink,
