@@ -590,7 +590,7 @@ class Leadership:
             if not self.storage_full:
                 return False  # a majority can do without it, and its reserve is for deletes
             if self._is_far_behind(progress) and self._majority_can_store_deletes():
-                return False  # old entries would use up its reserve, which it may need for a snapshot
+                return False  # old entries would use up its reserve before it reaches the deletes
             if not heartbeat:
                 return False  # retrying before the next heartbeat would repeat the same refusal endlessly
 

@@ -309,7 +309,6 @@ class Stepper:
         context.stalled = context.full = context.reserve_used = True
         context.discard_held_messages()  # they promise votes and entries that are not on disk
         self._inbox.clear()
-        self._follower.abort_snapshot()  # it cannot go on, and may hold the space of the reserve
 
         lead = self._roles.leadership
         if lead is not None and lead.peers:  # without peers, no other node could take over

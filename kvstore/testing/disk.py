@@ -171,12 +171,12 @@ class _Directory:
         self._durable = dict(self.names)
         self._changes.clear()
 
-    def used_bytes(self) -> int:
-        """The total size of the files in this directory and below it."""
-        total = 0
+    def inodes(self) -> set[_Inode]:
+        """The files in this directory and below it."""
+        found = set()
         for entry in self.names.values():
-            total += len(entry.data) if isinstance(entry, _Inode) else entry.used_bytes()
-        return total
+            found |= {entry} if isinstance(entry, _Inode) else entry.inodes()
+        return found
 
     def repair_cache(self) -> None:
         for entry in self.names.values():
@@ -211,6 +211,7 @@ class SimFile:
     def __init__(self, disk: "SimDisk", inode: _Inode) -> None:
         self._disk = disk
         self._inode: _Inode | None = inode
+        disk._open_inodes.append(inode)
         disk.open_files += 1
 
     def pwrite(self, data: bytes, offset: int) -> None:
@@ -252,6 +253,7 @@ class SimFile:
 
     def close(self) -> None:
         if self._inode is not None:
+            self._disk._open_inodes.remove(self._inode)
             self._disk.open_files -= 1
         self._inode = None
 
@@ -270,7 +272,7 @@ class SimDisk:
     - `power_lost`: a callback that is called just before PowerLoss is raised.
     - `failing`: the errno with which each kind of operation fails, as in `failing["sync"] = errno.EIO`. The other kinds
       are pwrite, allocate, truncate, open (when creating), rename, remove, mkdir and sync_dir.
-    - `capacity_bytes`: the limit on the total size of all files.
+    - `capacity_bytes`: the limit on the total size of all files. A removed file counts until it is closed.
     """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
@@ -282,6 +284,7 @@ class SimDisk:
         self.transferring: Callable[[int], None] | None = None  # called with the bytes that a file's sync writes
         self.failing: dict[str, int] = {}
         self.open_files = 0
+        self._open_inodes: list[_Inode] = []  # one item for each open file
         self._root = _Directory()
 
     # -- the Disk protocol
@@ -344,7 +347,8 @@ class SimDisk:
         return False
 
     def free_bytes(self, directory: str) -> int:
-        return max(self.capacity_bytes - self._root.used_bytes(), 0)
+        inodes = self._root.inodes().union(self._open_inodes)
+        return max(self.capacity_bytes - sum(len(inode.data) for inode in inodes), 0)
 
     # -- faults and inspection
 
@@ -372,6 +376,7 @@ class SimDisk:
         """A deep copy of the disk, with no open files."""
         duplicate = copy.deepcopy(self)
         duplicate.open_files = 0
+        duplicate._open_inodes.clear()
         return duplicate
 
     def flip(self, path: str, offset: int, bit: int = 0) -> None:

@@ -34,6 +34,7 @@ from kvjepsen.simulator.plan import (
     PlannedFault,
     Schedule,
     Shape,
+    SmallDisks,
 )
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES
@@ -41,6 +42,7 @@ from kvstore.model.settings import TOMBSTONES_MAX
 
 SPARES: Final = ("n8", "n9")
 _OPERATIONS: Final = 45
+_SMALL_DISKS_CHANCE: Final = 0.04
 
 
 def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERATIONS) -> Schedule:
@@ -49,6 +51,8 @@ def make_schedule(seed: int, *, members: bool = False, operations: int = _OPERAT
     Members change in a fifth of the plans, or in half of them with `members`.
     """
     plan = _draw_cluster(seed, members=members)
+    if plan.random("has small disks").random() < _SMALL_DISKS_CHANCE:
+        return _with_small_disks(plan)
     plan = plan._replace(expiry=plan.random("expiry").random() < 0.3)
 
     plan = _with_faults(plan)
@@ -95,6 +99,22 @@ def _draw_cluster(seed: int, *, members: bool) -> Schedule:
     tight = rng.random() < 0.4 or shape.keeps_log
     hardware = draw_hardware(seed, nodes + spares)
     return Schedule(seed, tight, nodes, spares, faults=(), clients=(), shape=shape, hardware=hardware)
+
+
+def _with_small_disks(plan: Schedule) -> Schedule:
+    """Keep only the nodes and their hardware. The other workloads need a cluster that accepts puts in the end."""
+    rng = plan.random("small disks")
+    smallest_mib = rng.randint(80, 180)
+    spread_mib = rng.choice((0, 10, 60))
+    disks = SmallDisks(
+        sizes_mib=tuple(smallest_mib + rng.randint(0, spread_mib) for _ in plan.nodes),
+        deleted_percents=(rng.randint(10, 75), rng.randint(80, 95)),
+        writers_at_one=rng.random() < 0.6,
+        foreign_program=rng.random() < 0.5,
+        restarts=rng.random() < 0.4,
+    )
+    storage = (ENCRYPTION,) if rng.random() < 0.2 else ()
+    return plan._replace(tight=False, spares=(), shape=Shape(monitored=True), storage=storage, small_disks=disks)
 
 
 def _with_faults(plan: Schedule, without: Sequence[str] = ()) -> Schedule:

@@ -140,6 +140,22 @@ class Shape(NamedTuple):
     short_log: bool = False
 
 
+class SmallDisks(NamedTuple):
+    """Disks that fill up and never grow (`kvjepsen.simulator.small_disks`).
+
+    - `sizes_mib`: the disk of each node, in MiB of production.
+    - `deleted_percents`: how much of the data is gone after each delete. A last delete removes the rest.
+    - `writers_at_one`, `foreign_program`: who competes for free space once the disks are full.
+    - `restarts`: a node is killed and started again between two deletes.
+    """
+
+    sizes_mib: tuple[int, ...]
+    deleted_percents: tuple[int, ...]
+    writers_at_one: bool = False
+    foreign_program: bool = False
+    restarts: bool = False
+
+
 class Schedule(NamedTuple):
     """The complete plan of a simulated run: nodes, faults and client operations.
 
@@ -155,6 +171,7 @@ class Schedule(NamedTuple):
     - `probers`: run `kvjepsen.simulator.probers`.
     - `exclusions`: for each check or workload that this plan has to leave out, the excuse.
     - `calm_from_s`: when all faults have ended, and the clients hurry through their remaining operations.
+    - `small_disks`: disks that stay small until the end. Such a plan has no other faults or clients.
     """
 
     seed: int
@@ -176,6 +193,7 @@ class Schedule(NamedTuple):
     calm_from_s: float = math.inf
     hardware: Hardware | None = None
     probers: bool = False
+    small_disks: SmallDisks | None = None
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -241,6 +259,7 @@ class Schedule(NamedTuple):
         return [
             ", ".join(summary),
             *(self.hardware.lines() if self.hardware else ()),
+            *([str(self.small_disks)] if self.small_disks else ()),
             *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,
             *map(str, self.aimed),

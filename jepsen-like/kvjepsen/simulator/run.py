@@ -254,6 +254,8 @@ class Run:
 
         running = [cluster.tasks.start(workload.run()) for workload in self.workloads]
         cluster.run(asyncio.gather(*running), timeout_s=600.0)
+        if self.schedule.small_disks:
+            return  # these disks never heal, so a full node may stay behind
 
         # Run until just after the end of the last fault.
         ends_s = [fault.until_s for fault in self.schedule.faults] + [fault.until_s for fault in self.schedule.aimed]

@@ -22,6 +22,7 @@ from kvjepsen.simulator.plan import FOUNDED, HEAL_S_MAX, Schedule
 from kvjepsen.simulator.probers import Probers
 from kvjepsen.simulator.procedures.restores import EarlierCluster
 from kvjepsen.simulator.redis.run import RedisRun
+from kvjepsen.simulator.small_disks import SmallDisksWorkload
 from kvjepsen.simulator.workload import FinalLog, SimWorkload
 from kvstore.testing import SimCluster
 from kvstore.util.tasks import Tasks
@@ -34,6 +35,8 @@ def create_workloads(
     yield clients
     if plan.has_gray_faults and not plan.has_random_requests:
         yield LivenessChecks(cluster, plan, faults, clients)
+    if plan.small_disks:
+        yield SmallDisksWorkload(cluster, plan)
     if plan.cache:
         yield CacheWorkload(cluster, clients, plan.seed)
         yield EvictionWorkload(cluster, plan.seed)

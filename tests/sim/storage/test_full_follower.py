@@ -1,6 +1,6 @@
-"""Members whose disks fill at different times all return once the data is deleted.
+"""Members whose disks fill at different times all return once the remaining data fits into their free space.
 
-All sizes are those of production, divided by `SCALE`. Disks and data are given in MiB of production.
+All sizes are those of production, scaled down. Disks and data are given in MiB of production.
 """
 
 import random
@@ -9,43 +9,25 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvjepsen.simulator.knobs import knobs_set
+from kvjepsen.simulator.small_disks import MIB, SCALED_LIMITS
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands
-from kvstore.node.recovery import disk_recovery
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import ALL, NODES, running, values, write
 
-SCALE = 64
-MIB = (1 << 20) // SCALE
 ROOMY = 10_000
-SCALED_LIMITS = (
-    "APPEND_BYTES_MAX",
-    "DISK_RECOVERY_HISTORY_BYTES_MIN",
-    "ENTRY_BYTES_MAX",
-    "HINT_SEGMENT_BYTES",
-    "IN_FLIGHT_BYTES_MAX",
-    "JOURNAL_KEPT_BYTES",
-    "LOG_UNSYNCED_BYTES_MAX",
-    "SEGMENT_BYTES",
-    "SNAPSHOT_CHUNK_BYTES",
-    "SNAPSHOT_FRAME_BYTES_MAX",
-    "SNAPSHOT_UNSYNCED_BYTES_MAX",
-    "STEP_BYTES_MAX",
-)
 
 
 @pytest.fixture(autouse=True)
-def scaled_sizes(monkeypatch):
+def scaled_sizes():
     silence_logs()
-    for name in SCALED_LIMITS:
-        monkeypatch.setattr(limits, name, getattr(limits, name) // SCALE)
-    monkeypatch.setattr(
-        disk_recovery, "FOLLOWER_SNAPSHOT_BYTES_MAX", disk_recovery.FOLLOWER_SNAPSHOT_BYTES_MAX // SCALE
-    )
+    with knobs_set(SCALED_LIMITS):
+        yield
 
 
 def cluster_with_disks(disks_mib, sync_s=0.0):
@@ -76,9 +58,9 @@ def put_noise(cluster, prefix, mib):
             cluster.run_for(1.5)  # a leader with a full disk hands over
 
 
-def delete_junk(cluster):
+def delete_junk(cluster, prefix=b"junk"):
     async def delete_and_compact(node):
-        await node.write(commands.delete_range(b"junk/", b"junk0"), timeout_s=5)
+        await node.write(commands.delete_range(prefix + b"/", prefix + b"0"), timeout_s=5)
         await node.write(commands.compact(node.machine.revision), timeout_s=5)
 
     cluster.run(cluster.call(cluster.leader(), delete_and_compact))
@@ -107,7 +89,7 @@ def fill_n3(cluster, live_mib=0):
     assert full_members(cluster) == ["n3"]
 
 
-@pytest.mark.parametrize("live_mib", long_except([0, 14], [14]), ids="{} MiB stay".format)
+@pytest.mark.parametrize("live_mib", long_except([0, 8], [8]), ids="{} MiB stay".format)
 def test_follower_that_was_full_before_the_deletes_returns(live_mib):
     with cluster_with_disks((ROOMY, ROOMY, 86), sync_s=0.005) as cluster:
         fill_n3(cluster, live_mib)
@@ -120,8 +102,8 @@ def test_follower_that_was_full_before_the_deletes_returns(live_mib):
         write(cluster, cluster.leader(), b"after", b"2", timeout_s=5)
 
 
-def run_until_snapshot_takes_reserve_of_n3(cluster):
-    fill_n3(cluster, live_mib=14)
+def run_until_n3_receives_a_snapshot(cluster):
+    fill_n3(cluster, live_mib=8)
     cluster.network.delay_s = (0.02, 0.02)
     delete_junk(cluster)
     for _ in range(1_500):
@@ -143,14 +125,14 @@ def fill_and_kill_n2(cluster, monkeypatch):
 @pytest.mark.long
 def test_follower_returns_although_another_program_fills_its_disk_during_the_transfer():
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
-        run_until_snapshot_takes_reserve_of_n3(cluster)
+        run_until_n3_receives_a_snapshot(cluster)
         cluster.disks["n3"].fill()
         assert_all_return(cluster)
 
 
-def test_abandoned_transfer_returns_the_reserve_when_deletes_need_it(monkeypatch):
+def test_abandoned_transfer_does_not_hold_up_deletes(monkeypatch):
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
-        run_until_snapshot_takes_reserve_of_n3(cluster)
+        run_until_n3_receives_a_snapshot(cluster)
         # Like a new leader that has no snapshot to offer.
         progress = running(cluster, "n1").engine.leadership.progress["n3"]
         progress.drop_snapshot()
@@ -195,7 +177,7 @@ def test_follower_that_refuses_the_snapshot_gets_entries_once_a_majority_is_full
 @pytest.mark.long
 def test_full_follower_returns_after_deletes_too_small_for_a_regular_snapshot():
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
-        fill_n3(cluster, live_mib=27)
+        fill_n3(cluster, live_mib=12)
         delete_junk(cluster)
         cluster.run_for(5.0)
         assert full_members(cluster) == ["n3"]
@@ -208,7 +190,7 @@ def test_full_follower_returns_after_deletes_too_small_for_a_regular_snapshot():
 
 @pytest.mark.parametrize(
     ("live_mib", "is_stopped", "snapshots"),
-    long_except([(28, False, 2), (28, True, 0), (40, False, 0)], [(28, False, 2)]),
+    long_except([(14, False, 2), (14, True, 0), (20, False, 0)], [(14, False, 2)]),
 )
 def test_leader_takes_few_snapshots_for_a_follower_that_stays_full(live_mib, is_stopped, snapshots):
     with cluster_with_disks((ROOMY, ROOMY, 86)) as cluster:
@@ -234,7 +216,12 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
         put_noise(cluster, b"live", 2)
         put_noise(cluster, b"junk", int(smallest_mib))
         assert "n3" in full_members(cluster)
+
         delete_junk(cluster)
+        cluster.run_for(5.0)
+        if any(cluster.disks[name].free_bytes("") < 2.1 * MIB for name in NODES):
+            delete_junk(cluster, prefix=b"live")  # a snapshot of it does not fit
+
         assert_all_return(cluster)
 
 
@@ -242,10 +229,14 @@ def test_all_members_return_on_equal_and_unequal_disks(smallest_mib, extra_mib):
     ("n1_mib", "n2_mib", "n3_mib"),
     long_except([(126, 106, 86), (109.5,) * 3, (155,) * 3, (201.5,) * 3], [(126, 106, 86)]),
 )
-def test_all_members_return_if_the_snapshot_of_the_leader_needs_its_reserve(n1_mib, n2_mib, n3_mib):
+def test_all_members_return_after_more_deletes_if_the_leader_had_no_room_for_a_snapshot(n1_mib, n2_mib, n3_mib):
     with cluster_with_disks((n1_mib, n2_mib, n3_mib)) as cluster:
         put_noise(cluster, b"live", 2)
         put_noise(cluster, b"junk", 400)
-        cluster.disks["n1"].fill(min(MIB, cluster.disks["n1"].free_bytes("")))
+        cluster.disks["n1"].fill(free_bytes=MIB)
         delete_junk(cluster)
+        cluster.run_for(5.0)
+        assert full_members(cluster)
+
+        delete_junk(cluster, prefix=b"live")
         assert_all_return(cluster)

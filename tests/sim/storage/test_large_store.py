@@ -63,7 +63,12 @@ def overwrite(cluster, count):
 
 
 def start_snapshot(cluster, name="n1"):
-    return cluster.call(name, lambda node: node.compaction.open_current_snapshot(node, node._loop.time() + 60))
+    async def take_snapshot(node):
+        info, file = await node.compaction.open_current_snapshot(node, node._loop.time() + 60)
+        file.close()
+        return info
+
+    return cluster.call(name, take_snapshot)
 
 
 def used_bytes(disk):

@@ -214,7 +214,7 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
     assert not follower.member._context.stalled
 
 
-def test_follower_takes_its_reserve_back_from_a_snapshot_if_the_journal_needs_it(lab: Lab) -> None:
+def test_follower_gives_no_snapshot_the_space_of_its_reserve(lab: Lab) -> None:
     leader = lab.elect()
     follower = other_nodes(lab, leader)[0]
     follower.disk.fill(100)
@@ -223,7 +223,7 @@ def test_follower_takes_its_reserve_back_from_a_snapshot_if_the_journal_needs_it
     term = leader.member.term
     follower.member.peer_message(leader.name, wire.SnapshotChunk(term, 501, 50, term, 0, 40_000, bytes(100)))
     follower.run()
-    assert not follower.journal.fits_with_reserve(30_000)
+    assert follower.journal.fits_with_reserve(30_000)
 
     follower.journal.append(bytes(30_000), follower.journal.last_index + 1, term)
     lab.advance(0.2)

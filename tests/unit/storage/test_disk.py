@@ -26,6 +26,26 @@ def test_nested_directory_survives_a_power_loss(made_before):
     assert disk.after_crash(LOST).exists("a/b/data")
 
 
+@pytest.mark.parametrize(
+    "unlink", [lambda disk: disk.remove("old"), lambda disk: disk.rename("empty", "old")], ids=["removed", "replaced"]
+)
+def test_simulated_file_takes_space_until_its_last_handle_is_closed(unlink):
+    disk = SimDisk(capacity_bytes=100)
+    disk.open("empty", create=True).close()
+    writer = disk.open("old", create=True)
+    writer.allocate(60)
+    reader = disk.open("old")
+    assert disk.free_bytes("") == 40
+
+    unlink(disk)
+    writer.close()
+    assert disk.free_bytes("") == 40
+    assert disk.after_kill().free_bytes("") == disk.copy().free_bytes("") == 100
+
+    reader.close()
+    assert disk.free_bytes("") == 100
+
+
 async def test_guard_accepts_a_compacted_segment_but_not_a_replaced_one(tmp_path, monkeypatch):
     first, second, copy = (tmp_path / name for name in ("1.seg", "2.seg", "copy"))
     second.touch()

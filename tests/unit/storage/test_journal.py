@@ -466,7 +466,7 @@ JOURNAL_CALLS: list[Callable[[Journal], object]] = [
     lambda journal: journal.compact(2, 0),
     lambda journal: journal.reset(50, 1, TWO_MEMBERS),
     lambda journal: journal.has_room(),
-    lambda journal: journal.make_room_for_snapshot(1),
+    lambda journal: journal.check_room_for_snapshot(1),
 ]
 
 

@@ -1,7 +1,6 @@
 """A snapshot replaces the log of a node whose disk is full."""
 
 import random
-from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -104,64 +103,27 @@ def test_reset_without_any_room_changes_nothing():
 
 
 @pytest.mark.parametrize(
-    ("free_bytes", "size", "keeps_reserve"),
-    [(100, 100, True), (100, 101, False), (100, 100 + SEGMENT_BYTES - SHORT_SEGMENT_BYTES, False), (0, 100, True)],
-    ids=["fits", "needs the reserve", "largest", "filled by another program"],
+    ("used_file", "new_log_bytes"),
+    [("spare", 0), ("reserve", SHORT_SEGMENT_BYTES)],
+    ids=["the new log goes into the reserve", "the new log needs free space"],
 )
-def test_reserve_is_given_up_only_if_that_helps(free_bytes, size, keeps_reserve):
+def test_received_snapshot_must_fit_into_the_free_space(used_file, new_log_bytes):
     disk = SimDisk()
-    journal = fill_until_used(disk, "spare").journal
-    disk.fill(free_bytes)
-    journal.make_room_for_snapshot(size)
-    assert disk.exists("data/journal/reserve") == keeps_reserve
+    journal = fill_until_used(disk, used_file).journal
+    disk.fill(free_bytes=100 + new_log_bytes)
+    files = disk.list("data/journal")
 
-    journal.has_room()  # no snapshot has taken the space
-    assert disk.exists("data/journal/reserve")
-
-
-def test_log_of_two_segments_lends_no_reserve():
-    disk = SimDisk()
-    journal = fill_until_used(disk, "spare").journal
-    disk.fill(100)
-    with pytest.raises(StorageFull), journal.lending_reserve(101):
-        pass
-    assert disk.exists("data/journal/reserve")
-
-
-def test_lent_reserve_stays_free_until_the_snapshot_has_failed():
-    disk = SimDisk()
-    journal = fill_until_used(disk, "reserve").journal
-    disk.fill(SEGMENT_BYTES)
-    assert journal.has_room()
-
-    disk.fill(100)
-    with suppress(OSError), journal.lending_reserve(101):
-        assert not journal.has_room()
-        assert disk.free_bytes("") == 100 + SEGMENT_BYTES
-        raise OSError
-    assert disk.exists("data/journal/reserve")
-
-
-def test_room_is_made_for_the_encrypted_size():
-    disk = SimDisk()
-    opened = fill_until_used(disk, "spare", vault(1))
-    disk.fill(1_000)
-    opened.journal.make_room_for_snapshot(1_000)
-    assert opened.snapshots.incoming(SNAPSHOT_INDEX, 2, 1_000).offset == 0
-
-
-def test_snapshot_that_leaves_no_room_for_a_new_log_is_refused():
-    disk = SimDisk()
-    journal = fill_until_used(disk, "spare").journal
-    disk.fill(100)
+    journal.check_room_for_snapshot(100)
     with pytest.raises(StorageFull):
-        journal.make_room_for_snapshot(101 + SEGMENT_BYTES - SHORT_SEGMENT_BYTES)
-    assert disk.exists("data/journal/reserve")
+        journal.check_room_for_snapshot(101)
+
+    assert disk.list("data/journal") == files
 
 
-def test_log_of_one_segment_keeps_its_reserve():
+def test_received_snapshot_needs_room_for_its_encrypted_size():
     disk = SimDisk()
-    journal = start(disk).journal
-    disk.fill(100)
-    journal.make_room_for_snapshot(101)
-    assert disk.exists("data/journal/reserve")
+    journal = fill_until_used(disk, "spare", vault(1)).journal
+    disk.fill(free_bytes=1_000)
+
+    with pytest.raises(StorageFull):
+        journal.check_room_for_snapshot(1_000)

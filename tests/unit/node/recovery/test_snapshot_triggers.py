@@ -17,7 +17,6 @@ from tests.support.virtual_time import on_virtual_time
 def compaction():
     return Mock(
         open_current_snapshot=AsyncMock(return_value=(Mock(index=9), Mock())),
-        snapshot_to_free_space=AsyncMock(),
         next_snapshot_bytes_min=lambda _machine: 1,
     )
 
@@ -49,7 +48,7 @@ def test_full_disk_causes_one_snapshot_for_each_applied_index(compaction, applie
     loop.run_until_complete(asyncio.sleep(3.5 * limits.DISK_RECOVERY_CHECK_S))
     recovery.close()
     loop.run_until_complete(asyncio.sleep(0.1))
-    assert compaction.snapshot_to_free_space.await_count == requested
+    assert compaction.open_current_snapshot.await_count == requested
 
 
 @pytest.mark.parametrize(("excess_bytes", "delays"), [(0, False), (1, True)])
