@@ -8,5 +8,5 @@
 # to use and stop it.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
-setup_venv run
+setup_venv extras
 exec "$KV_VENV/bin/python" -m kvcli.quickstart ${1+"$@"}

@@ -3,6 +3,7 @@
 #
 #   . cluster/setup.sh
 #   setup_venv run        what kv needs                   (requirements.lock)
+#   setup_venv extras     with the extras lua and auth    (requirements-image.lock)
 #   setup_venv dev        what the tests need as well     (requirements-dev.lock)
 #
 # Afterwards $KV_ROOT is the top folder and $KV_VENV the environment, with bin/kv and bin/python in it. Nothing is done
@@ -88,8 +89,9 @@ setup_venv() {
     local kind=${1:-dev} lock stamp started=$SECONDS
     case $kind in
         run) lock=requirements.lock ;;
+        extras) lock=requirements-image.lock ;;
         dev) lock=requirements-dev.lock ;;
-        *) say "setup_venv: run or dev, not $kind" && return 2 ;;
+        *) say "setup_venv: run, extras or dev, not $kind" && return 2 ;;
     esac
     if ! is_new_enough "$KV_VENV/bin/python" || ! "$KV_VENV/bin/python" -m pip --version >/dev/null 2>&1; then
         make_venv || return 1
@@ -110,8 +112,10 @@ setup_venv() {
         "$KV_VENV/bin/python" -m compileall -qq -j 0 "$KV_VENV/lib" >&2 || true
     fi
     printf '%s\n' "$stamp" >"$KV_VENV/.installed-$kind"
-    if [ "$kind" = dev ]; then # the tools' lock contains the other one
-        stamp_of requirements.lock >"$KV_VENV/.installed-run"
+    # Each lock contains the smaller ones.
+    stamp_of requirements.lock >"$KV_VENV/.installed-run"
+    if [ "$kind" = dev ]; then
+        stamp_of requirements-image.lock >"$KV_VENV/.installed-extras"
     fi
     say "Installed in $((SECONDS - started)) s."
 }
