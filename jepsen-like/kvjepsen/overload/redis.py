@@ -199,7 +199,9 @@ _SET_STORE_OPERATION: Final = _collection_operation(
     size_max=_POP_ELEMENTS_MAX,
     fill=["SADD s m#", "SADD t m#"],
     reads=[],
-    writes=_split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent; ZINTERSTORE u 2 s t"),
+    writes=_split_commands(
+        "SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent; ZINTERSTORE u 2 s t; ZUNIONSTORE u 2 s t"
+    ),
 )
 _SORTED_SET_OPERATION: Final = _collection_operation(
     "redis-sorted-set",

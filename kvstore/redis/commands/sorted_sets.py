@@ -365,11 +365,14 @@ def zscan(view: View, arguments: list[bytes]) -> Reply:
     return [cursor, view.counted(chain.from_iterable(pairs))]
 
 
-# Intersections.
+# Intersections and unions.
 
 # An intersection is computed in one turn: each member of the smallest source is looked up in every source.
 _INTERSECTION_LOOKUPS_MAX: Final = 200_000
+# So is a union, which visits each member of every source.
+_UNION_MEMBERS_MAX: Final = 200_000
 _Aggregate = Callable[[float, float], float]
+_Scores = Mapping[bytes, float | bytes | None]
 
 
 def _zero_if_nan(score: float) -> float:
@@ -384,7 +387,7 @@ _AGGREGATES: Final[dict[str, _Aggregate]] = {
 }
 
 
-def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[float], _Aggregate]:
+def _store_options(arguments: list[bytes], count: int) -> tuple[list[float], _Aggregate]:
     """The weight of each of the `count` sources, and the function that combines their scores."""
     weights = [1.0] * count
     aggregate = "SUM"
@@ -404,7 +407,7 @@ def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[floa
     return weights, _AGGREGATES[aggregate]
 
 
-def _source_scores(view: View, key: bytes) -> Mapping[bytes, float | bytes | None]:
+def _source_scores(view: View, key: bytes) -> _Scores:
     """A source may also be a set, whose members have no scores."""
     if view.kind(key) == steps.SET:
         return view.collection(key, Set).fields
@@ -416,29 +419,59 @@ def _weighted(score: object, weight: float) -> float:
     return score * weight if isinstance(score, float) else weight
 
 
+def _destination_and_sources(arguments: Sequence[bytes]) -> list[int]:
+    return [1, *counted_keys(2)(arguments)]
+
+
+def _weighted_sources(view: View, arguments: list[bytes]) -> tuple[list[tuple[_Scores, float]], _Aggregate]:
+    """The sources with their weights, and the function that combines their scores.
+
+    The smallest source comes first, as in Redis. The order affects how a sum is rounded.
+    """
+    if integer(arguments[2]) < 1:
+        raise CommandError(f"at least 1 input key is needed for '{upper(arguments[0]).lower()}' command")
+    sources = [_source_scores(view, arguments[position]) for position in keys_after_count(arguments, 2)]
+    weights, aggregate = _store_options(arguments, len(sources))
+    return sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0])), aggregate
+
+
 def zinterstore(view: View, arguments: list[bytes]) -> Reply:
     """ZINTERSTORE destination numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX]"""
-    if integer(arguments[2]) < 1:
-        raise CommandError("at least 1 input key is needed for 'zinterstore' command")
-    sources = [_source_scores(view, arguments[position]) for position in keys_after_count(arguments, 2)]
-    weights, aggregate = _intersection_options(arguments, len(sources))
-
-    by_size = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
-    smallest, smallest_weight = by_size[0]
+    sources, aggregate = _weighted_sources(view, arguments)
+    smallest, smallest_weight = sources[0]
     lookups = len(smallest) * len(sources)
     if lookups > _INTERSECTION_LOOKUPS_MAX:
         raise too_large(f"the smallest of these sets may have {_INTERSECTION_LOOKUPS_MAX // len(sources):,} members")
     view.charge(lookups)
 
     totals = {member: _zero_if_nan(_weighted(score, smallest_weight)) for member, score in smallest.items()}
-    for scores, weight in by_size[1:]:
+    for scores, weight in sources[1:]:
         totals = {
             member: aggregate(total, _weighted(scores[member], weight))
             for member, total in totals.items()
             if member in scores
         }
+    return _store(view, arguments[1], totals)
 
-    destination = arguments[1]
+
+def zunionstore(view: View, arguments: list[bytes]) -> Reply:
+    """ZUNIONSTORE destination numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX]"""
+    sources, aggregate = _weighted_sources(view, arguments)
+    member_count = sum(len(scores) for scores, _ in sources)
+    if member_count > _UNION_MEMBERS_MAX:
+        raise too_large(f"these sets may have {_UNION_MEMBERS_MAX:,} members in all")
+    view.charge(member_count)
+
+    totals: dict[bytes, float] = {}
+    for scores, weight in sources:
+        for member, score in scores.items():
+            weighted = _zero_if_nan(_weighted(score, weight))
+            totals[member] = aggregate(totals[member], weighted) if member in totals else weighted
+    return _store(view, arguments[1], totals)
+
+
+def _store(view: View, destination: bytes, totals: Mapping[bytes, float]) -> Reply:
+    """Replace `destination` with a sorted set. The reply is its size."""
     changes: list[steps.Step] = [steps.Delete((destination,))]
     if totals:
         changes.append(steps.Score((destination,), _flatten(totals.items()), flags=0))
@@ -467,7 +500,17 @@ COMMANDS: Final = (
         "read write delete",
         "Stores the intersection.",
         differs=f"The number of sources times the size of the smallest is {_INTERSECTION_LOOKUPS_MAX:,} at most.",
-        keys_in=lambda arguments: [1, *counted_keys(2)(arguments)],
+        keys_in=_destination_and_sources,
+        blind=False,
+    ),
+    _row(
+        "ZUNIONSTORE",
+        -4,
+        zunionstore,
+        "read write delete",
+        "Stores the union.",
+        differs=f"The sources have {_UNION_MEMBERS_MAX:,} members at most in all.",
+        keys_in=_destination_and_sources,
         blind=False,
     ),
     _row("ZPOPMIN", -2, _pop(lowest=1), POPS, "Pops the members with the lowest scores."),

@@ -3,8 +3,8 @@
 from typing import Final
 
 _REASONS: Final = {
-    "sorted sets are combined only by ZINTERSTORE": """
-        ZDIFF ZDIFFSTORE ZINTER ZINTERCARD ZRANGESTORE ZUNION ZUNIONSTORE""",
+    "sorted sets are combined only by ZINTERSTORE and ZUNIONSTORE": """
+        ZDIFF ZDIFFSTORE ZINTER ZINTERCARD ZRANGESTORE ZUNION""",
     "there are no geospatial indexes": """
         GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEOSEARCH GEOSEARCHSTORE""",
     "there is no HyperLogLog": "PFADD PFCOUNT PFMERGE",

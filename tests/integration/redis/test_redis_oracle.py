@@ -81,7 +81,7 @@ ZMSCORE k e e; ZRANK k e; ZREVRANK k e; ZCOUNT k b b; ZRANGE k i i ?REV ?WITHSCO
 ZRANGE k b b BYSCORE ?REV LIMIT n n; ZRANGEBYSCORE k b b ?WITHSCORES; ZREVRANGEBYSCORE k b b LIMIT n n ?WITHSCORES
 ZREMRANGEBYRANK k i i; ZREMRANGEBYSCORE k b b; ZPOPMIN k ?n; ZPOPMAX k ?n; BZPOPMIN k k 0.001; BZPOPMAX k 0.001
 ZMPOP 2 k k MIN|MAX COUNT n; BZMPOP 0.001 1 k MIN; ZADD LEX 0 e 0 e; ZRANGEBYLEX LEX l l; ZREVRANGEBYLEX LEX l l
-ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l; ZINTERSTORE k 2 k k
+ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l; ZINTERSTORE k 2 k k; ZUNIONSTORE k 2 k k
 """
 UNORDERED_REPLIES = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "SPOP", "SRANDMEMBER", "KEYS"}
 
@@ -228,13 +228,12 @@ async def test_bit_commands_get_the_replies_of_redis(servers, count):
         assert actual == expected, words
 
 
-async def test_intersections_get_the_replies_of_redis(servers):
+@pytest.mark.parametrize("store", ["ZINTERSTORE", "ZUNIONSTORE"])
+async def test_intersections_and_unions_get_the_replies_of_redis(servers, store):
     rng, values = random.Random(0), {name: words.split() for name, words in PLACEHOLDERS.items()}
     forms = parse_forms(
-        "ZADD k s x s y; ZADD k s x; SADD k x z; DEL k; SET d e; ZINTERSTORE k i k k; ZINTERSTORE k 1 k WEIGHTS ?s;"
-        "ZINTERSTORE k 2 k k WEIGHTS s s; ZINTERSTORE k 2 k k WEIGHTS s s AGGREGATE SUM|MIN|MAX|e;"
-        + "ZADD k 1 x 2 y;"
-        * 4
+        f"ZADD k s x s y; ZADD k s x; SADD k x z; DEL k; SET d e; {store} k i k k; {store} k 1 k WEIGHTS ?s;"
+        f"{store} k 2 k k WEIGHTS s s; {store} k 2 k k WEIGHTS s s AGGREGATE SUM|MIN|MAX|e;" + "ZADD k 1 x 2 y;" * 4
     )
     for _ in range(500):
         words = random_command(rng, forms, values)

@@ -52,6 +52,7 @@ COUNTS = [
     *("CLIENT_BATCH_OPS_MAX", "DELETE_PART_KEYS_MAX", "ETCD_RANGE_PAGE_KEYS_MAX", "RANGE_LIMIT_DEFAULT"),
     *("REDIS_KEYS_PAGE_KEYS_MAX", "REDIS_SCAN_COUNT_DEFAULT", "SLICE_ITEMS_MAX"),
     *("RENAMED_EVENTS_MAX", "_INTERSECTION_LOOKUPS_MAX", "_RANGE_MARKS_MAX", "_REQUIRED_BYTES_MAX"),
+    "_UNION_MEMBERS_MAX",
     *("_SEARCHED_BYTES_MAX", "_STEPS_BACK_KEPT", "stream_groups_max"),
     *("REDIS_CLAIMED_KEYS_MAX", "REDIS_TOUCHED_KEYS_MAX"),
 ]
@@ -391,6 +392,7 @@ def test_one_byte_of_a_pattern_decides_in_short_and_long_keys(position):
     [
         ("XADD source * field {}", "RENAME source target", "XLEN target"),
         ("ZADD source 1 {}", "ZINTERSTORE target 1 source", "ZCARD target"),
+        ("ZADD source 1 {}", "ZUNIONSTORE target 1 source", "ZCARD target"),
     ],
 )
 @pytest.mark.parametrize("size", [BOUND, BOUND + 1])

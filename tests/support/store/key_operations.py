@@ -243,7 +243,7 @@ ON_ONE_KEY = {
         *("HSET K g 2", "HMSET K g 2", "HSETNX K g 2", "HDEL K f", "HINCRBY K f 1", "HINCRBYFLOAT K f 1.5"),
         *("SADD K a", "SREM K a", "SPOP K", "SADD T a; SMOVE T K a"),
         *("SADD T a; SUNIONSTORE K T", "SADD T a; SINTERSTORE K T", "SADD T a; SDIFFSTORE K T"),
-        *("ZADD K 1 a", "ZINCRBY K 1 a", "ZREM K a", "ZADD T 1 a; ZINTERSTORE K 1 T"),
+        *("ZADD K 1 a", "ZINCRBY K 1 a", "ZREM K a", "ZADD T 1 a; ZINTERSTORE K 1 T", "ZADD T 1 a; ZUNIONSTORE K 1 T"),
         *("ZREMRANGEBYRANK K 0 1", "ZREMRANGEBYSCORE K 0 1", "ZREMRANGEBYLEX K - +"),
         *("ZPOPMIN K", "ZPOPMAX K", "ZMPOP 1 K MIN", "BZPOPMIN K 0.1", "BZPOPMAX K 0.1", "BZMPOP 0.1 1 K MIN"),
         *("XADD K 2-1 f 2", "XDEL K 1-1", "XTRIM K MAXLEN 0", "XGROUP CREATE K g 0 MKSTREAM", "XACK K g 1-1"),

@@ -46,6 +46,7 @@ ZINCRBY zset score text
 ZREMRANGEBYSCORE zset score score
 ZREMRANGEBYLEX zset lex lex
 ZINTERSTORE zset 2 zset zset|set [WEIGHTS score score] [AGGREGATE SUM|MIN|MAX]
+ZUNIONSTORE zset 2 zset zset|set [WEIGHTS score score] [AGGREGATE SUM|MIN|MAX]
 ZMPOP 1 zset MIN|MAX [COUNT number]
 BZPOPMIN|BZPOPMAX zset 0.001
 BZMPOP 0.001 1 zset MIN|MAX [COUNT number]
