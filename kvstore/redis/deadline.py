@@ -46,3 +46,7 @@ class Deadline:
         if self.has_passed:
             raise QueueTimeout
         self.at = None
+
+    def renew(self) -> None:
+        """Start the time anew, for a command that has to queue a second time."""
+        self.at = self._clock() + limits.REDIS_COMMAND_S_MAX

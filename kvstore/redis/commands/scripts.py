@@ -315,7 +315,7 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
         raise CommandError(f"XACK in a script needs feature level {PENDING_GUARDS}: finish the upgrade of the cluster")
     if not _is_allowed_in_scripts(command):
         raise CommandError(f"This Redis command is not allowed from script: '{command.name}'")
-    if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
+    if max(map(len, words)) > limits.VALUE_BYTES_MAX:
         raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
     return command
 

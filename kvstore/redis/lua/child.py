@@ -33,6 +33,7 @@ RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64  # the deepest nesting of a script's reply
 _SCRIPTS_MAX: Final = 256
+_GARBAGE_BYTES_MAX: Final = 1 << 20  # what earlier scripts may leave in the memory of the next
 # Commands that need no reply are collected up to these bounds before they are sent.
 _SENT_WORDS_MAX: Final = 384
 _SENT_BYTES_MAX: Final = 256 << 10
@@ -84,6 +85,7 @@ class Sandbox:
 
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX)
+        self._live_bytes = lua.get_memory_used()  # after the last full collection
         self._reset()
 
     def _reset(self) -> None:
@@ -109,7 +111,16 @@ class Sandbox:
                 reply = {"err": f"ERR {error}".encode()}
             signal.setitimer(signal.ITIMER_PROF, 0)
             self.send(RETURN, reply)
+
+            del tables
             self._reset()
+            self._collect_garbage()
+
+    def _collect_garbage(self) -> None:
+        """Free what a large script has left. At its memory limit, Lua 5.1 fails without collecting first."""
+        if self._lua.get_memory_used() > self._live_bytes + _GARBAGE_BYTES_MAX:
+            self._lua.gccollect()
+            self._live_bytes = self._lua.get_memory_used()
 
     def send(self, kind: int, body: Any) -> None:
         """Send a message, with the commands that need no reply."""

@@ -112,6 +112,7 @@ local function environment(keys, arguments)
 end
 
 local compiled, count = {}, 0
+local NO_GLOBALS = {}
 
 local function compile(text)
     if not compiled[text] then
@@ -144,6 +145,7 @@ return function(text, keys, arguments)
     if not script then return {err = "ERR Error compiling script (new function): " .. message} end
     if not keys then return true end
     local ok, value = xpcall(setfenv(script, environment(keys, arguments)), describe)
+    setfenv(script, NO_GLOBALS) -- or the cached script would keep its arguments in memory
     if ok then return value end
     if type(value) ~= "table" then return {err = "ERR " .. tostring(value)} end -- out of memory: no handler has run
     return {err = value[1] .. " script: " .. redis.sha1hex(text) .. ", on @user_script:" .. value[2] .. "."}

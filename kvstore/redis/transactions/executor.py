@@ -5,11 +5,13 @@
    unchanged. Otherwise they are computed again on a fresh state, a bounded number of times. A write whose outcome is
    unknown is never computed again. (Older clusters get a transaction in its place: `before_level_7`.)
 3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
-   such a state. So are commands that read what no condition covers, such as the names that match a pattern.
+   such a state. So are commands that read what no condition covers, such as the names that match a pattern. A script
+   is costly, so it is not run again if its conditions hold on the fresh state.
 
 So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
 for each other, and those that wait together are computed one on top of the other and written once
-(`commit_in_group`). Calls that keep losing to those of other nodes claim their keys (`claims`).
+(`commit_in_group`). If such a group meets a limit, its calls run one by one, so that none fails for another. Calls that
+keep losing to those of other nodes claim their keys (`claims`).
 """
 
 import asyncio
@@ -24,7 +26,6 @@ import structlog
 from kvstore import limits
 from kvstore.errors import (
     AuthChanged,
-    BadRequest,
     DeadlineExceeded,
     EventNotPending,
     InternalError,
@@ -53,8 +54,8 @@ from kvstore.redis.transactions.claims import Claims
 from kvstore.redis.transactions.key_locks import KeyLocks
 from kvstore.redis.transactions.shared_writes import SharingClients
 from kvstore.redis.transactions.view import Call, Deferred, Outdated, RemainingTtlNeeded, View
-from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, error_reply, too_large
-from kvstore.redis.wire.replies import Reply
+from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, code_of, error_reply, too_large
+from kvstore.redis.wire.replies import Error, Reply
 from kvstore.util import slices
 from kvstore.util.request_context import CLIENT_HAS_LEFT
 from kvstore.util.tasks import Tasks
@@ -62,6 +63,11 @@ from kvstore.util.tasks import Tasks
 # A command claims its keys after this many lost conflicts, or after this time.
 REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
 REDIS_CLAIM_AFTER_S: Final = 0.1
+
+# The errors that one call can cause for its whole group, or several calls by their sum. Nothing was applied.
+_CONTENT_ERRORS: Final = frozenset({"ERR", "STORAGEFULL", "STREAMFULL", "TOOLARGE", "UPGRADEINCOMPLETE"})
+# A script that only reads runs again if the times to live that it has seen are older than this.
+_TTL_AGE_MS_MAX: Final = 100
 
 T = TypeVar("T")
 _log = structlog.get_logger("kvstore.redis")
@@ -79,6 +85,10 @@ class _Queued(NamedTuple):
     call: Call
     reply: asyncio.Future[Reply]
     client_has_left: Callable[[], bool]
+
+    def answer(self, reply: Reply) -> None:
+        if not self.reply.done():  # its connection may have stopped waiting
+            self.reply.set_result(reply)
 
 
 class Watched(NamedTuple):
@@ -133,6 +143,11 @@ class _Attempts:
         """The id of the calls' claim, once they have lost often enough to open one."""
         self.caught_up = False
         """Whether this node has applied every write that was acknowledged before the calls arrived."""
+
+    @property
+    def is_group(self) -> bool:
+        """Whether these are several independent calls. Those have a Deadline each; a transaction has one for all."""
+        return self.calls[0].context.deadline is not self.calls[-1].context.deadline
 
 
 class Executor:
@@ -276,44 +291,47 @@ class Executor:
 
     async def _commit_next_group(self, key: bytes, level: Level, queue: deque[_Queued]) -> None:
         """Wait for the lock of `key`, commit the calls that have queued by then, and answer them."""
-        group: list[_Queued] = []
-        clients = SharingClients()
-        CLIENT_HAS_LEFT.set(clients.has_any_left)
         try:
             async with self.key_locks.hold((key,)):
-                group = _next_group(queue)
-                if not group:  # all were overdue
-                    return
-                clients.extend(queued.client_has_left for queued in group)
-                replies = await self._commit_combined([queued.call for queued in group], level)
+                if group := _next_group(queue, limits.REDIS_COMBINED_CALLS_MAX):
+                    await self._commit_group(group, level, queue)
+        except Exception as failure:  # the lock stayed busy, which fails all that wait for it
+            error = _failed(failure)
+            while queue:
+                queue.popleft().answer(error)
+
+    async def _commit_group(self, group: list[_Queued], level: Level, queue: deque[_Queued]) -> None:
+        """Commit independent calls and answer them. Those that have to run again return to `queue`."""
+        clients = SharingClients(queued.client_has_left for queued in group)
+        CLIENT_HAS_LEFT.set(clients.has_any_left)
+        error = None
+        try:
+            replies = await self.commit([queued.call for queued in group], level, watched={})
         except Exception as failure:
-            if not group:  # the lock stayed busy, which fails all that wait for it
-                group = list(queue)
-                queue.clear()
-            replies = [_failed(failure)] * len(group)
+            error = _failed(failure)
+            replies = [error] * len(group)
+
+        if error is not None and len(group) > 1 and code_of(error) in _CONTENT_ERRORS:
+            await self._commit_one_by_one(group, level, queue)
+            return
 
         for position, queued in enumerate(group):
             if clients.should_run_again(position, replies[position]):
                 queue.append(queued)
-            elif not queued.reply.done():
-                queued.reply.set_result(replies[position])
+            else:
+                queued.answer(replies[position])
 
-    async def _commit_combined(self, calls: Sequence[Call], level: Level) -> list[Reply]:
-        """Commit independent calls together, or else one by one: none fails for the work or arguments of another."""
-        try:
-            return await self.commit(calls, level, watched={})
-        except (TooMuchWork, BadRequest):
-            if len(calls) == 1:
-                raise
+    async def _commit_one_by_one(self, group: list[_Queued], level: Level, queue: deque[_Queued]) -> None:
+        """Give each call of a refused group its own commit."""
+        # A script that has run has no deadline any more. In an outage, each would wait for its own timeout in turn.
+        for queued in group:
+            if queued.call.context.deadline is not None:
+                queued.call.context.deadline.renew()
 
-        replies: list[Reply] = []
-        for call in calls:
-            try:
-                replies += await self.commit([call], level, watched={})
-            except (CommandError, KvError) as error:
-                replies.append(_failed(error))
+        remaining = deque(group)
+        while single := _next_group(remaining, calls_max=1):
+            await self._commit_group(single, level, queue)
             await asyncio.sleep(0)
-        return replies
 
     async def lock_and_commit(
         self, keys: Sequence[bytes], calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]
@@ -388,7 +406,10 @@ class Executor:
             await self._catch_up(attempts, view.footprint)
             view, replies = await self._recompute(attempts, view)
         if not view.changes:
+            may_keep_replies = view.suspended and _guards_cover_reads(attempts, view)
             await self.wait_until_fresh(attempts.level, view.footprint)
+            if may_keep_replies and self._would_read_the_same(view, auth_revision):
+                return replies
             view, replies = await self._recompute(attempts, view)
         if not view.changes:  # not on the fresh state either
             if self._is_current(view):
@@ -480,16 +501,18 @@ class Executor:
                 try:
                     reply = await reply
                 except QueueTimeout as timeout:
-                    # The calls of a transaction share one Deadline; independent calls have one each.
-                    is_one_transaction = calls[0].context.deadline is calls[-1].context.deadline
-                    if is_one_transaction:
-                        raise  # it is refused as a whole
+                    if not attempts.is_group:
+                        raise  # a transaction is refused as a whole
                     reply = timeout.reply
                     aborted[position] = reply
                 except ScriptAborted as error:
+                    if view.met_limit and attempts.is_group:
+                        raise TooMuchWork from None  # the script may have kept retrying the refused command
                     # The view may have some of the script's changes, so begin again without the script.
                     aborted[position] = error.reply
                     return await self._compute(attempts, known_ttls)
+            if view.met_limit and attempts.is_group:
+                raise TooMuchWork  # the calls then run one by one, each with the limits to itself
             replies.append(reply)
 
         if not may_pause:  # the later calls have taken no slice, so charge this turn afterwards
@@ -509,6 +532,15 @@ class Executor:
     def _is_current(self, view: View) -> bool:
         """Whether all that `view` has read is unchanged. The state can change while a script runs."""
         return not view.suspended or all(map(self._store.machine.holds, view.guards()))
+
+    def _would_read_the_same(self, view: View, auth_revision: int) -> bool:
+        """Whether another run would see the same permissions, keys and times to live as that on `view`."""
+        if auth_revision != self._service.auth_revision:
+            return False
+        # The expiry clock jumps when a node that was far behind catches up.
+        if view.ttls_read_at_ms is not None and abs(self._store.clock_ms() - view.ttls_read_at_ms) > _TTL_AGE_MS_MAX:
+            return False
+        return self._is_current(view)
 
     async def write_atomic_batch(self, view: View, level: Level, auth_revision: int) -> Sequence[StepResult] | None:
         """Write the changes of `view` as an atomic batch. Returns the results of its steps; None if something that it
@@ -547,19 +579,29 @@ class Executor:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
 
 
+def _guards_cover_reads(attempts: _Attempts, view: View) -> bool:
+    """Whether a guard fails after any change of what the calls have read. Call it before the state can change."""
+    if attempts.level is Level.ONE:  # guards do not see pending writes
+        return False
+    if attempts.watched or view.maybe_stale:
+        return False
+    # Only a stream's guard has a mark. It still holds if the stream is removed over HTTP and gets the same ids again.
+    return not any(guard.mark for guard in view.guards())
+
+
 def _is_overdue(call: Call) -> bool:
     return call.context.deadline is not None and call.context.deadline.has_passed
 
 
-def _next_group(queue: deque[_Queued]) -> list[_Queued]:
+def _next_group(queue: deque[_Queued], calls_max: int) -> list[_Queued]:
     """Take the calls for one commit from `queue`, and refuse the overdue ones on the way."""
     group: list[_Queued] = []
-    while queue and len(group) < limits.REDIS_COMBINED_CALLS_MAX:
+    while queue and len(group) < calls_max:
         queued = queue.popleft()
         if not _is_overdue(queued.call):
             group.append(queued)
-        elif not queued.reply.done():
-            queued.reply.set_result(QueueTimeout().reply)
+        else:
+            queued.answer(QueueTimeout().reply)
     return group
 
 
@@ -575,7 +617,7 @@ def contended() -> CommandError:
     return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED", Overloaded)
 
 
-def _failed(failure: Exception) -> Reply:
+def _failed(failure: Exception) -> Error:
     """The error reply for an exception."""
     if isinstance(failure, CommandError):
         return failure.reply

@@ -229,6 +229,10 @@ class View:
         """Below feature level 7: the acknowledged events, by (stream, group)."""
         self.suspended = False
         """Whether a script or another long command has run, during which the applied state can change."""
+        self.met_limit = False
+        """Whether a command was refused at a limit that all share, even if its script has caught the error."""
+        self.ttls_read_at_ms: int | None = None
+        """The expiry clock from which remaining times were computed, if a command has read one."""
         self.ranges: list[KeyRange] = []
         """The ranges whose names were listed or counted."""
         self.maybe_stale = False
@@ -242,6 +246,7 @@ class View:
         self._pending_bytes += sum(map(_step_bytes, self.steps[self._measured_steps :]))
         self._measured_steps = len(self.steps)
         if self._pending_bytes > limits.REDIS_PENDING_BYTES_MAX:
+            self.met_limit = True
             raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
 
         try:
@@ -267,6 +272,7 @@ class View:
         self._total_work += units
         self._budget.spend(units)
         if self._budget.exceeded:
+            self.met_limit = True
             raise TooMuchWork
 
     def charge(self, elements: int, weight: int = work.VISIT_COST) -> None:
@@ -496,6 +502,7 @@ class View:
         """The remaining time to live of `name`; None if it has none. Raises RemainingTtlNeeded."""
         ttl = self._ttl(name)
         if isinstance(ttl, NewTtl):
+            self.ttls_read_at_ms = self._clock_ms
             return ttl.ttl_ms
         if ttl == NO_LEASE:
             return None
@@ -535,6 +542,7 @@ class View:
     def _take_room(self, size: int) -> None:
         self._reply_room -= size
         if self._reply_room < 0:
+            self.met_limit = True
             raise reply_too_large()
 
     # -- changes
@@ -699,6 +707,9 @@ class View:
             if not is_free:
                 self._spend(self._draft.work(step))
             self._drafted[position] = self._draft.apply(step)
+            error_code, _ = self._drafted[position]
+            if error_code == steps.RESULT_TOO_LARGE:
+                self.met_limit = True
         for due_name in due_names:
             self._touched[due_name].clear()
         return self._draft.machine

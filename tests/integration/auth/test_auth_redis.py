@@ -68,6 +68,22 @@ async def node() -> AsyncIterator[AuthRedisFixture]:
     node.gate.close()
 
 
+async def test_script_that_only_reads_is_refused_after_a_revocation_that_its_node_lacked(
+    node: AuthRedisFixture,
+) -> None:
+    pytest.importorskip("lupa")
+    conn = await node.connect("r-read")
+    node.store.gate = asyncio.Event()
+    node.store.entered.clear()
+    conn.write("EVAL", "return redis.call('GET', 'a/1')", 0)
+    await node.store.entered.wait()  # the script has run, and the node waits for a fresh state
+
+    node.change(USER_REVOKE, "r-read", "read")
+    node.store.gate.set()
+
+    assert (await conn.read()).startswith("NOPERM")
+
+
 async def test_login_works_by_password_token_and_hello(node: AuthRedisFixture) -> None:
     conn = await node.connect()
     assert str(await conn.call("GET", "a/1")).startswith("NOAUTH")
@@ -309,7 +325,7 @@ async def test_refusal_is_the_same_whatever_the_keys_hold(node: AuthRedisFixture
     absent = {words: await refusal(words) for words in requests}
     counts = [count for reply, count in absent.values() if reply.startswith("NOPERM")]
     assert len(counts) > 80
-    assert set(counts) == {2 if how == "in a script" else 1}  # a script that changes nothing runs again, when caught up
+    assert set(counts) == {1}
     for name, *arguments in (["SET", "x"], ["RPUSH", "x"], ["XADD", "*", "f", "v"]):
         await root.call("FLUSHALL")
         for key in keys:

@@ -1,5 +1,8 @@
 """Transactions and scripts at a node that has not applied an acknowledged write yet."""
 
+import asyncio
+from unittest import mock
+
 import pytest
 
 from kvstore.model import commands, steps, stream_actions
@@ -138,3 +141,71 @@ async def test_pipelined_reads_share_a_read_index_and_a_later_read_gets_its_own(
 async def test_reads_share_no_read_index_across_another_command(server, redis, between):
     await redis.pipeline(f"EXISTS a; EXISTS b; {between}; EXISTS a; EXISTS b")
     assert quorum_reads(server.store) == 2
+
+
+@needs_lua
+async def test_a_script_that_only_reads_runs_once_if_its_keys_are_fresh(server, redis):
+    await redis("SET k 1 PX 5000")
+    lag_behind(server.store, b"other")
+    interpreter = server.server._services.lua
+
+    with mock.patch.object(interpreter, "run", wraps=interpreter.run) as run:
+        reply = await redis("EVAL", "return {redis.call('GET', 'k'), redis.call('PTTL', 'k')}", 0)
+
+    assert reply == ["1", 5000]
+    assert run.call_count == 1
+    assert quorum_reads(server.store) == 1
+
+
+@needs_lua
+@pytest.mark.parametrize(
+    ("read", "expected"),
+    [("redis.call('GET', 'user:b')", "v"), (LISTINGS["keys"], ["user:b"]), (LISTINGS["scan"], ["user:b"])],
+    ids=["get", "keys", "scan"],
+)
+async def test_a_script_that_only_reads_sees_an_acknowledged_write(server, redis, read, expected):
+    lag_behind(server.store, b"user:b")
+
+    assert await redis("EVAL", f"return {read}", 0) == expected
+
+
+@needs_lua
+async def test_a_read_after_a_script_in_a_transaction_sees_an_acknowledged_write(server, redis):
+    lag_behind(server.store, b"k")
+
+    assert await redis.transaction("EVAL return(1) 0", "GET k") == [1, "v"]
+
+
+async def reply_after_catching_up(store, redis, script, catch_up):
+    """The reply of `script`, if `catch_up` is called while the node waits for a fresh state."""
+    store.gate = asyncio.Event()
+    store.entered.clear()
+    redis.write("EVAL", script, 0)
+    await store.entered.wait()
+
+    catch_up()
+    store.gate.set()
+    return await redis.read()
+
+
+@needs_lua
+async def test_a_script_sees_a_stream_that_was_rebuilt_with_the_same_ids(server, redis):
+    await redis("XADD k 1-1 f old")
+    event = server.store.machine.streams.get(b"k").last_id
+    script = "return redis.call('XRANGE', 'k', '-', '+')"
+
+    def rebuild():
+        server.store.apply(commands.stream(b"k", stream_actions.Remove()))
+        server.store.apply(commands.stream(b"k", stream_actions.Add(event, pack_fields([b"f", b"new"]), None, 0)))
+
+    assert await reply_after_catching_up(server.store, redis, script, rebuild) == [["1-1", ["f", "new"]]]
+
+
+@needs_lua
+async def test_a_script_sees_the_time_to_live_after_the_expiry_clock_has_caught_up(server, redis):
+    await redis("SET k v PX 60000")
+
+    def advance_clock():
+        server.store.now_ms += 50_000
+
+    assert await reply_after_catching_up(server.store, redis, "return redis.call('PTTL', 'k')", advance_clock) == 10_000

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -151,6 +152,15 @@ class TextRedisFixture(RedisFixture):
     @property
     def handouts(self):
         return self.store.machine.collections.handouts
+
+
+async def send_as_group(server: RedisServer, key: str, scripts: Sequence[tuple[RedisConnection, str]]) -> None:
+    """Send each script on its connection, declaring `key`, so that all share one group in this order."""
+    executor = server._services.executor
+    async with executor.key_locks.hold([key.encode()]):
+        for count, (connection, script) in enumerate(scripts, start=1):
+            connection.write("EVAL", script, 1, key)
+            await eventually(lambda count=count: sum(map(len, executor._waiting.values())) == count)
 
 
 def error_text(reply: object) -> str:

@@ -1,0 +1,168 @@
+"""Scripts of several clients on one key share a commit, but none fails because of another."""
+
+import asyncio
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import MembersUnreachable, StorageFull, StreamFull, UpgradeIncomplete
+from kvstore.model import commands, steps
+from kvstore.redis.deadline import Deadline
+from tests.support.servers.redis_server import TextRedisFixture, send_as_group
+
+pytest.importorskip("lupa")
+
+LARGE_BYTES = 900_000
+COUNT = "return redis.call('INCR', 'count')"
+PUSH_LARGE = f"redis.call('RPUSH', 'k', string.rep('x', {LARGE_BYTES}))"
+OVERSIZED = f"for _ = 1, 5 do {PUSH_LARGE} end"
+
+
+@pytest.fixture
+async def server(monkeypatch):
+    monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
+    async with TextRedisFixture() as server:
+        yield server
+
+
+async def start_group(server, scripts):
+    """Send each script from a client of its own, and return the clients."""
+    clients = [await server.connect() for _ in scripts]
+    await send_as_group(server.server, "k", list(zip(clients, scripts, strict=True)))
+    return clients
+
+
+async def run_group(server, scripts):
+    return [await client.read() for client in await start_group(server, scripts)]
+
+
+def write_count(server):
+    return sum(call[0] == "write" for call in server.store.calls)
+
+
+def refuse_pushes(store, error):
+    """Make the store fail each batch that pushes to a list."""
+
+    def apply(op):
+        if any(type(step) is steps.Push for step in getattr(commands.plain(op), "steps", ())):
+            raise error
+        return store.apply(op)
+
+    store.apply_submitted = apply
+
+
+@pytest.mark.parametrize("count", [5, 24], ids=["above one write", "above the pending bytes"])
+async def test_scripts_do_not_share_the_bound_on_writes(server, redis, count):
+    replies = await run_group(server, [f"return {PUSH_LARGE}"] * count)
+
+    assert replies == list(range(1, count + 1))
+    assert await redis("LLEN k") == count
+
+
+@pytest.mark.parametrize(
+    "pop",
+    [
+        "job = redis.call('LPOP', 'k')",
+        "job = redis.pcall('LPOP', 'k')",
+        "job = redis.call('RPOPLPUSH', 'k', 'taken')",
+        "job = redis.pcall('LPOP', 'k') while job.err do end",
+    ],
+    ids=["call", "pcall", "move", "hangs after an error"],
+)
+async def test_scripts_do_not_share_the_bound_on_pops(server, redis, pop):
+    for _ in range(4):
+        await redis("RPUSH", "k", "x" * LARGE_BYTES)
+
+    replies = await run_group(server, [f"redis.call('INCR', 'count') local {pop} return #job"] * 4)
+
+    assert replies == [LARGE_BYTES] * 4
+    assert await redis.pipeline("GET count; LLEN k") == ["4", 0]
+
+
+async def test_scripts_do_not_share_the_bound_on_reads(server, redis):
+    await redis("SET", "k", "x" * LARGE_BYTES)
+
+    assert await run_group(server, ["return #redis.pcall('GET', 'k')"] * 20) == [LARGE_BYTES] * 20
+
+
+async def test_garbage_of_earlier_scripts_does_not_count_against_the_memory_limit(redis):
+    fills_50_mb = """local held, padding = {}, string.rep('x', 100000)
+        for i = 1, 500 do held[i] = ARGV[1] .. i .. padding end
+        return #held"""
+
+    assert [await redis("EVAL", fills_50_mb, 0, run) for run in range(6)] == [500] * 6
+
+
+async def test_arguments_of_earlier_scripts_do_not_count_against_the_memory_limit(redis):
+    for number in range(80):  # 72 MB in all
+        assert await redis("EVAL", f"return {number}", 0, str(number).rjust(LARGE_BYTES)) == number
+
+
+async def test_only_the_oversized_script_is_refused(server, redis):
+    before, oversized, after = await run_group(server, [COUNT, OVERSIZED, COUNT])
+
+    assert [before, after] == [1, 2]
+    assert oversized.startswith("-TOOLARGE")
+    assert await redis("EXISTS k") == 0
+
+
+@pytest.mark.parametrize("error", [StorageFull, StreamFull, UpgradeIncomplete])
+async def test_consumers_do_not_inherit_the_refusal_of_a_producer(server, redis, error):
+    await redis("RPUSH k a b")
+    refuse_pushes(server.store, error("refused", outcome="not_applied"))
+
+    produced, *others = await run_group(
+        server, [f"return redis.call({words})" for words in ("'RPUSH', 'k', 'c'", "'LPOP', 'k'", "'LLEN', 'k'")]
+    )
+
+    assert produced.startswith(f"-{error.__name__.upper()}")
+    assert others == ["a", 1]
+
+
+async def test_script_acknowledges_after_another_has_replaced_the_stream(server, redis):
+    await redis("XADD k 1-1 f v")
+    replace = "redis.call('DEL', 'k') return redis.call('XADD', 'k', '2-1', 'f', 'v')"
+
+    assert await run_group(server, [replace, "return redis.call('XACK', 'k', 'group', '1-1')"]) == ["2-1", 0]
+
+
+async def test_error_of_one_command_does_not_split_the_group(server):
+    before, refused, after = await run_group(server, [COUNT, "redis.call('SETRANGE', 'k', 9000000, 'x')", COUNT])
+
+    assert [before, after] == [1, 2]
+    assert refused.startswith("-TOOLARGE")
+    assert write_count(server) == 1
+
+
+@pytest.mark.parametrize(
+    "error",
+    [StorageFull("failed", outcome="committed"), MembersUnreachable("failed", outcome="not_applied")],
+    ids=["was applied", "concerns every script"],
+)
+async def test_group_is_not_repeated_after_other_errors(server, error):
+    refuse_pushes(server.store, error)
+
+    first, second = await run_group(server, ["redis.call('RPUSH', 'k', 1)", COUNT])
+
+    assert first == second
+    assert write_count(server) == 1
+
+
+async def test_scripts_of_a_split_group_queue_for_a_bounded_time(server, redis, monkeypatch):
+    late_s = 0.0
+    loop = asyncio.get_running_loop()
+    create = Deadline.__init__
+    monkeypatch.setattr(
+        Deadline, "__init__", lambda self, _, closed: create(self, lambda: loop.time() + late_s, closed)
+    )
+    server.store.gate = asyncio.Event()
+    first, second, _ = await start_group(server, [COUNT, COUNT, OVERSIZED])
+    await server.store.entered.wait()  # all have run once, and the first is being written alone
+
+    late_s = limits.REDIS_COMMAND_S_MAX + 1
+    server.store.gate.set()
+
+    assert await first.read() == 1
+    assert "OVERLOADED" in await second.read()
+    assert await redis("GET count") == "1"
