@@ -40,6 +40,7 @@ COMMANDS = {
         r"50 watches \| 1 gRPC \| [1-9]",
     ),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
+    "scripts": ("--rounds 1 --calls 64", r"queue.* \| 32 \| [1-9]"),
     "size": ("--data-sets 100x100000,requests --systems kvstore", r"B: kvstore \| [1-9](?s:.*)\| kvstore \| \d"),
     "startup": ("--rounds 1", r"`kv get` \| \d"),
     "sustained": ("--out {out} --minutes 0.02", r"\n\| \d+ \| [1-9]"),
@@ -52,6 +53,7 @@ PROGRAMS = {
     "latency": ("go", "etcd", "strace"),
     "limping": ("etcd", "nft", "strace"),
     "production": ("go", "etcd"),
+    "scripts": ("redis-server", "redis-benchmark"),
 }
 
 
