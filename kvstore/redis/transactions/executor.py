@@ -41,6 +41,7 @@ from kvstore.model.features import COLLECTIONS, COUNTERS
 from kvstore.model.footprints import ALL_KEYS, Footprint, first_key
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
+from kvstore.model.step_properties import STEPS, QuotaRole
 from kvstore.model.steps import Guard, Step, StepResult
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
@@ -56,6 +57,7 @@ from kvstore.redis.transactions.shared_writes import SharingClients
 from kvstore.redis.transactions.view import Call, Deferred, Outdated, RemainingTtlNeeded, View
 from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, code_of, error_reply, too_large
 from kvstore.redis.wire.replies import Error, Reply
+from kvstore.state.base.databases import database_of
 from kvstore.util import slices
 from kvstore.util.request_context import CLIENT_HAS_LEFT
 from kvstore.util.tasks import Tasks
@@ -416,6 +418,9 @@ class Executor:
                 return replies
             raise Outdated(view.guards())
 
+        if attempts.is_group and self._would_share_reserve(view):
+            raise TooMuchWork  # the calls then run one by one
+
         guards = view.guards()
         if self._claims:
             has_waited = await self._wait_for_claims(attempts, view)
@@ -427,6 +432,21 @@ class Executor:
             raise Outdated(guards)
         await slices.pause(len(results))
         return [reply.resolve(results) if type(reply) is Deferred else reply for reply in replies]
+
+    def _would_share_reserve(self, view: View) -> bool:
+        """Whether a full store would admit other changes of `view` only because of its pops.
+
+        What a batch records beside a pop may use the consumers' reserve (`kvstore.node.admission.quota`). In a group,
+        that would let producers use it up.
+        """
+        roles = {STEPS[type(step)].quota_role for step in view.steps}
+        if not {QuotaRole.POP, QuotaRole.BOOKKEEPING} <= roles:
+            return False
+
+        machine = self._store.machine
+        if machine.data_bytes >= self._store.data_bytes_max:
+            return True
+        return not machine.full_databases().keys().isdisjoint(map(database_of, view.changed_names))
 
     async def _write_changes(self, attempts: _Attempts, view: View, auth_revision: int) -> Sequence[StepResult] | None:
         """Write the changes of `view`. Returns the results of its steps; None if it has to be computed again."""

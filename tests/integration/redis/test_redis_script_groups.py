@@ -7,6 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import MembersUnreachable, StorageFull, StreamFull, UpgradeIncomplete
 from kvstore.model import commands, steps
+from kvstore.model.settings import database_bytes_max
 from kvstore.redis.deadline import Deadline
 from tests.support.servers.redis_server import TextRedisFixture, send_as_group
 
@@ -118,6 +119,21 @@ async def test_consumers_do_not_inherit_the_refusal_of_a_producer(server, redis,
 
     assert produced.startswith(f"-{error.__name__.upper()}")
     assert others == ["a", 1]
+
+
+@pytest.mark.parametrize(("full", "commits"), [("store", 2), ("its database", 2), ("another database", 1)])
+async def test_producer_does_not_share_the_reserve_of_a_consumer(server, redis, full, commits):
+    for database in (1, 2):
+        await redis("ZADD", f"__db{database}__:jobs", 1, "first", 2, "x" * LARGE_BYTES, 3, "y" * LARGE_BYTES)
+    if full == "store":
+        server.store.data_bytes_max = 1 << 20
+    else:
+        server.store.apply(commands.set_setting(database_bytes_max(1 if full == "its database" else 2), 1 << 20))
+    server.store.calls.clear()
+
+    await run_group(server, ["redis.call('ZPOPMIN', '__db1__:jobs')", "redis.call('ZADD', '__db1__:jobs', 4, 'new')"])
+
+    assert write_count(server) == commits  # the leader's quota judges each commit as a whole
 
 
 async def test_script_acknowledges_after_another_has_replaced_the_stream(server, redis):
