@@ -12,8 +12,8 @@ from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
 from tests.support.fakes.scripted_transport import WRITTEN, A, ScriptedTransport, client
 
-RECORD = Record(b"v", 1, 3, 1, 0, ZERO_STAMP)
-EVENT = Event("5-0", 1, {})
+RECORD = Record(b"v", create_revision=1, mod_revision=3, version=1, lease=0, stamp=ZERO_STAMP)
+EVENT = Event("5-0", revision=1, fields={})
 MINUTE = timedelta(minutes=1)
 
 INVALID_CALLS = [
@@ -71,34 +71,76 @@ async def first_request(call) -> tuple[object, ...]:
         await call(client(net))
     except KvError:  # the scripted response has the wrong shape for most calls
         assert net.attempts
+
     request = net.attempts[0][1]
     body = json.loads(request.body) if request.body and request.body.startswith(b"{") else request.body
     return request.path, request.query.replace("60.0", "60"), dict(request.headers), body
 
 
-COMPARISON, STEP = txn.value("k") == "v", txn.Put("k", "w")
+COMPARISON = txn.value("k") == "v"
+STEP = txn.Put("k", "w")
 
 
 @pytest.mark.parametrize(
     ("shorthand", "explicit"),
     [
-        (lambda kv: kv.put("k", "v", ttl=MINUTE), lambda kv: kv.put("k", "v", ttl=60)),
-        (lambda kv: kv.put("k", "v", ttl="60", if_revision="3"), lambda kv: kv.put("k", "v", ttl=60, if_revision=3)),
-        (lambda kv: kv.batch(Put("k", "v", ttl=MINUTE)), lambda kv: kv.batch([Put("k", "v", ttl=60.0)])),
-        (lambda kv: kv.grant(MINUTE), lambda kv: kv.grant(ttl_seconds=60)),
-        (lambda kv: kv.grant(ttl=60), lambda kv: kv.grant(60)),
-        (lambda kv: kv.lease(ttl=MINUTE).begin(), lambda kv: kv.lease(ttl_seconds=60).begin()),
-        (lambda kv: kv.lock("l", ttl=MINUTE).acquire(), lambda kv: kv.lock("l", 60).acquire()),
-        (lambda kv: kv.elect("e", ttl=MINUTE).campaign(), lambda kv: kv.elect("e", ttl_seconds=60).campaign()),
-        (lambda kv: kv.keep_alive(7), lambda kv: kv.keep_alive([7])),
-        (lambda kv: kv.get("k", timeout_s=MINUTE), lambda kv: kv.get("k", timeout_s=60)),
-        (lambda kv: kv.txn(COMPARISON, STEP, STEP), lambda kv: kv.txn([COMPARISON], [STEP], [STEP])),
-        (lambda kv: kv.get("k", max_staleness_ms=MINUTE), lambda kv: kv.get("k", max_staleness_ms=60_000)),
-        (lambda kv: kv.range("a"), lambda kv: kv.range(prefix="a")),
-        (lambda kv: kv.acknowledge("s", "g", EVENT), lambda kv: kv.acknowledge("s", "g", ["5-0"])),
-        (lambda kv: kv.acknowledge("s", "g", "5-0"), lambda kv: kv.acknowledge("s", "g", [EVENT])),
-        (lambda kv: kv.events("s", after=EVENT, wait_s=MINUTE), lambda kv: kv.events("s", after="5-0", wait_s=60)),
-        (lambda kv: kv.add_group("s", "g", start="0"), lambda kv: kv.add_group("s", "g", after="0")),
+        pytest.param(
+            lambda kv: kv.put("k", "v", ttl=MINUTE), lambda kv: kv.put("k", "v", ttl=60), id="timedelta as ttl"
+        ),
+        pytest.param(
+            lambda kv: kv.put("k", "v", ttl="60", if_revision="3"),
+            lambda kv: kv.put("k", "v", ttl=60, if_revision=3),
+            id="numbers as text",
+        ),
+        pytest.param(
+            lambda kv: kv.batch(Put("k", "v", ttl=MINUTE)),
+            lambda kv: kv.batch([Put("k", "v", ttl=60.0)]),
+            id="batch of one",
+        ),
+        pytest.param(lambda kv: kv.grant(MINUTE), lambda kv: kv.grant(ttl_seconds=60), id="grant with a timedelta"),
+        pytest.param(lambda kv: kv.grant(ttl=60), lambda kv: kv.grant(60), id="grant with ttl"),
+        pytest.param(
+            lambda kv: kv.lease(ttl=MINUTE).begin(), lambda kv: kv.lease(ttl_seconds=60).begin(), id="lease with ttl"
+        ),
+        pytest.param(
+            lambda kv: kv.lock("l", ttl=MINUTE).acquire(), lambda kv: kv.lock("l", 60).acquire(), id="lock with ttl"
+        ),
+        pytest.param(
+            lambda kv: kv.elect("e", ttl=MINUTE).campaign(),
+            lambda kv: kv.elect("e", ttl_seconds=60).campaign(),
+            id="election with ttl",
+        ),
+        pytest.param(lambda kv: kv.keep_alive(7), lambda kv: kv.keep_alive([7]), id="one lease id"),
+        pytest.param(
+            lambda kv: kv.get("k", timeout_s=MINUTE), lambda kv: kv.get("k", timeout_s=60), id="timedelta as timeout"
+        ),
+        pytest.param(
+            lambda kv: kv.txn(COMPARISON, STEP, STEP),
+            lambda kv: kv.txn([COMPARISON], [STEP], [STEP]),
+            id="transaction without lists",
+        ),
+        pytest.param(
+            lambda kv: kv.get("k", max_staleness_ms=MINUTE),
+            lambda kv: kv.get("k", max_staleness_ms=60_000),
+            id="timedelta as staleness",
+        ),
+        pytest.param(lambda kv: kv.range("a"), lambda kv: kv.range(prefix="a"), id="prefix by position"),
+        pytest.param(
+            lambda kv: kv.acknowledge("s", "g", EVENT), lambda kv: kv.acknowledge("s", "g", ["5-0"]), id="one event"
+        ),
+        pytest.param(
+            lambda kv: kv.acknowledge("s", "g", "5-0"), lambda kv: kv.acknowledge("s", "g", [EVENT]), id="one event id"
+        ),
+        pytest.param(
+            lambda kv: kv.events("s", after=EVENT, wait_s=MINUTE),
+            lambda kv: kv.events("s", after="5-0", wait_s=60),
+            id="after an event",
+        ),
+        pytest.param(
+            lambda kv: kv.add_group("s", "g", start="0"),
+            lambda kv: kv.add_group("s", "g", after="0"),
+            id="start of a group",
+        ),
     ],
 )
 async def test_shorthand_sends_the_same_request_as_explicit_form(shorthand, explicit) -> None:
@@ -112,9 +154,11 @@ def test_bare_host_gets_default_port_and_url_does_not() -> None:
         "http://a:1",
         "https://kv.example",
     )
+
     for invalid in (8480, [("localhost", 8480)]):
         with pytest.raises(TypeError, match="'endpoints' must be a string or a list of strings"):
             AsyncClient(invalid)
+
     with pytest.raises(TypeError, match="'tls' must be a Tls, not bool"):
         AsyncClient(A, tls=True)
 

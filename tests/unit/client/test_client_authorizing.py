@@ -11,7 +11,8 @@ from kvstore.client.transport import Broken, Reply
 from kvstore.errors import AuthRefused, CannotConnect, DeadlineExceeded, InternalError, NoLeader, Unauthenticated
 from tests.support.fakes.scripted_transport import WRITTEN, A, ScriptedTransport, problem
 
-LOGIN, KEY = "/v1/auth/token", "/v1/kv/a"
+LOGIN = "/v1/auth/token"
+KEY = "/v1/kv/a"
 
 
 class FakeNode(ScriptedTransport):
@@ -35,9 +36,11 @@ class FakeNode(ScriptedTransport):
         token = request.headers.get("Authorization")
         if request.path != LOGIN:
             return WRITTEN if token in self.valid_tokens else problem(Unauthenticated("invalid token"))
+
         assert (token, json.loads(request.body)) == (None, {"user": "u", "password": "p"})
         if self.login is not None:
             return self.login
+
         self.valid_tokens.add(f"Bearer t{self.logins}")
         return token_reply(f"t{self.logins}")
 
@@ -81,8 +84,10 @@ async def test_concurrent_requests_share_one_login(node):
 async def test_write_with_rejected_token_is_resent_after_login(node):
     client = node.client()
     await put(client)
+
     node.valid_tokens.clear()  # the signing keys were forgotten
     await put(client)
+
     assert node.paths == [LOGIN, KEY, KEY, LOGIN, KEY]
 
 
@@ -103,8 +108,11 @@ async def test_wrong_password_is_tried_once_and_the_request_is_not_sent(node):
 async def test_password_that_is_refused_in_the_background_fails_the_next_call(node):
     client = node.client()
     await put(client)
-    node.clock_s, node.login = 80, problem(Unauthenticated("wrong"))
+
+    node.clock_s = 80
+    node.login = problem(Unauthenticated("wrong"))
     await put(client)
+
     with pytest.raises(Unauthenticated, match="wrong"):
         await put(client)
 
@@ -117,27 +125,36 @@ async def test_password_that_is_refused_in_the_background_fails_the_next_call(no
         (Broken("gone"), CannotConnect),
         (Reply(200, {}, b"<html>"), InternalError),
     ],
+    ids=["no leader", "timeout", "broken connection", "not json"],
 )
 async def test_token_is_kept_until_it_expires_when_renewal_fails(node, failure, error):
     client = node.client()
     await put(client)
-    node.clock_s, node.login = 80, failure
+
+    node.clock_s = 80
+    node.login = failure
     await put(client)
     await put(client)
+
     node.clock_s = 91
     with pytest.raises(error) as raised:
         await put(client)
+
     assert error is CannotConnect or raised.value.outcome == "not_applied"
     assert node.paths.count(KEY) == 3
 
 
 async def test_no_token_is_used_until_auth_is_enabled(node):
-    node.login, node.valid_tokens = problem(AuthRefused("auth is not enabled")), {None}
+    node.login = problem(AuthRefused("auth is not enabled"))
+    node.valid_tokens = {None}
     client = node.client()
+
     for _ in range(3):
         await put(client)
     assert node.logins == 1
-    node.login, node.valid_tokens = None, set()
+
+    node.login = None
+    node.valid_tokens = set()
     await put(client)
     assert node.logins == 2
 
@@ -146,6 +163,7 @@ async def test_a_given_token_is_sent_as_it_is(node):
     node.valid_tokens = {"Bearer mine"}
     client = node.client(token="mine")
     await put(client)
+
     node.valid_tokens.clear()
     with pytest.raises(Unauthenticated):
         await put(client)

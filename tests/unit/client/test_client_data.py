@@ -75,6 +75,7 @@ async def sent_requests(call: Call, data: Any, **options: Any) -> list[tuple[str
     net = RecordTransport()
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=max)  # each query carries the remaining time
     client = AsyncClient([A], transport=net, sessions=False, pacing=pacing, **options)
+
     try:
         await call(client, data)
     except Exception:
@@ -86,10 +87,12 @@ async def sent_requests(call: Call, data: Any, **options: Any) -> list[tuple[str
 @pytest.mark.parametrize("name", CALLS)
 async def test_text_and_bytes_are_equivalent_and_other_types_refused(name: str) -> None:
     call = CALLS[name]
-    plain = await sent_requests(call, "grüße/1".encode())
-    assert plain
-    for other in ("grüße/1", bytearray("grüße/1".encode()), memoryview("grüße/1".encode())):
-        assert await sent_requests(call, other) == plain, type(other)
+    sent_for_bytes = await sent_requests(call, "grüße/1".encode())
+    assert sent_for_bytes
+
+    for equivalent in ("grüße/1", bytearray("grüße/1".encode()), memoryview("grüße/1".encode())):
+        assert await sent_requests(call, equivalent) == sent_for_bytes, type(equivalent)
+
     for invalid in (5, 5.0, {"x": 1}, ["a"], ("a", "b"), object()):
         with pytest.raises(TypeError, match=r"the \w+ must be text or bytes, not "):
             await sent_requests(call, invalid)
@@ -116,20 +119,23 @@ def test_endpoints_are_given_as_a_list_or_a_single_string() -> None:
 async def test_endpoints_default_to_the_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=lambda low, high: high)
+
     monkeypatch.setenv("KV_ENDPOINTS", f"{A},{B}")
-    named = AsyncClient(transport=net, pacing=pacing)
-    assert named.endpoints == (A, B)
+    from_environment = AsyncClient(transport=net, pacing=pacing)
+    assert from_environment.endpoints == (A, B)
     with pytest.raises(CannotConnect) as raised:
-        await named.get("k")
+        await from_environment.get("k")
     assert "KV_ENDPOINTS" not in str(raised.value)
+
     monkeypatch.setenv("KV_CACERT", "absent.pem")
-    AsyncClient(A)
+    AsyncClient(A)  # a client that is given its endpoints ignores KV_CACERT
     with pytest.raises(BadCertificates, match=r"absent\.pem"):
         AsyncClient()
     monkeypatch.delenv("KV_CACERT")
+
     for unset in (lambda: monkeypatch.setenv("KV_ENDPOINTS", " "), lambda: monkeypatch.delenv("KV_ENDPOINTS")):
         unset()
-        unnamed = AsyncClient(transport=net, pacing=pacing)
-        assert unnamed.endpoints == (DEFAULT_ENDPOINT,)
+        with_default = AsyncClient(transport=net, pacing=pacing)
+        assert with_default.endpoints == (DEFAULT_ENDPOINT,)
         with pytest.raises(CannotConnect, match="KV_ENDPOINTS is not set, and the client was given no endpoint"):
-            await unnamed.get("k")
+            await with_default.get("k")

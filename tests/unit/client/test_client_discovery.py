@@ -44,9 +44,11 @@ class FakeCluster:
             raise NotSent("connection refused")
         if self.refuses:
             return problem(Unauthenticated("wrong password", read=True))
+
         serving = name in self.members and name not in self.cut_off
         if request.path != "/v1/cluster":
             return RECORD if serving else problem(NoQuorum("no majority", read=True))
+
         view = {"cluster_id": "other" if endpoint in self.foreign else "own", "node": name, "alarms": []}
         view |= {"leader": name if serving else None, "term": 1, "commit_index": 1, "revision": 1}
         view["members"] = [self.member(each) for each in self.lists[name]]
@@ -64,7 +66,7 @@ class FakeCluster:
 class Application:
     def __init__(self, network: FakeCluster, *endpoints: str) -> None:
         self.network = network
-        self.transport = DiscoveringTransport(network, Members(endpoints), None, lambda: 0.0)
+        self.transport = DiscoveringTransport(network, Members(endpoints), credentials=None, now=lambda: 0.0)
         pacing = Pacing(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
         self.client = AsyncClient(endpoints, timeout_s=3600, transport=self.transport, pacing=pacing)
 
@@ -93,14 +95,16 @@ async def after_members_joined(network: FakeCluster, *endpoints: str) -> Applica
 
 
 @pytest.mark.parametrize("old_nodes", ["stopped", "running"])
-@pytest.mark.parametrize("given", [["n1"], ["n1", "n2", "n3"]])
+@pytest.mark.parametrize("given", [["n1"], ["n1", "n2", "n3"]], ids=["one endpoint", "every endpoint"])
 async def test_no_request_fails_when_every_member_is_replaced(given, old_nodes, caplog) -> None:
     network = FakeCluster("n1", "n2", "n3")
     application = await after_members_joined(network, *map(address, given))
     if old_nodes == "stopped":
         network.nodes = {address(name): name for name in network.members}
+
     assert await application.served_by() in (address("n4"), address("n5"))
     assert "The member at http://n1:8480 has left the cluster; using http://n" in caplog.text
+
     network.change("n4", "n5", "n6")
     await application.transport.refresh()
     network.change("n6")
@@ -110,8 +114,10 @@ async def test_no_request_fails_when_every_member_is_replaced(given, old_nodes, 
 async def test_failed_replacement_endpoint_is_replaced_too() -> None:
     network = FakeCluster("n1")
     application = await after_members_joined(network, address("n1"))
+
     del network.nodes[await application.served_by()]
     assert await application.served_by() == address("n5")
+
     del network.nodes[address("n5")]
     with pytest.raises(CannotConnect, match="http://n1:8480: replaced by http://n5:8480: connection refused"):
         await application.served_by()
@@ -120,11 +126,14 @@ async def test_failed_replacement_endpoint_is_replaced_too() -> None:
 async def test_a_member_that_is_down_or_cut_off_is_not_bypassed() -> None:
     network = FakeCluster("n1", "n2", "n3")
     network.nodes["http://proxy:80"] = "n2"
-    pinned, proxied = Application(network, address("n1")), Application(network, "http://proxy:80")
+    pinned = Application(network, address("n1"))
+    proxied = Application(network, "http://proxy:80")
     for application in (pinned, proxied):
         await application.transport.refresh()
+
     network.cut_off.add("n1")
     del network.nodes["http://proxy:80"]
+
     for application, error in ((pinned, NoQuorum), (proxied, CannotConnect)):
         with pytest.raises(error):
             await application.served_by()
@@ -138,10 +147,12 @@ async def test_given_endpoint_is_reused_once_it_reaches_a_member() -> None:
     network.nodes["http://proxy:80"] = "n1"
     application = await after_members_joined(network, "http://proxy:80")
     assert await application.served_by() == address("n4")
+
     network.nodes["http://proxy:80"] = "n5"
     network.foreign.add("http://proxy:80")
     await application.transport.refresh()
     assert await application.served_by() == address("n4")
+
     network.foreign.clear()
     await application.transport.refresh()
     assert await application.served_by() == "http://proxy:80"
@@ -155,6 +166,7 @@ async def test_address_of_wrong_cluster_or_member_is_not_used(wrong_node: str) -
         network.foreign.add(address("n4"))
     else:
         network.nodes[address("n4")] = "n5"
+
     assert await application.served_by() == address("n5")
 
 
@@ -173,11 +185,21 @@ async def test_address_of_wrong_cluster_or_member_is_not_used(wrong_node: str) -
 )
 async def test_only_plausible_advertised_addresses_are_contacted(given, advertised, contacted) -> None:
     network = FakeCluster("n1", "n4")
-    network.nodes, network.advertised = {given: "n1"}, {"n1": given, "n4": advertised}
+    network.nodes = {given: "n1"}
+    network.advertised = {"n1": given, "n4": advertised}
     application = Application(network, given)
     network.cut_off.add("n1")
+
     await application.transport.refresh()
-    assert {endpoint for endpoint, _ in network.requests} - {given} == {contacted} - {None}
+
+    others_contacted = {endpoint for endpoint, _ in network.requests} - {given}
+    assert others_contacted == (set() if contacted is None else {contacted})
+
+
+async def let_background_refreshes_run() -> None:
+    """Yields for long enough that a timer with an interval of 0 refreshes the members several times."""
+    for _ in range(20):
+        await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("end", ["closed", "credentials refused"])
@@ -186,32 +208,33 @@ async def test_timer_refreshes_members_after_the_first_response(end: str, monkey
     network = FakeCluster("n1")
     application = Application(network, address("n1"))
     assert network.requests == []
+
     await application.served_by()
-    for _ in range(20):
-        await asyncio.sleep(0)
+    await let_background_refreshes_run()
+
     if end == "closed":
         await application.client.close()
     else:
         network.refuses = True
-    for _ in range(20):
-        await asyncio.sleep(0)
-    count = network.requests.count((address("n1"), "/v1/cluster"))
-    for _ in range(20):
-        await asyncio.sleep(0)
-    assert network.requests.count((address("n1"), "/v1/cluster")) == count > 1
+    await let_background_refreshes_run()
+
+    refreshes = network.requests.count((address("n1"), "/v1/cluster"))
+    await let_background_refreshes_run()
+    assert network.requests.count((address("n1"), "/v1/cluster")) == refreshes > 1
 
 
 async def test_refreshes_resume_once_the_credentials_are_accepted_again(monkeypatch) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 0.0)
     network = FakeCluster("n1")
     application = Application(network, address("n1"))
+
     for refuses in (False, True, False):
         network.refuses = refuses
         network.requests.clear()
         if not refuses:
             await application.served_by()
-        for _ in range(20):
-            await asyncio.sleep(0)
+        await let_background_refreshes_run()
+
     assert (address("n1"), "/v1/cluster") in network.requests
     await application.client.close()
 

@@ -42,6 +42,7 @@ async def test_write_that_a_proxy_finds_too_large_was_not_applied(media_type, bo
 async def test_revision_of_a_failed_condition_comes_from_its_field(revision, message):
     refusal = errors.PreconditionFailed("in other words")
     refusal.revision = revision
+
     with pytest.raises(errors.PreconditionFailed, match=message):
         await client(ScriptedTransport(by_endpoint(a=problem(refusal)))).put("k", "v", if_revision=3)
 
@@ -52,7 +53,8 @@ async def test_write_that_waits_for_room_in_a_stream_blocks_no_other(earlier, mo
     monkeypatch.setattr(limits, "CLIENT_WRITES_WAITING_MAX", 0)
     steps = [*earlier, problem(errors.StreamFull("full"))]
     net = ScriptedTransport(lambda *_: steps.pop(0) if steps else WRITTEN)
-    paused, room = asyncio.Event(), asyncio.Event()
+    paused = asyncio.Event()
+    room = asyncio.Event()
 
     async def pause(_seconds):
         paused.set()
@@ -61,9 +63,11 @@ async def test_write_that_waits_for_room_in_a_stream_blocks_no_other(earlier, mo
     kv = AsyncClient(A, transport=net, pacing=Pacing(lambda: 0.0, pause))
     waiting = asyncio.create_task(kv.put("k", "v"))
     await paused.wait()
+
     for _ in range(3):
         await kv.put("other", "v")
     room.set()
     await waiting
+
     names = net.headers("KV-Session")
     assert (names[0] == names[-1]) == bool(earlier)  # a write that may have been applied keeps its name

@@ -27,13 +27,17 @@ def run_private_loop():
 
 def test_each_greenlet_keeps_its_own_loop_and_an_earlier_tracer_sees_every_switch():
     async def interleave_two_loops():
-        own_state, targets = asyncio_state(), []
+        own_state = asyncio_state()
+        targets = []
         greenlet.settrace(lambda _event, origin_and_target: targets.append(origin_and_target[1]))
         main = greenlet.getcurrent()
-        first, second = greenlet.greenlet(run_private_loop), greenlet.greenlet(run_private_loop)
-        for each in [first, second] * 2:
-            each.switch()
+        first = greenlet.greenlet(run_private_loop)
+        second = greenlet.greenlet(run_private_loop)
+
+        for child in [first, second] * 2:
+            child.switch()
             assert asyncio_state() == own_state
+
         assert (first.dead, second.dead) == (True, True)
         assert targets == [first, main, second, main] * 2
 

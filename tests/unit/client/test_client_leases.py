@@ -27,7 +27,7 @@ class SlowCluster:
         self._grant_s = grant_s
 
     def lease(self):
-        return AsyncLease(self, TTL_S, 60.0, Pacing(now=self.loop.time))
+        return AsyncLease(self, TTL_S, timeout_s=60.0, pacing=Pacing(now=self.loop.time))
 
     def run(self, coroutine):
         task = self.loop.create_task(coroutine)
@@ -43,7 +43,7 @@ class SlowCluster:
         self.sent_at.append(self.loop.time())
         self._renewals -= 1
         await asyncio.sleep(REPLY_S if self._renewals >= 0 else 3_600)
-        return KeptAlive(dict.fromkeys(lease_ids, TTL_S), [])
+        return KeptAlive(dict.fromkeys(lease_ids, TTL_S), gone=[])
 
     async def revoke(self, lease_id, *, timeout_s):
         return 0
@@ -54,6 +54,7 @@ def test_lease_counts_from_the_sending_of_the_last_successful_request(renewals):
     """The leader may have started to count at once. Counting from the reply would let a lock have two holders."""
     cluster = SlowCluster(renewals)
     lease = cluster.lease()
+
     cluster.run(lease.begin())
     assert cluster.run(lease.wait_lost())
     assert cluster.loop.time() == pytest.approx(cluster.sent_at[renewals] + TTL_S, abs=0.01)
@@ -64,17 +65,19 @@ def test_lease_counts_from_the_sending_of_the_last_successful_request(renewals):
 def test_lease_whose_grant_was_slow_is_renewed_before_it_is_used(grant_s):
     cluster = SlowCluster(grant_s=grant_s)
     lease = cluster.lease()
+
     cluster.run(lease.begin())
     assert lease.remaining_s == pytest.approx(TTL_S - REPLY_S, abs=0.01)
     assert not cluster.run(lease.wait_lost(2 * TTL_S))
     cluster.run(lease.end())
 
 
-@pytest.mark.parametrize("result", [KeptAlive({}, [1]), NoQuorum("no majority")], ids=["gone", "failed"])
+@pytest.mark.parametrize("result", [KeptAlive(leases={}, gone=[1]), NoQuorum("no majority")], ids=["gone", "failed"])
 def test_lease_whose_grant_was_slow_is_lost_unless_it_is_renewed(result):
     cluster = SlowCluster(grant_s=55)
     cluster.keep_alive = AsyncMock(side_effect=[result])
     lease = cluster.lease()
+
     cluster.run(lease.begin())
     assert lease.lost
     cluster.keep_alive.assert_awaited_once_with([1], timeout_s=pytest.approx(5, abs=0.01))
@@ -84,6 +87,7 @@ def test_lease_whose_grant_was_slow_is_lost_unless_it_is_renewed(result):
 def test_keepalive_is_sent_after_each_third_of_the_time_to_live():
     cluster = SlowCluster()
     lease = cluster.lease()
+
     cluster.run(lease.begin())
     assert not cluster.run(lease.wait_lost(41))
     assert cluster.sent_at == pytest.approx([0, 10, 20, 30, 40], abs=0.01)
@@ -92,11 +96,14 @@ def test_keepalive_is_sent_after_each_third_of_the_time_to_live():
 
 
 def test_loss_that_no_timer_has_noticed_yet_outlasts_the_end():
-    cluster, suspended_s = SlowCluster(), 0.0
-    lease = AsyncLease(cluster, TTL_S, 60.0, Pacing(now=lambda: cluster.loop.time() + suspended_s))
+    cluster = SlowCluster()
+    suspended_s = 0.0
+    lease = AsyncLease(cluster, TTL_S, timeout_s=60.0, pacing=Pacing(now=lambda: cluster.loop.time() + suspended_s))
     cluster.run(lease.begin())
+
     suspended_s = TTL_S
     cluster.run(lease.end())
+
     assert lease.lost
 
 
@@ -105,10 +112,11 @@ def test_keepalives_that_are_due_at_nearly_the_same_time_share_a_request():
 
     async def renew_two():
         batch = KeepAliveBatch(cluster)
-        first = asyncio.create_task(batch.is_gone(1, 60.0))
+        first = asyncio.create_task(batch.is_gone(1, timeout_s=60.0))
         await asyncio.sleep(CLIENT_KEEPALIVE_GATHER_S / 2)
         assert (batch.open, cluster.sent_at) == (True, [])
-        assert [await batch.is_gone(2, 60.0), await first] == [False, False]
+
+        assert [await batch.is_gone(2, timeout_s=60.0), await first] == [False, False]
         assert (batch.open, len(cluster.sent_at)) == (False, 1)
 
     cluster.run(renew_two())
@@ -120,8 +128,9 @@ def test_shared_keepalive_is_dropped_only_if_all_of_its_callers_have_left(cancel
 
     async def renew_two():
         batch = KeepAliveBatch(cluster)
-        callers = [asyncio.create_task(batch.is_gone(lease_id, 60.0)) for lease_id in (1, 2)]
+        callers = [asyncio.create_task(batch.is_gone(lease_id, timeout_s=60.0)) for lease_id in (1, 2)]
         await asyncio.sleep(0)
+
         for caller in callers[:cancelled]:
             caller.cancel()
         await asyncio.sleep(2 * REPLY_S)

@@ -91,6 +91,7 @@ async def run(row, *steps):
     net = ScriptedTransport(lambda _, number: steps[min(number, len(steps)) - 1])
     name, arguments, options = row
     returned = getattr(client(net, A, B, timeout_s=0.2), name)(*arguments, **options)
+
     try:
         result = await (anext(returned) if name == "list_keys" else returned)
     except (KvError, ConnectionLost) as error:
@@ -103,7 +104,7 @@ def text_of(request):
     return f"{request.method} {target} {(request.body or b'').decode()}".strip()
 
 
-@pytest.mark.parametrize(("rows", "timed"), [(READS, True), (LOCAL_READS, False)])
+@pytest.mark.parametrize(("rows", "timed"), [(READS, True), (LOCAL_READS, False)], ids=["reads", "local reads"])
 @on_virtual_time
 async def test_read_is_repeated_and_reports_the_last_response(rows, timed):
     for row, expected in rows:
@@ -116,6 +117,7 @@ async def test_read_is_repeated_and_reports_the_last_response(rows, timed):
 @pytest.mark.parametrize(
     ("rows", "repeated", "in_session"),
     [(DELIVERIES, True, False), (SESSION_WRITES, True, True), (UNREPEATABLE_WRITES, False, False)],
+    ids=["deliveries", "session writes", "unrepeatable writes"],
 )
 @on_virtual_time
 async def test_write_is_repeated_only_if_that_is_safe_and_its_outcome_stays_unknown(rows, repeated, in_session):
@@ -136,7 +138,8 @@ async def test_results():
         (call.events("s"), b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}]}', [("1-0", 2, {}, 1)]),
         (call.events("s", before="1"), b'{"events": [{"id": "1-0", "revision": 2, "fields": {}}]}', []),
     ]:
-        assert (await run(row, Reply(200, {}, body)))[0] == expected, row
+        result, _ = await run(row, Reply(200, {}, body))
+        assert result == expected, row
 
 
 @on_virtual_time
@@ -145,6 +148,7 @@ async def test_response_without_its_fields_is_an_error_with_an_outcome_only_for_
     reads += [call.keep_alive(7), call.lease_status(7), call.leases(), call.delete_range(prefix="p", dry_run=True)]
     writes = [call.put("k", "v"), call.delete_keys("p"), call.delete_range(prefix="p"), call.restore([]), call.grant(5)]
     writes += [call.revoke(7), call.compact(2), call.consume("s", "g", "c"), call.txn(then=txn.Delete("k"))]
+
     for rows, outcome in [(reads, None), (writes, "unknown")]:
         for row in rows:
             error, _ = await run(row, Reply(200, {}, b"{}"))

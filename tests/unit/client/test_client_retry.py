@@ -59,12 +59,14 @@ class TestWrites:
     async def test_last_successful_endpoint_is_tried_first(self) -> None:
         net = ScriptedTransport(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
         kv = client(net)
+
         await kv.put(b"k", b"v")
         await kv.put(b"k", b"v")
+
         assert net.visited == [A, B, B]
         assert kv.retries == 1
 
-    @pytest.mark.parametrize("loss", [Broken("reset"), TimedOut("silence")])
+    @pytest.mark.parametrize("loss", [Broken("reset"), TimedOut("silence")], ids=["broken", "timeout"])
     async def test_write_with_unknown_outcome_is_sent_once(self, loss: AttemptFailed) -> None:
         net = ScriptedTransport(lambda endpoint, number: loss if number == 1 else WRITTEN)
         expected = ConnectionLost if isinstance(loss, Broken) else DeadlineExceeded
@@ -84,6 +86,7 @@ class TestWrites:
     async def test_json_error_of_a_proxy_leaves_the_outcome_unknown(self, status: int, body: bytes) -> None:
         from_proxy = Reply(status, {"Content-Type": "application/problem+json"}, body)
         net = ScriptedTransport(by_endpoint(a=from_proxy, b=WRITTEN))
+
         with pytest.raises(InternalError) as caught:
             await client(net).put(b"k", b"v")
         assert (caught.value.outcome, net.visited) == ("unknown", [A])
@@ -96,9 +99,11 @@ class TestWrites:
     async def test_the_next_operation_avoids_the_endpoint_that_was_lost(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: Broken("reset") if number == 1 else WRITTEN)
         kv = client(net)
+
         with pytest.raises(ConnectionLost):
             await kv.put(b"k", b"v")
         await kv.put(b"k", b"v")
+
         assert net.visited == [A, B]
 
     async def test_write_waits_for_an_election(self) -> None:
@@ -122,7 +127,11 @@ class TestWrites:
         assert max(net.pauses) == limits.RETRY_BACKOFF_S_MAX
         assert all(pause >= limits.RETRY_BACKOFF_S_MIN for pause in net.pauses[:-1])
 
-    @pytest.mark.parametrize("error", [PreconditionFailed("no"), BadRequest("no"), TooLarge("no")])
+    @pytest.mark.parametrize(
+        "error",
+        [PreconditionFailed("no"), BadRequest("no"), TooLarge("no")],
+        ids=["failed condition", "bad request", "too large"],
+    )
     async def test_request_refused_as_invalid_is_not_retried(self, error: KvError) -> None:
         net = ScriptedTransport(lambda endpoint, number: problem(error))
         with pytest.raises(type(error)):
@@ -133,6 +142,7 @@ class TestWrites:
         net = ScriptedTransport(
             lambda endpoint, number: problem(DeadlineExceeded("late", missing=("n3",), outcome="committed"))
         )
+
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net).put(b"k", b"v", level="all")
         assert (caught.value.outcome, caught.value.missing) == ("committed", ("n3",))
@@ -156,12 +166,15 @@ class TestWrites:
 
         net = ScriptedTransport(respond)
         kv = client(net)
+
         for _ in range(3):
             await kv.put(b"k", b"v", level="one")
         assert (had_key, net.pauses) == ([True, False, False, False], [])
+
         net.clock_s += limits.RETRY_NAMES_S
         await kv.put(b"k", b"v", level="one")
         assert had_key[4:] == [True, False]
+
         with pytest.raises(Overloaded):  # an explicit key is never dropped
             await kv.put(b"k", b"v", level="one", idempotency_key="mine")
 
@@ -180,10 +193,12 @@ class TestWrites:
 
         net = ScriptedTransport(respond)
         ops = [Put(b"k", b"v", level="one"), Put(b"k", b"v", level="one", idempotency_key="mine")]
+
         for _ in range(2):
             written, refused = await client(net).batch(ops)
             assert isinstance(written, WriteResult)
             assert isinstance(refused, Overloaded)
+
         assert sent == 2 * [["named"], ["named"], ["plain"]]
 
     async def test_no_attempt_begins_when_hardly_any_time_is_left(self) -> None:
@@ -207,7 +222,9 @@ class TestWrites:
         assert caught.value.outcome == "unknown"
 
 
-@pytest.mark.parametrize("error", [Reply(502, {}, b"<html>"), problem(InternalError("disk error", read=True))])
+@pytest.mark.parametrize(
+    "error", [Reply(502, {}, b"<html>"), problem(InternalError("disk error", read=True))], ids=["proxy", "node"]
+)
 async def test_read_moves_on_after_an_internal_error(error: Reply) -> None:
     net = ScriptedTransport(by_endpoint(a=error, b=RECORD))
     assert (await client(net).get(b"k")).value == b"v"
@@ -222,6 +239,7 @@ async def test_keepalive_with_an_unknown_outcome_is_repeated() -> None:
 class TestFailingEarly:
     async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
+
         with pytest.raises(CannotConnect) as caught:
             await client(net).put(b"k", b"v")
         assert net.clock_s < 0.5
@@ -229,12 +247,15 @@ class TestFailingEarly:
         assert str(caught.value).count("connection refused") == 3
 
     @pytest.mark.parametrize(
-        "error", [NoQuorum("lost"), MembersUnreachable("n3", missing=("n3",)), UpgradeIncomplete("n3 is old")]
+        "error",
+        [NoQuorum("lost"), MembersUnreachable("n3", missing=("n3",)), UpgradeIncomplete("n3 is old")],
+        ids=["no quorum", "members unreachable", "upgrade incomplete"],
     )
     async def test_no_quorum_everywhere_fails_early(self, error: KvError) -> None:
         net = ScriptedTransport(
             by_endpoint(a=problem(error), b=NotSent("connection refused"), c=NotSent("connection refused"))
         )
+
         with pytest.raises(type(error)):
             await client(net).put(b"k", b"v")
         assert net.clock_s < 0.5
@@ -256,7 +277,11 @@ class TestFailingEarly:
 
 
 class TestReads:
-    @pytest.mark.parametrize("failure", [Broken("reset"), TimedOut("silence"), NotSent("connection refused")])
+    @pytest.mark.parametrize(
+        "failure",
+        [Broken("reset"), TimedOut("silence"), NotSent("connection refused")],
+        ids=["broken", "timeout", "refused"],
+    )
     async def test_read_fails_over_after_any_failure(self, failure: AttemptFailed) -> None:
         net = ScriptedTransport(by_endpoint(a=failure, b=RECORD))
         record = await client(net).get(b"k")
@@ -333,6 +358,7 @@ class TestRequests:
 
     async def test_invalid_request_is_never_sent(self) -> None:
         net = ScriptedTransport(by_endpoint(a=WRITTEN))
+
         with pytest.raises(BadRequest):
             await client(net).put(b"", b"v")
         with pytest.raises(KeyTooLong):
@@ -341,6 +367,7 @@ class TestRequests:
             await client(net).put(b"k", bytes((1 << 20) + 1))
         with pytest.raises(BadRequest):
             await client(net).put(b"k", b"v", if_revision=1, if_absent=True)
+
         assert net.attempts == []
 
     async def test_conditions_travel_as_headers(self) -> None:

@@ -48,15 +48,18 @@ from tests.support.fakes.scripted_transport import (
 )
 from tests.support.long_cases import long_except
 
-SESSION, KEY = "KV-Session", "Idempotency-Key"
+# The value of this header is "session/sequence/floor". The floor is the lowest unfinished sequence number.
+SESSION = "KV-Session"
+KEY = "Idempotency-Key"
+BARE_VALUE = Reply(200, {}, b"v")
 
 Write = Callable[[AsyncClient], Awaitable[WriteResult]]
 
 IDEMPOTENT_WRITES: dict[str, Write] = {
-    "session": lambda one: one.put(b"k", b"v", if_revision=3),
-    "session_all": lambda one: one.delete(b"k", level="all"),
-    "key": lambda one: one.put(b"k", b"v", idempotency_key="mine"),
-    "one": lambda one: one.put(b"k", b"v", level="one"),
+    "session": lambda kv: kv.put(b"k", b"v", if_revision=3),
+    "session_all": lambda kv: kv.delete(b"k", level="all"),
+    "key": lambda kv: kv.put(b"k", b"v", idempotency_key="mine"),
+    "one": lambda kv: kv.put(b"k", b"v", level="one"),
 }
 UNKNOWN_OUTCOME_STEPS: dict[str, Callable[[], Step]] = {
     "broken": lambda: Broken("reset"),
@@ -97,7 +100,8 @@ class HoldFirstWriteTransport(ScriptedTransport):
 
     def __init__(self, script: Callable[[str, int], Step]) -> None:
         super().__init__(script)
-        self.held, self.release = asyncio.Event(), asyncio.Event()
+        self.held = asyncio.Event()
+        self.release = asyncio.Event()
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         reply = await super().send(endpoint, request, total_s=total_s, idle_s=idle_s)
@@ -113,7 +117,9 @@ class TestEveryFailure:
     async def test_idempotent_write_fails_over_with_the_same_token(self, name: str, failure: str) -> None:
         response = PENDING if name == "one" else WRITTEN
         net = ScriptedTransport(in_order((UNKNOWN_OUTCOME_STEPS | NOT_APPLIED_STEPS)[failure](), response))
+
         result = await IDEMPOTENT_WRITES[name](client(net))
+
         assert result.outcome == ("pending" if name == "one" else "committed")
         assert net.visited == [A, B]
         header = SESSION if name.startswith("session") else KEY
@@ -130,8 +136,10 @@ class TestEveryFailure:
     @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
     async def test_plain_write_with_unknown_outcome_is_sent_once(self, failure: str) -> None:
         net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), WRITTEN))
+
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net, sessions=False).put(b"k", b"v")
+
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
         assert net.visited == [A]
         assert net.openings == 0
@@ -142,8 +150,10 @@ class TestEveryFailure:
     async def test_unknown_outcome_survives_later_refusals(self, name: str, failure: str, after: str) -> None:
         """The first attempt may have been applied, regardless of the later attempts."""
         net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), NOT_APPLIED_STEPS[after]()))
+
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await IDEMPOTENT_WRITES[name](client(net))
+
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
         # The refusals may stop at any moment, so the client retries until the deadline.
         assert net.clock_s >= 4.9
@@ -183,8 +193,10 @@ class TestEveryFailure:
     async def test_retry_errors_are_noted_on_an_unknown_outcome(self) -> None:
         away = problem(MembersUnreachable("n1 is away", missing=("n1",)))
         net = ScriptedTransport(by_endpoint(a=TimedOut("silence"), b=away, c=away))
+
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net).put(b"k", b"v", level="all", idempotency_key="mine")
+
         assert caught.value.outcome == "unknown"
         assert caught.value.__notes__ == ["A retry failed with: n1 is away."]
 
@@ -207,9 +219,11 @@ class TestSessions:
         net = ScriptedTransport(by_endpoint(a=WRITTEN))
         kv = client(net)
         assert net.openings == 0
+
         for _ in range(3):
             await kv.put(b"k", b"v")
         await kv.delete(b"k", level="all")
+
         assert net.openings == 1
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "1/3/3", "1/4/4"]
 
@@ -223,9 +237,11 @@ class TestSessions:
     async def test_other_writes_open_no_session(self) -> None:
         net = ScriptedTransport(in_order(PENDING, WRITTEN))
         kv = client(net)
+
         await kv.put(b"k", b"v", level="one")
         await kv.put(b"k", b"v", idempotency_key="mine")
         await client(net, sessions=False).put(b"k", b"v")
+
         assert net.openings == 0
         assert net.headers(SESSION) == [None, None, None]
         assert net.headers(KEY)[1:] == ["mine", None]
@@ -233,15 +249,20 @@ class TestSessions:
     async def test_each_level_one_write_has_its_own_idempotency_key(self) -> None:
         net = ScriptedTransport(in_order(PENDING))
         kv = client(net)
+
         results = [await kv.put(b"k", b"v", level="one"), await kv.delete(b"k", level="one")]
-        assert [(result.outcome, result.revision, result.receipt) for result in results] == [
-            ("pending", None, "n1.e1.1")
-        ] * 2
+
+        for result in results:
+            assert (result.outcome, result.revision, result.receipt) == ("pending", None, "n1.e1.1")
         keys = net.headers(KEY)
         assert None not in keys
         assert len(set(keys)) == 2
 
-    @pytest.mark.parametrize("key", ["", " x", "x\n", "x" * 257, "a\x00b"])
+    @pytest.mark.parametrize(
+        "key",
+        ["", " x", "x\n", "x" * 257, "a\x00b"],
+        ids=["empty", "leading space", "newline", "too long", "null byte"],
+    )
     async def test_invalid_idempotency_key_is_never_sent(self, key: str) -> None:
         net = ScriptedTransport(in_order(WRITTEN))
         with pytest.raises(BadRequest):
@@ -259,23 +280,25 @@ class TestSessions:
     @pytest.mark.parametrize(
         ("step", "expected"),
         [
-            (NotSent("connection refused"), CannotConnect),
-            (problem(NoQuorum("lost")), NoQuorum),
-            (problem(NoLeader("electing")), NoLeader),
-            (problem(Overloaded("too many sessions")), Overloaded),
-            (Broken("reset"), Unavailable),
-            (TimedOut("silence"), Unavailable),
-            (problem(DeadlineExceeded("late")), Unavailable),
-            (UNKNOWN_OUTCOME_STEPS["proxy"](), InternalError),
+            pytest.param(NotSent("connection refused"), CannotConnect, id="refused"),
+            pytest.param(problem(NoQuorum("lost")), NoQuorum, id="no quorum"),
+            pytest.param(problem(NoLeader("electing")), NoLeader, id="no leader"),
+            pytest.param(problem(Overloaded("too many sessions")), Overloaded, id="overloaded"),
+            pytest.param(Broken("reset"), Unavailable, id="broken"),
+            pytest.param(TimedOut("silence"), Unavailable, id="silence"),
+            pytest.param(problem(DeadlineExceeded("late")), Unavailable, id="timeout"),
+            pytest.param(UNKNOWN_OUTCOME_STEPS["proxy"](), InternalError, id="proxy"),
         ],
     )
     async def test_write_is_not_applied_if_session_cannot_open(self, step: Step, expected: type[Exception]) -> None:
         net = ScriptedTransport(in_order(WRITTEN), in_order(step))
         kv = client(net)
-        found = await asyncio.gather(*(kv.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
-        assert {type(error) for error in found} == {expected}
-        assert len({id(error) for error in found}) == 3
-        assert all(isinstance(error, CannotConnect) or error.outcome == "not_applied" for error in found)
+
+        errors = await asyncio.gather(*(kv.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
+
+        assert {type(error) for error in errors} == {expected}
+        assert len({id(error) for error in errors}) == 3
+        assert all(isinstance(error, CannotConnect) or error.outcome == "not_applied" for error in errors)
         assert net.attempts == []
 
     @pytest.mark.parametrize("batch", [False, True], ids=["put", "batch"])
@@ -287,19 +310,23 @@ class TestSessions:
             return net.clock_s
 
         kv = AsyncClient([A], timeout_s=5.0, transport=net, pacing=Pacing(now=now, sleep=net.sleep))
+
         if batch:
             (error,) = await kv.batch([Put(b"k", b"v")])
         else:
             (error,) = await asyncio.gather(kv.put(b"k", b"v"), return_exceptions=True)
+
         assert isinstance(error, Overloaded)
 
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
         net = ScriptedTransport(in_order(WRITTEN), in_order(*[problem(NoQuorum("lost"))] * 12, session))
         kv = client(net)
+
         with pytest.raises(NoQuorum):
             await kv.put(b"k", b"v")
         await kv.put(b"k", b"v")
+
         assert net.headers(SESSION) == ["5/1/1"]
 
     async def test_cancelled_write_does_not_abort_the_shared_opening(self) -> None:
@@ -307,6 +334,7 @@ class TestSessions:
         kv = client(net)
         cancelled, patient = (asyncio.create_task(kv.put(b"k", b"v")) for _ in range(2))
         await asyncio.sleep(0)
+
         cancelled.cancel()
         assert (await patient).revision == 7
         assert net.headers(SESSION) == ["1/1/1"]
@@ -335,17 +363,21 @@ class TestSessions:
     async def test_session_is_replaced_only_after_idleness_that_may_have_expired_it(self) -> None:
         net = ScriptedTransport(in_order(WRITTEN))
         kv = client(net)
+
         for idle_s in (0, 40, 40, 55):
             net.clock_s += idle_s
             await kv.put(b"k", b"v")
+
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "1/3/3", "2/1/1"]
 
     async def test_session_expiry_after_an_unknown_attempt_gives_an_unknown_outcome(self) -> None:
         net = ScriptedTransport(in_order(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
         kv = client(net)
+
         with pytest.raises(IdempotencyExpired) as caught:
             await kv.put(b"k", b"v")
         assert caught.value.outcome == "unknown"
+
         await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1", "1/1/1", "2/1/1"]
 
@@ -367,11 +399,13 @@ class TestSessions:
         net = HoldFirstWriteTransport(in_order(WRITTEN))
         async with client(net):
             pass
+
         busy = client(net)
         writing = asyncio.create_task(busy.put(b"k", b"v"))
         await net.held.wait()
         await busy.close()
         assert net.closed == []
+
         net.release.set()
         await writing
 
@@ -387,11 +421,16 @@ class TestSessions:
         writing = asyncio.create_task(kv.put(b"k", b"v"))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
+
         await kv.close()
         with pytest.raises(Unavailable, match="the client was closed"):
             await writing
 
-    @pytest.mark.parametrize("response", [problem(NoQuorum("lost")), Broken("reset"), TimedOut("silence")])
+    @pytest.mark.parametrize(
+        "response",
+        [problem(NoQuorum("lost")), Broken("reset"), TimedOut("silence")],
+        ids=["no quorum", "broken", "timeout"],
+    )
     async def test_closing_never_takes_long_and_never_fails(self, response: Step) -> None:
         class FailingCloseTransport(ScriptedTransport):
             async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
@@ -410,25 +449,28 @@ class TestSessions:
 
 class TestFloors:
     async def test_session_floor_is_the_lowest_outstanding_sequence_number(self) -> None:
-        session = Session(9)
-        first, second, third = [await session.take(1) for _ in range(3)]
+        session = Session(number=9)
+        first, second, third = [await session.take(timeout_s=1) for _ in range(3)]
         assert [session.header(each) for each in (first, second, third)] == ["9/1/1", "9/2/1", "9/3/1"]
+
         session.retire(second)
         assert session.header(third) == "9/3/1"
+
         session.retire(first)
         assert session.header(third) == "9/3/3"
+
         session.retire(third)
-        assert await session.take(1) == 4
+        assert await session.take(timeout_s=1) == 4
         assert session.header(4) == "9/4/4"
 
     @pytest.mark.parametrize("seed", range(20))
     async def test_session_floor_never_passes_an_outstanding_call(self, seed: int) -> None:
         rng = random.Random(seed)
-        session = Session(1)
+        session = Session(number=1)
         outstanding: set[int] = set()
 
         async def call() -> None:
-            sequence = await session.take(5)
+            sequence = await session.take(timeout_s=5)
             outstanding.add(sequence)
             for _ in range(rng.randrange(6)):
                 floor = int(session.header(sequence).split("/")[2])
@@ -443,9 +485,11 @@ class TestFloors:
     async def test_session_floor_advances_past_a_call_with_unknown_outcome(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
         kv = client(net)
+
         with pytest.raises(DeadlineExceeded):
             await kv.put(b"k", b"v")
         await kv.put(b"k", b"v")
+
         assert net.headers(SESSION) == ["1/1/1"] * 3 + ["1/2/2"]
 
     async def test_session_floor_advances_past_a_cancelled_call(self) -> None:
@@ -453,9 +497,11 @@ class TestFloors:
         kv = client(net)
         stuck = asyncio.create_task(kv.put(b"k", b"v"))
         await net.held.wait()
+
         stuck.cancel()
         await asyncio.gather(stuck, return_exceptions=True)
         await kv.put(b"k", b"v")
+
         assert net.headers(SESSION) == ["1/1/1", "1/2/2"]
 
     async def test_sequence_stays_within_the_window_above_the_floor(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -464,46 +510,53 @@ class TestFloors:
         One slow call holds it down and blocks later calls, even if few are outstanding.
         """
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 4)
-        session = Session(1)
-        slow = await session.take(1)
+        session = Session(number=1)
+        slow = await session.take(timeout_s=1)
         for _ in range(3):
-            session.retire(await session.take(1))
-        waiting = [asyncio.create_task(session.take(1)) for _ in range(6)]
+            session.retire(await session.take(timeout_s=1))
+
+        waiting = [asyncio.create_task(session.take(timeout_s=1)) for _ in range(6)]
         await asyncio.sleep(0)
         assert (session.outstanding, session.floor) == (1, slow)
+
         session.retire(slow)
         await asyncio.sleep(0)
         assert [task.result() for task in waiting[:4]] == [5, 6, 7, 8]
         assert not waiting[4].done()
+
         session.retire(5)
         session.retire(6)
         assert [await task for task in waiting[4:]] == [9, 10]
 
     async def test_timed_out_or_cancelled_waiter_gives_up_its_slot(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 1)
-        session = Session(1)
-        first = await session.take(1)
+        session = Session(number=1)
+        first = await session.take(timeout_s=1)
+
         with pytest.raises(Overloaded) as caught:
-            await session.take(0.01)
+            await session.take(timeout_s=0.01)
         assert caught.value.outcome == "not_applied"
-        leaving, staying = (asyncio.create_task(session.take(5)) for _ in range(2))
+
+        leaving, staying = (asyncio.create_task(session.take(timeout_s=5)) for _ in range(2))
         await asyncio.sleep(0)
         session.retire(first)
         # It is cancelled after it has already been granted its slot.
         leaving.cancel()
         await asyncio.gather(leaving, return_exceptions=True)
+
         assert await staying == 3
         assert session.outstanding == 1
 
     async def test_number_of_waiters_is_bounded(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 1)
         monkeypatch.setattr(limits, "CLIENT_WRITES_WAITING_MAX", 1)
-        session = Session(1)
-        await session.take(1)
-        waiting = asyncio.create_task(session.take(5))
+        session = Session(number=1)
+        await session.take(timeout_s=1)
+        waiting = asyncio.create_task(session.take(timeout_s=5))
         await asyncio.sleep(0)
+
         with pytest.raises(Overloaded):
-            await session.take(5)
+            await session.take(timeout_s=5)
         waiting.cancel()
 
 
@@ -515,15 +568,15 @@ class TestReceipts:
 
     async def test_wait_receipt_polls_with_backoff_until_decided(self) -> None:
         net = ScriptedTransport(in_order(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
-        found = await client(net).wait_receipt("n1.e1.1")
-        assert (found.state, found.revision) == ("committed", 12)
+        receipt = await client(net).wait_receipt("n1.e1.1")
+        assert (receipt.state, receipt.revision) == ("committed", 12)
         assert net.attempts[0][1].path == "/v1/receipts/n1.e1.1"
         assert net.pauses == [0.02, 0.04, 0.08, 0.16]
 
     async def test_wait_receipt_returns_pending_at_the_deadline(self) -> None:
         net = ScriptedTransport(in_order(self.receipt("pending")))
-        found = await client(net).wait_receipt("n1.e1.1", timeout_s=4)
-        assert found.state == "pending"
+        receipt = await client(net).wait_receipt("n1.e1.1", timeout_s=4)
+        assert receipt.state == "pending"
         assert net.clock_s <= 4
         assert max(net.pauses) == limits.RECEIPT_POLL_S_MAX
 
@@ -531,6 +584,7 @@ class TestReceipts:
         away = problem(MembersUnreachable("only n1 can tell", read=True))
         net = ScriptedTransport(lambda endpoint, number: away if number < 40 else self.receipt("superseded"))
         assert (await client(net).wait_receipt("n1.e1.1", timeout_s=30)).state == "superseded"
+
         net = ScriptedTransport(in_order(away))
         with pytest.raises(MembersUnreachable):
             await client(net).wait_receipt("n1.e1.1", timeout_s=2)
@@ -553,18 +607,14 @@ class TestStamps:
         ]
         net = ScriptedTransport(in_order(*replies))
         kv = client(net)
+
         for _ in stamps:
             await kv.get_value(b"k")
         return net.headers("KV-Stamp")
 
     async def test_highest_stamp_is_sent_with_every_request(self) -> None:
-        assert await self.stamps_sent("5.1.n1.0", "5.0.n2.9", None, "6.0.n1.0", "5.9.n1.0") == [
-            None,
-            "5.1.n1.0",
-            "5.1.n1.0",
-            "5.1.n1.0",
-            "6.0.n1.0",
-        ]
+        sent = await self.stamps_sent("5.1.n1.0", "5.0.n2.9", None, "6.0.n1.0", "5.9.n1.0")
+        assert sent == [None, "5.1.n1.0", "5.1.n1.0", "5.1.n1.0", "6.0.n1.0"]
 
     @pytest.mark.parametrize("level", ["one", "quorum"])
     async def test_stamp_from_the_future_is_dropped_once_a_write_gets_a_lower_one(self, level) -> None:
@@ -572,8 +622,10 @@ class TestStamps:
         replies = (WRITTEN._replace(headers={**WRITTEN.headers, "KV-Stamp": stamp}) for stamp in stamps)
         net = ScriptedTransport(in_order(*replies))
         kv = client(net)
+
         for _ in stamps:
             await kv.put(b"k", b"v", level=level)
+
         assert net.headers("KV-Stamp") == [None, *stamps[:-1]]
 
     async def test_stamp_fields_are_compared_numerically(self) -> None:
@@ -587,9 +639,8 @@ class TestStamps:
 
     async def test_stamp_of_an_error_response_is_used_too(self) -> None:
         refusal = problem(NoLeader("electing"))
-        net = ScriptedTransport(
-            in_order(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN)
-        )
+        stamped = refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"})
+        net = ScriptedTransport(in_order(stamped, WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.headers("KV-Stamp") == [None, "7.0.n1.0"]
 
@@ -609,6 +660,3 @@ class TestStamps:
 
         await StampedTransport(CloseRecorder(in_order(WRITTEN))).close()
         assert closed == [True]
-
-
-BARE_VALUE = Reply(200, {}, b"v")

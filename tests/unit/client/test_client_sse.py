@@ -19,13 +19,20 @@ def parse_chunks(chunks: list[bytes]) -> list[Event]:
 
 def reference_parse(lines: list[bytes]) -> list[Event]:
     """A reference parser that follows the standard, one whole line at a time."""
-    found, name, data, event_id = [], "", [], None
+    events = []
+    name = ""
+    data = []
+    event_id = None
+
     for line in lines:
         if line == b"":
             if data:
-                found.append(Event(name or "message", "\n".join(data), event_id))
-            name, data, event_id = "", [], None
+                events.append(Event(name or "message", "\n".join(data), event_id))
+            name = ""
+            data = []
+            event_id = None
             continue
+
         field, _, text = line.decode().partition(":")
         text = text[1:] if text.startswith(" ") else text
         if field == "data":
@@ -34,20 +41,21 @@ def reference_parse(lines: list[bytes]) -> list[Event]:
             name = text
         elif field == "id":
             event_id = text
-    return found
+    return events
 
 
 @given(st.lists(st.tuples(LINES, LINE_ENDINGS)), st.data())
 def test_parsed_events_do_not_depend_on_chunking(lines: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     # A CR before an empty line that ends with LF would be one line end, not two.
-    lines = (
-        [(line, b"\n" if end == b"\r" else end) for line, end in lines]
-        if data.draw(st.booleans())
-        else [(line, b"\r") for line, _ in lines]
-    )
+    if data.draw(st.booleans()):
+        lines = [(line, b"\n" if end == b"\r" else end) for line, end in lines]
+    else:
+        lines = [(line, b"\r") for line, _ in lines]
+
     whole = b"".join(line + end for line, end in lines)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=8)))
-    chunks = [whole[a:b] for a, b in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
+    chunks = [whole[start:stop] for start, stop in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
+
     expected = reference_parse([line for line, _ in lines])
     assert parse_chunks([whole]) == expected
     assert parse_chunks(chunks) == expected
@@ -59,7 +67,9 @@ def test_event_stream_of_a_node_is_parsed() -> None:
     assert parse_chunks([text]) == [Event("put", '{"key":"a"}', None), Event("delete", '{"key":"b"}', "3")]
 
 
-@pytest.mark.parametrize("text", [b"data: " + b"x" * 200, b"data: x\n" * 200, b"x" * 200])
+@pytest.mark.parametrize(
+    "text", [b"data: " + b"x" * 200, b"data: x\n" * 200, b"x" * 200], ids=["long line", "many lines", "long field name"]
+)
 def test_endless_event_is_refused(text: bytes) -> None:
     parser = Parser(bytes_max=100)
     with pytest.raises(ValueError, match="longer"):

@@ -14,7 +14,8 @@ from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Requ
 from kvstore.client.watch import _CHANGE_OVERHEAD_BYTES, AsyncWatch, WatchEvent
 from kvstore.errors import BadRequest, Compacted, InternalError, KvError, NoQuorum, Overloaded
 
-A, B = "http://a:1", "http://b:1"
+A = "http://a:1"
+B = "http://b:1"
 END_OF_STREAM = b""
 
 Chunk = bytes | AttemptFailed
@@ -45,7 +46,7 @@ class ErrorStream(FakeStream):
     """An error response."""
 
     def __init__(self, error: KvError) -> None:
-        super().__init__([json.dumps(error.to_problem()).encode()], 0)
+        super().__init__([json.dumps(error.to_problem()).encode()], revision=0)
         self.status = error.status
         self.headers = {"Content-Type": "application/problem+json"}
 
@@ -57,7 +58,7 @@ class WatchTransport:
         self._scripts = deque(scripts)
         self._now = now
         self.connections: list[tuple[str, int | None]] = []
-        self.lines: list[FakeStream] = []
+        self.streams: list[FakeStream] = []
         self.clock_s = 0.0
         self.pauses = 0
 
@@ -68,11 +69,12 @@ class WatchTransport:
         start = parse_qs(request.query).get("from")
         self.connections.append((endpoint, None if start is None else int(start[0])))
         self.clock_s += 0.01
+
         script = self._scripts.popleft() if len(self._scripts) > 1 else self._scripts[0]
         if isinstance(script, AttemptFailed):
             raise script
         stream = ErrorStream(script) if isinstance(script, KvError) else FakeStream(script, self._now)
-        self.lines.append(stream)
+        self.streams.append(stream)
         return stream
 
     async def close(self) -> None:
@@ -91,8 +93,8 @@ class WatchTransport:
 def put_event(key: str, revision: int, *, last: bool = True) -> bytes:
     record = {"key": key, "value_base64": "dg==", "create_revision": revision, "mod_revision": revision}
     record |= {"version": 1, "lease": 0, "stamp": "1.0.n1.0"}
-    mark = f"id: {revision}\n" if last else ""
-    return f"{mark}event: put\ndata: {json.dumps(record)}\n\n".encode()
+    id_line = f"id: {revision}\n" if last else ""
+    return f"{id_line}event: put\ndata: {json.dumps(record)}\n\n".encode()
 
 
 def control_event(name: str, revision: int) -> bytes:
@@ -107,10 +109,11 @@ async def take_events(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
 async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
     net = WatchTransport([put_event("a", 5), put_event("b", 6), Broken("reset")], [put_event("c", 7)])
     watch = net.watch()
+
     assert await take_events(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
     assert net.connections == [(A, None), (B, 7)]
     assert watch.revision == 7
-    assert net.lines[0].closed
+    assert net.streams[0].closed
 
 
 async def test_response_with_status_202_is_not_a_watch(monkeypatch) -> None:
@@ -148,6 +151,7 @@ async def test_previous_values_may_exceed_the_size_bound_of_a_revision(monkeypat
     previous = json.loads(put_event("a", 4).partition(b"data: ")[2]) | {"value_base64": "dnZ2" * 1_000}
     deleted = json.dumps({"key": "a", "mod_revision": 5, "previous": previous})
     net = WatchTransport([f"id: 5\nevent: delete\ndata: {deleted}\n\n".encode()])
+
     assert (await anext(net.watch())).previous.value == b"vvv" * 1_000
 
 
@@ -159,8 +163,10 @@ async def test_duplicate_event_is_delivered_once() -> None:
 async def test_revision_advances_only_when_fully_delivered() -> None:
     net = WatchTransport([put_event("a", 5, last=False) + put_event("b", 5)])
     watch = net.watch()
+
     await anext(watch)
     assert watch.revision == 4
+
     await anext(watch)
     assert watch.revision == 5
 
@@ -193,7 +199,9 @@ async def test_watch_ended_by_a_node_resumes_on_another(reason: str) -> None:
     assert net.connections == [(A, None), (B, 6)]
 
 
-@pytest.mark.parametrize("script", [Compacted.at(8, "gone"), [control_event("compacted", 8)]])
+@pytest.mark.parametrize(
+    "script", [Compacted.at(8, "gone"), [control_event("compacted", 8)]], ids=["as a response", "as an event"]
+)
 async def test_compacted_error_carries_the_first_available_revision(script: Script) -> None:
     net = WatchTransport(script)
     with pytest.raises(Compacted) as raised:
@@ -206,6 +214,7 @@ async def test_watch_reconnects_after_timeouts_and_transient_errors() -> None:
     net = WatchTransport(
         [TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put_event("a", 5)]
     )
+
     assert await take_events(net.watch(), 1) == [("a", 5)]
     assert [endpoint for endpoint, _ in net.connections] == [A, B, A, B, A]
     assert net.pauses == 2
@@ -221,8 +230,10 @@ async def test_bad_request_ends_the_watch() -> None:
 async def test_only_an_established_watch_retries_indefinitely() -> None:
     with pytest.raises(NoQuorum):
         await anext(WatchTransport(NoQuorum("lost")).watch())
+
     patient = WatchTransport([put_event("a", 5), END_OF_STREAM], *[NoQuorum("lost")] * 500, [put_event("b", 6)])
     assert await take_events(patient.watch(), 2) == [("a", 5), ("b", 6)]
+
     impatient = WatchTransport([put_event("a", 5), END_OF_STREAM], NoQuorum("lost"))
     watch = impatient.watch(patience_s=3.0)
     await anext(watch)
@@ -247,18 +258,21 @@ async def test_closed_watch_stops_iterating() -> None:
     net = WatchTransport([put_event("a", 5), put_event("b", 6)])
     watch = net.watch()
     await anext(watch)
+
     watch.close()
     assert [event async for event in watch] == []
-    assert net.lines[0].closed
+    assert net.streams[0].closed
 
 
 async def test_pauses_between_connections_grow_to_the_limit_for_watches() -> None:
+    pauses: list[float] = []
+
     async def sleep(seconds: float) -> None:
         pauses.append(seconds)
 
-    pauses: list[float] = []
     net = WatchTransport([], *[NotSent("connection refused")] * 24, BadRequest("the end", read=True))
     kv = AsyncClient([A], transport=net, pacing=Pacing(lambda: net.clock_s, sleep=sleep, uniform=max))
+
     with pytest.raises(BadRequest):
         await anext(kv.watch("k"))
     assert max(pauses) == limits.CLIENT_WATCH_BACKOFF_S_MAX

@@ -99,7 +99,11 @@ async def test_wait_uses_half_of_the_timeout():
     assert 2.4 <= cluster.clock_s <= 2.5
 
 
-@pytest.mark.parametrize("error", [None, MembersUnreachable("n2", read=True), Forbidden("proxy", read=True)])
+@pytest.mark.parametrize(
+    "error",
+    [None, MembersUnreachable("n2", read=True), Forbidden("proxy", read=True)],
+    ids=["pending", "origin unreachable", "receipt forbidden"],
+)
 async def test_without_a_handoff_one_write_waits_and_all_succeed(error):
     cluster = Cluster(handoff_s=100, receipt_error=error)
     kv = client(cluster)
@@ -113,7 +117,7 @@ async def test_without_a_handoff_one_write_waits_and_all_succeed(error):
     assert not cluster.pauses
 
 
-@pytest.mark.parametrize(("key", "polled"), [("a", set()), ("b", {"n2.1.10"})])
+@pytest.mark.parametrize(("key", "polled"), [("a", set()), ("b", {"n2.1.10"})], ids=["dropped", "kept"])
 async def test_oldest_repeated_write_is_dropped_at_the_bound(monkeypatch, key, polled):
     monkeypatch.setattr(receipts, "_REPEATED_WRITES_MAX", 2)
     cluster = Cluster()
