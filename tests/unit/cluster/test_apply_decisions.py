@@ -1,5 +1,6 @@
-"""What `kv cluster apply` and `adopt` decide, on hosts that are models. tests/e2e/operations/test_apply.py has real
-ones.
+"""What `kv cluster apply` and `adopt` decide, on models of hosts. tests/e2e/operations/test_apply.py has real hosts.
+
+`site.apply()` returns its actions on the hosts. If it is given a pattern, it must fail with a matching message.
 """
 
 import sys
@@ -34,6 +35,7 @@ def test_stopped_nodes_go_first_and_the_leader_last(site: ModelSite) -> None:
     site.create(3)
     site.set("workers=1")
     site.hosts["kv3"].running = False
+
     assert site.apply(dry_run=True) == ""
     assert site.apply() == "activate kv3, activate kv2, activate kv1"
     assert site.apply() == ""
@@ -48,6 +50,7 @@ def test_nodes_restart_only_if_the_majority_can_spare_them(site: ModelSite, size
     site.set("workers=1")
     site.lose(*["kv2", "kv3"][:lost])
     unreachable = "ssh cannot reach" if lost else ""
+
     assert site.apply(unreachable if restarts else "majority").count("activate") == restarts
     assert site.apply(unreachable, force=True).count("activate") == size - lost - restarts
 
@@ -58,6 +61,7 @@ def test_a_wiped_host_is_not_installed_again(site: ModelSite, has_state: bool) -
     if not has_state:
         (site.path / "state.json").unlink()
     site.hosts["kv2"].installed = EMPTY
+
     assert site.apply("kv cluster replace kv2", force=True, replace_data=True) == ""
 
 
@@ -66,6 +70,7 @@ def test_a_restore_needs_all_hosts_and_first_stops_the_old_cluster(site: ModelSi
     site.restore("kv1", "kv2", "kv4")
     site.lose("kv4")
     assert site.apply("ssh cannot reach") == ""
+
     site.hosts["kv4"].reachable = True
     assert site.apply() == "uninstall kv3, stop kv1, stop kv2, activate kv1, activate kv2, activate kv4"
     with (site.path / "kv1.pyz").open("rb") as file:
@@ -90,9 +95,13 @@ def test_a_restore_that_replaces_an_unapplied_one_still_finds_the_running_cluste
 def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, request_: str) -> None:
     site.create(2)
     site.restore("kv1", "kv3")
-    site.hosts["kv2"].failing = site.hosts["kv3"].failing = "inventory"
+
+    site.hosts["kv2"].failing = "inventory"
+    site.hosts["kv3"].failing = "inventory"
     assert site.apply("Input/output error") == ""
-    site.hosts["kv2"].failing, site.hosts["kv3"].failing = request_, ""
+
+    site.hosts["kv2"].failing = request_
+    site.hosts["kv3"].failing = ""
     assert site.apply() == "stop kv1, activate kv1, activate kv3"
     assert "the former member kv2 may still be installed; wipe that host" in "".join(site.printed)
     assert [name for name in ("kv1", "kv2", "kv3") if site.hosts[name].timeout_s] == ["kv2"]
@@ -103,6 +112,7 @@ def test_a_restore_on_new_hosts_asks_the_other_former_hosts_when_one_fails(site:
     site.restore("kv3", "kv4")
     site.hosts["kv1"].failing = "not_ready"
     assert site.apply("would shut down the healthy cluster of kv2") == ""
+
     site.hosts["kv2"].running = False
     assert site.apply() == "uninstall kv2, activate kv3, activate kv4"
     assert "the former member kv1 may still be installed; wipe that host" in "".join(site.printed)
@@ -115,6 +125,7 @@ def test_data_without_a_certificate_is_replaced_only_if_it_is_known(site: ModelS
     host = site.hosts["kv1"]
     host.installed = EMPTY._replace(data_id=host.installed.data_id if is_own else "")
     site.restore()
+
     site.apply("" if is_own else "--replace-data", dry_run=True)
     assert host.may_replace_data == is_own
 
@@ -123,8 +134,10 @@ def test_a_failed_upgrade_keeps_its_hold_and_can_be_rolled_back(site: ModelSite)
     site.create(3)
     site.run_version("0.9.0", LEVEL - 1)
     site.hosts["kv3"].starts = False
+
     assert site.apply("rolled back") == "activate kv2, activate kv3"
     assert site.setting("feature_level_max") == [None, str(LEVEL - 1), None]
+
     site.hosts["kv3"].starts = True
     site.apply(request="rollback")
     assert site.setting("feature_level_max") == site.setting("backup_keep_daily") == [None] * 3
@@ -135,8 +148,10 @@ def test_an_alarm_keeps_an_upgrade_from_finalizing_itself(site: ModelSite) -> No
     site.create(3)
     site.run_version("0.9.0", LEVEL - 1)
     site.alarms.append({"code": "divergence"})
+
     site.apply("stays held")
     assert site.setting("feature_level_max") == [str(LEVEL - 1)] * 3
+
     site.apply(request="finalize")
     assert site.setting("feature_level_max") == [None] * 3
     site.apply("is finalized", request="rollback")
@@ -153,6 +168,7 @@ def test_an_interrupted_adoption_keeps_the_plan(site: ModelSite) -> None:
     site.create(3, "kv2:workers=2")
     before = site.open().plan
     site.after_change = sys.exit
+
     with pytest.raises(SystemExit):
         site.adopt("kv2")
     assert site.open().plan == before
@@ -169,37 +185,48 @@ def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: Mo
     site.create(3, "backup_dir=/mnt/backups", "kv2:workers=2", "kv3:audit_log=off")
     if not has_history:
         site.forget_history()
-    lost, site.path = site.open().plan, site.path.with_name("new")
+    lost = site.open().plan
+
+    site.path = site.path.with_name("new")
     site.hosts["kv3"].reachable = False
     site.adopt("kv2")
     assert site.apply("ssh cannot reach") == ""
+
     site.hosts["kv3"].reachable = True
     directory = site.adopt("kv2")
     for member in lost.members.values():
         member.origin = "first" if has_history else "restore"
     assert directory.plan == lost
+
     directory.drop_old_authorities()
     assert site.apply("would refuse each other") == ""
+
     site.adopt("kv2")
     assert site.apply().count("activate") == 3
 
 
 def test_an_outdated_copy_is_refused_and_keeps_its_change_when_it_is_updated(site: ModelSite) -> None:
     site.create(3)
-    first, second = site.path, site.copy()
+    current_copy = site.path
+    outdated_copy = site.copy()
+
     site.renew()
     site.set("backup_dir=/mnt/backups", "workers=2")
     site.apply()
-    certificates, site.path = site.open().certificates(), second
+    certificates = site.open().certificates()
+
+    site.path = outdated_copy
     site.set("slow_request_ms=900", "workers=1")
     site.lose("kv1", "kv2")
     refusal = r"(?s)generation 1, .* have 3.*certificate kv1: .*backup_dir: \(none\) -> /mnt/backups.*adopt kv3=kv3"
     assert site.apply(refusal, force=True) == ""
+
     site.boot("kv1", "kv2")
     assert site.adopt("kv3").certificates() == certificates
     assert site.printed[-1].endswith("still want:\n    setting workers: 2 -> 1")
     assert site.open().plan.settings == {"backup_dir": "/mnt/backups", "workers": "2", "slow_request_ms": "900"}
-    site.path = first
+
+    site.path = current_copy
     assert site.apply() == ""
 
 
@@ -211,7 +238,9 @@ def test_copies_that_reached_different_hosts_are_merged(site: ModelSite) -> None
         site.set(change)
         site.apply("ssh cannot reach")
         site.boot(down)
+
     assert site.apply("is out of date") == ""
+
     site.adopt("kv2")
     site.apply()
     assert (site.setting("workers"), site.setting("backup_keep")) == (["2"] * 2, ["5"] * 2)
@@ -220,35 +249,44 @@ def test_copies_that_reached_different_hosts_are_merged(site: ModelSite) -> None
 def test_another_copy_keeps_a_hold_and_can_roll_back(site: ModelSite) -> None:
     site.create(3)
     site.run_version("0.9.0", LEVEL - 1)
-    second, old = site.copy(), site.hosts["kv1"].installed.wheel_digest
+    other_copy = site.copy()
+    old_wheel = site.hosts["kv1"].installed.wheel_digest
     site.apply(request="hold")
-    site.path = second
+
+    site.path = other_copy
     assert site.apply("hold: .* -> on") == ""
+
     site.adopt("kv1")
     assert site.apply() == site.apply(request="upgrade") == ""
+
     site.apply(request="rollback")
-    assert site.hosts["kv1"].installed.wheel_digest == old
+    assert site.hosts["kv1"].installed.wheel_digest == old_wheel
 
 
 @pytest.mark.parametrize("has_history", long_except([True, False], [True]))
 def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> None:
     site.create(3)
-    lost, site.path = site.open(), site.path.with_name("new")
+    lost = site.open()
+
+    site.path = site.path.with_name("new")
     site.adopt("kv1")
     site.apply()
-    with_both = site.copy()
+    copy_with_both_cas = site.copy()
     site.renew(drop_old_ca=True)
     site.apply()
+
     site.open().set_authorities([*site.open().authorities(), *lost.authorities()])
     with pytest.raises(PlanError, match="which was dropped"):
         site.apply(force=True)
+
     if not has_history:
-        site.forget_history(lost.path, with_both)
+        site.forget_history(lost.path, copy_with_both_cas)
     site.path = lost.path
     site.apply("is out of date", force=True)
     with pytest.raises(InstallError, match="has been replaced"):
         site.adopt("kv1")
-    site.path = with_both
+
+    site.path = copy_with_both_cas
     site.apply("CA .*: dropped")
     site.adopt("kv1")
     site.apply()
@@ -258,7 +296,9 @@ def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> Non
 @pytest.mark.parametrize("version", ["0.11", "0.12"])
 def test_only_a_current_copy_takes_over_hosts_without_a_history(site: ModelSite, version: str) -> None:
     site.create(1)
-    current, old = site.path, site.copy()
+    current = site.path
+    old = site.copy()
+
     if version == "0.11":
         site.renew()
     site.set("workers=2")
@@ -267,11 +307,13 @@ def test_only_a_current_copy_takes_over_hosts_without_a_history(site: ModelSite,
     site.forget_history(current, old)
     if version == "0.11":
         site.hosts["kv1"].written_s = 0.0
+
     site.path = old
     site.set("slow_request_ms=900")
     assert site.apply(r"workers: \(none\) -> 2") == ""
     assert site.adopt("kv1").plan.settings == {"workers": "2", "slow_request_ms": "900"}
     site.apply(dry_run=True)
+
     site.path = current
     assert site.apply() == "activate kv1"
 
@@ -286,9 +328,11 @@ def hold_upgrade(site: ModelSite, *settings: str) -> None:
 def test_a_copy_that_lacks_a_file_is_refused_until_it_is_updated(site: ModelSite, file: str) -> None:
     hold_upgrade(site)
     (site.path / file).unlink()
+
     for command in (site.apply, site.renew):
         with pytest.raises(PlanError, match=f"{file}.*kv cluster adopt"):
             command()
+
     site.adopt("kv1")
     assert site.apply() == ""
     assert site.apply(request="rollback").count("activate") == 3
@@ -299,6 +343,7 @@ def test_an_unapplied_change_of_the_directory_ends_no_hold(site: ModelSite) -> N
     directory = site.open()
     directory.state.upgrade = "none"  # as 0.13 assumes in a copy without state.json
     directory.write()
+
     assert site.apply() == ""
 
 
@@ -306,6 +351,7 @@ def test_an_interrupted_finalization_can_be_put_on_hold(site: ModelSite) -> None
     hold_upgrade(site)
     site.hosts["kv3"].starts = False
     site.apply("rolled back", request="finalize")
+
     assert site.apply(request="hold") == "activate kv2"
     assert site.setting("feature_level_max") == [str(LEVEL - 1)] * 3
 
@@ -329,6 +375,7 @@ def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: 
     hold_upgrade(site, "workers=2")
     site.apply(request="rollback")
     old = site.copy()
+
     with site.old_kv():
         if change == "renew":
             site.renew()
@@ -336,9 +383,12 @@ def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: 
             site.set(change)
         site.apply()
     site.apply(dry_run=True)
-    current, site.path = site.open(), old
+    current = site.open()
+
+    site.path = old
     site.set("slow_request_ms=900")
     assert site.apply("changed without a generation", force=True) == ""
+
     site.adopt("kv1")
     site.apply(request="upgrade")
     assert site.open().certificates() == current.certificates()
@@ -349,10 +399,12 @@ def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: 
 def test_a_ca_that_0_12_has_dropped_after_a_rollback_does_not_return(site: ModelSite) -> None:
     site.create(1)
     old = site.copy()
+
     with site.old_kv():
         authority.make_ca(site.path / "ca", force=True)
         site.renew()
         site.apply(force=True)
+
     site.path = old
     site.apply("CA .*: dropped", force=True)
     with pytest.raises(InstallError, match="has been replaced"):
@@ -365,16 +417,21 @@ def test_a_rebuilt_directory_locks_out_no_copy_before_it_is_applied(site: ModelS
     site.create(1)
     if not has_history:
         site.forget_history(site.path)
-    real, rebuilt = site.path, site.path.with_name("new")
+    real = site.path
+    rebuilt = site.path.with_name("new")
+
     site.path = rebuilt
     site.adopt("kv1")
+
     site.path = real
     if updates:
         site.adopt("kv1")
     site.renew()
     site.apply()
+
     site.path = rebuilt
     assert site.apply("kv cluster adopt") == ""
+
     site.adopt("kv1")
     site.apply()
     site.path = real
@@ -386,7 +443,9 @@ def test_an_old_copy_follows_a_cluster_that_has_moved(site: ModelSite) -> None:
     old = site.copy()
     site.restore("kv2")
     site.apply(replace_data=True)
-    plan, site.path = site.open().plan, old
+    plan = site.open().plan
+
+    site.path = old
     assert site.apply("the restore of a backup") == ""
     assert site.adopt("kv1").plan == plan
     assert site.apply() == ""
@@ -398,6 +457,7 @@ def test_two_voters_are_not_restarted_while_their_third_is_missing(site: ModelSi
     site.change_members(members.replace, "kv3", "kv4")
     site.set("workers=1")
     assert site.apply("would take the majority away: a new member") == ""
+
     site.boot("kv4")
     assert site.apply() == "activate kv4, activate kv2, activate kv1"
 
@@ -406,12 +466,16 @@ def test_replacing_the_data_of_a_healthy_cluster_is_confirmed_first(site: ModelS
     site.create(3)
     site.restore()
     assert site.apply("nothing was changed", confirm=lambda _: False) == ""
+
     site.adopt("kv1")  # cancels it
     assert site.apply(confirm=pytest.fail) == ""
+
     site.restore()
     assert "activate" in site.apply(confirm=lambda question: "(kv1, kv2, kv3) is healthy" in question)
+
     site.restore()
-    site.hosts["kv1"].running = site.hosts["kv2"].running = False
+    site.hosts["kv1"].running = False
+    site.hosts["kv2"].running = False
     assert "activate" in site.apply(confirm=pytest.fail)
 
 
@@ -419,19 +483,23 @@ def test_expired_certificates_must_be_renewed_first(site: ModelSite) -> None:
     site.create(3)
     site.wait(days=366)
     site.apply("kv cluster renew")
+
     site.set("workers=1")
     assert site.apply("kv cluster renew", force=True) == ""
+
     site.renew()
     assert site.apply().count("activate") == 3
 
 
 def doctor(site: ModelSite) -> str:
     """The findings about kv1, with their remedies."""
-    node, history = site.hosts["kv1"].installed, site.hosts["kv1"].history()
+    node = site.hosts["kv1"].installed
+    history = site.hosts["kv1"].history()
     settings = summarize(
         parse_settings(node.settings | {"cluster_token": node.token, "backup_dir": DEFAULT_BACKUP_DIR})
     )
     assert node.token not in str(settings)
+
     expires = authority.read_certificates(node.certificate)[0].expires
     metrics = {
         "kv_setting_info": {frozenset({"name": name, "value": value}.items()): 1 for name, value in settings.items()},
@@ -439,6 +507,7 @@ def doctor(site: ModelSite) -> str:
         "kv_node_info": {frozenset({("version", "1.0.0")}): 1},
         "kv_tls_certificate_expires_seconds": {frozenset(): expires.timestamp()},
     }
+
     scrape = SimpleNamespace(endpoint="", name="kv1", view=site.view(site.open()), metrics=Samples(metrics))
     findings = host_checks.hosts(Evidence([scrape], now_s=site.now().timestamp()), site.path).findings
     return "".join(f"{each.detail}\n{each.todo}\n" for each in findings)
@@ -447,10 +516,13 @@ def doctor(site: ModelSite) -> str:
 def test_the_doctor_names_what_was_not_applied(site: ModelSite) -> None:
     site.create(1, "data_bytes_max=1GiB")
     assert doctor(site) == ""
+
     site.set("data_bytes_max=1024MiB", "workers=2")
     assert ": workers is the default, not 2\n" in doctor(site)
+
     site.renew()
     assert "another certificate" in doctor(site)
+
     site.restore()
     assert "the restore has not been installed" in doctor(site)
 
@@ -460,10 +532,12 @@ def test_the_doctor_does_not_recommend_applying_an_old_copy(site: ModelSite) -> 
     old = site.copy()
     site.renew()
     site.apply()
+
     site.path = old
     site.set("workers=1")  # both are now at generation 2
     assert "is an old copy" in doctor(site)
     assert "cluster apply" not in doctor(site)
+
     site.adopt("kv1")
     assert "workers is the default, not 1" in doctor(site)
 
@@ -472,8 +546,10 @@ def test_the_doctor_names_the_certificates_of_applications(site: ModelSite) -> N
     site.create(1)
     authority.make_client(site.path / "ca", "shop", days=30)
     assert doctor(site) == ""
+
     site.wait(days=20)
     assert "the user shop expires in" in doctor(site)
+
     site.wait(days=20)
     assert "the user shop expired on 2030-01-31\nkv cert client shop" in doctor(site)
 

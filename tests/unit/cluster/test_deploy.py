@@ -65,9 +65,11 @@ def test_promtool_accepts_rules_and_example_config() -> None:
 def test_promtool_accepts_dashboard_expressions_and_shortened_rules(tmp_path: Path) -> None:
     recorded = [{"record": f"kvstore:panel{n}", "expr": each} for n, each in enumerate(dashboard_expressions())]
     assert len(recorded) > 25
+
     document = {"groups": [{"name": "dashboard", "rules": recorded}]}
     (tmp_path / "dashboard.yml").write_text(yaml.safe_dump(document))
     assert f"{len(recorded)} rules found" in promtool("check", "rules", "dashboard.yml", directory=tmp_path)
+
     (tmp_path / "hastened.yml").write_text(accelerated_rules(60))
     assert f"{len(load_rules())} rules found" in promtool("check", "rules", "hastened.yml", directory=tmp_path)
 
@@ -80,40 +82,43 @@ def test_every_metric_that_is_named_is_exported() -> None:
 
 
 def test_labels_in_expressions_are_those_of_their_metrics() -> None:
-    given = {"job", "instance", "le"}
+    implicit_labels = {"job", "instance", "le"}
     for expression in [*(rule["expr"] for rule in load_rules()), *dashboard_expressions()]:
         for name, matchers in re.findall(r"((?:kv|request)_[a-z0-9_]+)\{([^}]*)\}", expression):
             (metric,) = metrics_in(name)
             used = set(re.findall(r"(\w+)(?:=~|!~|!=|=)", re.sub(r'"[^"]*"', '""', matchers)))
-            assert used <= {*ROWS[metric].labels, *given}, expression
-        of = set().union(*(ROWS[metric].labels for metric in metrics_in(expression)))
+            assert used <= {*ROWS[metric].labels, *implicit_labels}, expression
+
+        metric_labels = set().union(*(ROWS[metric].labels for metric in metrics_in(expression)))
         for grouping in re.findall(r"\b(?:by|on) \(([^)]*)\)", expression):
-            assert set(grouping.replace(" ", "").split(",")) <= of | given, expression
+            assert set(grouping.replace(" ", "").split(",")) <= metric_labels | implicit_labels, expression
 
 
 def test_every_alert_has_description_and_runbook() -> None:
     index = (ROOT / "docs/runbooks/alerts.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"\bKv[A-Z]\w+", index)) == sorted(rule["alert"] for rule in load_rules())
+
     for rule in load_rules():
         assert rule["labels"] == {"severity": rule["labels"]["severity"]}
         assert rule["labels"]["severity"] in ("warning", "critical")
+
         annotations = rule["annotations"]
         assert set(annotations) == {"summary", "description", "runbook"}
         page, _, anchor = annotations["runbook"].partition("#")
         assert page.startswith("docs/runbooks/")
         assert anchor in ("", rule["alert"].lower())
-        assert (f"## {rule['alert']}\n" if anchor else f"`{rule['alert']}`") in (ROOT / page).read_text(
-            encoding="utf-8"
-        )
+        mention = f"## {rule['alert']}\n" if anchor else f"`{rule['alert']}`"
+        assert mention in (ROOT / page).read_text(encoding="utf-8")
         assert len(annotations["description"]) > 80
         assert not annotations["summary"].endswith(".")
-        duration_s(rule["for"])
+        duration_s(rule["for"])  # raises unless it is a duration
 
 
 def test_every_alert_has_unit_tests_and_a_fault_scenario() -> None:
     names = [rule["alert"] for rule in load_rules()]
     tests = yaml.safe_load((RULES.parent / "alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
+
     triggered = [alert for scenario in SCENARIOS for alert in scenario.alerts]
     assert sorted(triggered) == sorted(names)
 
@@ -144,10 +149,12 @@ def test_every_agent_alert_has_metric_runbook_and_unit_tests() -> None:
     page = (ROOT / "docs/runbooks/service-alerts.md").read_text(encoding="utf-8")
     names = [rule["alert"] for rule in agent_rules()]
     assert re.findall(r"^## (\w+)$", page, re.MULTILINE) == names
+
     exported = {*AGENT_ROWS, "up"}
     for rule in agent_rules():
         assert set(re.findall(r"(\w+)\{", rule["expr"])) <= exported
         assert rule["annotations"]["runbook"] == f"docs/runbooks/service-alerts.md#{rule['alert'].lower()}"
+
     tests = yaml.safe_load((RULES.parent / "agent_alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
 
@@ -178,8 +185,10 @@ def test_systemd_unit_exposes_proc_files_that_metrics_need(tmp_path: Path) -> No
     """systemd's ProcSubset=pid would hide /proc/stat, which the process metrics need."""
     (tmp_path / "self").symlink_to("/proc/self")
     assert list(ProcessCollector(proc=str(tmp_path), registry=None).collect()) == []
+
     (tmp_path / "stat").symlink_to("/proc/stat")
     assert len(list(ProcessCollector(proc=str(tmp_path), registry=None).collect())) == 6
+
     unit = (DEPLOY / "systemd" / "kvstore@.service").read_text()
     assert re.findall(r"^ProcSubset=(.*)$", unit, re.MULTILINE) == ["all"]
 
@@ -190,6 +199,7 @@ def test_systemd_analyze_accepts_the_units(tmp_path: Path, name: str, exposure: 
     unit = (DEPLOY / "systemd" / name).read_text()
     # Verification needs the executable to exist, and kv is not installed at that path.
     (tmp_path / name).write_text(unit.replace("/opt/kvstore/bin/kv", "/bin/true"))
+
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(tmp_path / name)],
         capture_output=True,
@@ -198,6 +208,7 @@ def test_systemd_analyze_accepts_the_units(tmp_path: Path, name: str, exposure: 
     )
     our_lines = [line for line in done.stderr.splitlines() if "kvstore" in line]
     assert (done.returncode, our_lines) == (0, []), done.stderr
+
     rated = subprocess.run(
         ["systemd-analyze", "security", "--offline=true", f"--threshold={exposure}", str(tmp_path / name)],
         capture_output=True,
@@ -216,15 +227,18 @@ def dockerfile_instructions() -> list[tuple[str, str]]:
 def test_dockerfile_copies_existing_paths_and_runs_without_root() -> None:
     known = {"FROM", "WORKDIR", "COPY", "RUN", "ENV", "USER", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT"}
     assert {word for word, _ in dockerfile_instructions()} <= known
+
     for word, rest in dockerfile_instructions():
         if word == "COPY" and not rest.startswith("--from"):
             for source in rest.split()[:-1]:
                 assert (ROOT / source).exists(), source
+
     dockerfile = dict(dockerfile_instructions())
     assert json.loads(dockerfile["ENTRYPOINT"]) == ["kv", "serve"]
     assert dockerfile["USER"].isdigit()
     assert dockerfile["USER"] != "0"
     assert set(re.findall(r"KV_[A-Z_]*[A-Z]", dockerfile["ENV"])) <= VARIABLES
+
     packages = re.search(r"packages = \[(.*)\]", (ROOT / "pyproject.toml").read_text())
     assert packages is not None
     copied = {rest.split()[0] for word, rest in dockerfile_instructions() if word == "COPY"}
@@ -235,6 +249,7 @@ def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
     document = yaml.safe_load((DEPLOY / "docker" / "compose.yml").read_text())
     services = document["services"]
     assert sorted(services) == ["n1", "n2", "n3"]
+
     for name, service in services.items():
         variables = service["environment"]
         assert set(variables) <= VARIABLES
@@ -243,38 +258,45 @@ def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
         assert dict(peer.split("=") for peer in variables["KV_PEERS"].split(",")) == {
             other: services[other]["environment"]["KV_LISTEN_PEER"] for other in services
         }
+
         assert "image" not in service
         assert service["volumes"] == [f"{name}:/data"]
         assert name in document["volumes"]
+
         (published,) = service["ports"]
         assert published.startswith("127.0.0.1:")
         assert published.endswith(variables["KV_LISTEN"].partition(":")[2])
+
         assert (DEPLOY / "docker" / service["build"]["context"]).resolve() == ROOT
         assert (ROOT / service["build"]["dockerfile"]).exists()
+
     assert len({service["ports"][0] for service in services.values()}) == 3
 
 
 def manifests() -> dict[str, list[dict[str, Any]]]:
-    found: dict[str, list[dict[str, Any]]] = {}
+    by_kind: dict[str, list[dict[str, Any]]] = {}
     for document in yaml.safe_load_all((DEPLOY / "kubernetes" / "statefulset.yml").read_text()):
-        found.setdefault(document["kind"], []).append(document)
-    return found
+        by_kind.setdefault(document["kind"], []).append(document)
+    return by_kind
 
 
 def test_stateful_set_manifests_are_consistent() -> None:
-    found = manifests()
-    (state,) = found["StatefulSet"]
-    spec, pod = state["spec"], state["spec"]["template"]["spec"]
-    labels = state["spec"]["template"]["metadata"]["labels"]
+    by_kind = manifests()
+    (stateful_set,) = by_kind["StatefulSet"]
+    spec = stateful_set["spec"]
+    pod = stateful_set["spec"]["template"]["spec"]
+    labels = stateful_set["spec"]["template"]["metadata"]["labels"]
     assert spec["selector"]["matchLabels"] == labels
-    assert found["PodDisruptionBudget"][0]["spec"]["selector"]["matchLabels"] == labels
+    assert by_kind["PodDisruptionBudget"][0]["spec"]["selector"]["matchLabels"] == labels
     assert spec["updateStrategy"]["type"] == "OnDelete", "a rolling update ignores the disruption budget"
+
     (container,) = pod["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    services = {service["metadata"]["name"]: service["spec"] for service in found["Service"]}
+    services = {service["metadata"]["name"]: service["spec"] for service in by_kind["Service"]}
     for service in services.values():
         assert service["selector"] == labels
         assert all(ports[port["targetPort"]] == port["port"] for port in service["ports"])
+
     # The last node alive has no leader, is not ready, and serves at level one.
     assert services["kvstore-all"]["publishNotReadyAddresses"] is True
     assert "publishNotReadyAddresses" not in services["kvstore"]
@@ -282,13 +304,16 @@ def test_stateful_set_manifests_are_consistent() -> None:
     headless = services[spec["serviceName"]]
     assert headless["clusterIP"] == "None"
     assert headless["publishNotReadyAddresses"] is True
+
     mounted = {mount["name"] for mount in container["volumeMounts"]}
     volumes = {volume["name"] for volume in pod["volumes"]}
     assert mounted == volumes | {claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"]}
+
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         http_get = container[probe]["httpGet"]
         assert http_get["port"] in ports
         assert http_get["path"] in ("/livez", "/readyz")
+
     variables = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     assert set(variables) <= VARIABLES
     assert variables["KV_LISTEN_PEER"] == f"0.0.0.0:{ports['peer']}"
@@ -297,7 +322,9 @@ def test_stateful_set_manifests_are_consistent() -> None:
 
 
 def test_every_pod_has_the_list_of_all_members() -> None:
-    (state,) = manifests()["StatefulSet"]
-    variables = {each["name"]: each.get("value") for each in state["spec"]["template"]["spec"]["containers"][0]["env"]}
-    members = [f"kvstore-{n}=kvstore-{n}.kvstore-peers:8481" for n in range(state["spec"]["replicas"])]
+    (stateful_set,) = manifests()["StatefulSet"]
+    variables = {
+        each["name"]: each.get("value") for each in stateful_set["spec"]["template"]["spec"]["containers"][0]["env"]
+    }
+    members = [f"kvstore-{n}=kvstore-{n}.kvstore-peers:8481" for n in range(stateful_set["spec"]["replicas"])]
     assert variables["KV_PEERS"].split(",") == members

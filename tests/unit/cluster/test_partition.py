@@ -12,6 +12,7 @@ from kvcluster.faults import BadPartition, cut_pairs, parse_groups
         (" n1 , n2 | n3 ", [["n1", "n2"], ["n3"]]),
         ("n1|n2|n3", [["n1"], ["n2"], ["n3"]]),
     ],
+    ids=["two groups", "spaces", "three groups"],
 )
 def test_groups_are_separated_by_bars(text: str, groups: list[list[str]]) -> None:
     assert parse_groups(text) == groups

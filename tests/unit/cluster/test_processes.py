@@ -38,9 +38,11 @@ def identify(child: subprocess.Popen[bytes]) -> Process:
 def test_process_state_follows_pause_and_resume(child: subprocess.Popen[bytes]) -> None:
     process = identify(child)
     assert processes.state(process) == "running"
+
     assert processes.send(process, signal.SIGSTOP)
     os.waitpid(child.pid, os.WUNTRACED)
     assert processes.state(process) == "paused"
+
     assert processes.send(process, signal.SIGCONT)
     os.waitpid(child.pid, os.WCONTINUED)
     assert processes.state(process) == "running"
@@ -49,22 +51,23 @@ def test_process_state_follows_pause_and_resume(child: subprocess.Popen[bytes]) 
 def test_unreaped_killed_process_is_dead(child: subprocess.Popen[bytes]) -> None:
     process = identify(child)
     assert processes.send(process, signal.SIGKILL)
-    assert processes.wait_dead(process, 5)
+    assert processes.wait_dead(process, timeout_s=5)
     assert processes.state(process) == "dead"
     assert not processes.send(process, signal.SIGKILL)
 
 
 def test_waiting_for_a_live_process_times_out(child: subprocess.Popen[bytes]) -> None:
-    assert not processes.wait_dead(identify(child), 0)
+    assert not processes.wait_dead(identify(child), timeout_s=0)
 
 
-@pytest.mark.parametrize("change", [{"started": 1}, {"boot": "another"}])
+@pytest.mark.parametrize("change", [{"started": 1}, {"boot": "another"}], ids=["another start time", "another boot"])
 def test_a_reused_pid_is_never_signalled(child: subprocess.Popen[bytes], change: dict[str, int | str]) -> None:
     process = identify(child)
     unrelated = Process(**(process._asdict() | change))
+
     assert processes.state(unrelated) == "dead"
     assert not processes.send(unrelated, signal.SIGKILL)
-    assert processes.wait_dead(unrelated, 5)
+    assert processes.wait_dead(unrelated, timeout_s=5)
     assert processes.state(process) == "running"
 
 
@@ -72,6 +75,7 @@ def test_unused_pid_is_dead(child: subprocess.Popen[bytes]) -> None:
     process = identify(child)
     child.kill()
     child.wait()
+
     assert processes.identify(child.pid) is None
     assert processes.state(process) == "dead"
     assert not processes.send(process, signal.SIGKILL)

@@ -23,7 +23,9 @@ class NodeClient:
     """A client of one node. The leader is kv2, and an outdated node has missed the addition of kv3."""
 
     def __init__(self, name, *, is_outdated):
-        self.name, self.is_outdated, self.removed = name, is_outdated, []
+        self.name = name
+        self.is_outdated = is_outdated
+        self.removed = []
 
     async def settings(self):
         if self.is_outdated:
@@ -31,8 +33,24 @@ class NodeClient:
 
     async def cluster(self):
         names = NAMES[:2] if self.is_outdated else NAMES
-        rows = [MemberView(name, "", True, True, None, f"{name}:8481", 0, 0, 0, None) for name in names]
-        return ClusterView("id", self.name, "kv2", 1, 1, 1, rows, [])
+        rows = [
+            MemberView(
+                name,
+                role="",
+                voter=True,
+                reachable=True,
+                http=None,
+                peer=f"{name}:8481",
+                match_index=0,
+                applied_index=0,
+                intents_pending=0,
+                digest=None,
+            )
+            for name in names
+        ]
+        return ClusterView(
+            cluster_id="id", node=self.name, leader="kv2", term=1, commit_index=1, revision=1, members=rows, alarms=[]
+        )
 
     async def users(self):
         return []
@@ -43,13 +61,16 @@ class NodeClient:
 
 @pytest.mark.parametrize("outdated", [NAMES[:1], NAMES], ids=len)
 def test_removal_is_not_skipped_because_an_outdated_node_lacks_the_member(tmp_path, outdated):
-    directory = Directory.create(tmp_path / "cluster", new_plan(NAMES, [], {}, []))
+    directory = Directory.create(tmp_path / "cluster", new_plan(NAMES, protocols=[], ports={}, settings=[]))
     clients = {directory.plan.endpoint(name): NodeClient(name, is_outdated=name in outdated) for name in NAMES}
     directory.client = lambda _timeout_s, endpoints: nullcontext(clients[endpoints[0]])
     directory.write = lambda: None
-    first, has_quorum = clients[directory.plan.endpoint("kv1")], outdated != NAMES
+    first = clients[directory.plan.endpoint("kv1")]
+    has_quorum = outdated != NAMES
+
     with nullcontext() if has_quorum else pytest.raises(NoQuorum):
         asyncio.run(members.remove(directory, first, "kv3", force=False))
+
     assert (first.removed, [*directory.plan.members]) == ((["kv3"], NAMES[:2]) if has_quorum else ([], NAMES))
 
 
@@ -60,9 +81,10 @@ def test_installer_does_not_count_on_a_ready_member_that_cannot_store(monkeypatc
     monkeypatch.setattr(limits, "MAJORITY_WAIT_S", 0)
     monkeypatch.setattr(Probe, "_get", get)
     probe = Probe({"name": "kv1", "listen": "kv1:8480", "peers": [f"{name}={name}:8481" for name in NAMES]}, "")
-    guards.check_majority("kv3", 3, probe.members)
+
+    guards.check_majority("kv3", planned_size=3, voters=probe.members)
     with pytest.raises(InstallError, match=r"kv3 is unhealthy \(its disk is full"):
-        guards.check_majority("kv1", 3, probe.members)
+        guards.check_majority("kv1", planned_size=3, voters=probe.members)
 
 
 def test_apply_does_not_count_on_a_ready_member_that_cannot_store(tmp_path, monkeypatch):
@@ -70,8 +92,10 @@ def test_apply_does_not_count_on_a_ready_member_that_cannot_store(tmp_path, monk
         view = healthy_view(cluster)
         return view._replace(members=[each._replace(writable=each.name != "kv3") for each in view.members])
 
-    site, healthy_view = ModelSite(tmp_path / "cluster", monkeypatch), ModelCluster.view
+    site = ModelSite(tmp_path / "cluster", monkeypatch)
+    healthy_view = ModelCluster.view
     site.create(3)
     site.set("kv2:workers=1")
     monkeypatch.setattr(ModelCluster, "view", view_with_full_disk)
+
     assert site.apply("would take the majority away: kv3 is unhealthy") == ""

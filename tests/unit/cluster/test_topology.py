@@ -30,12 +30,15 @@ def test_every_directed_link_has_its_own_proxy_port(tmp_path: Path) -> None:
     created = Topology.create(tmp_path, 15, proxy=True)
     assert len({(link.source, link.target) for link in created.links}) == len(created.links) == 15 * 14
     assert len({port for name in created.processes for port in created.ports(name)}) == 30 + 15 * 14
+
     created.save()
     assert Topology.load(tmp_path) == created
 
 
 def test_node_dials_peer_through_its_proxy_or_directly(tmp_path: Path) -> None:
-    proxied, direct = Topology.create(tmp_path, 3, proxy=True), Topology.create(tmp_path, 3)
+    proxied = Topology.create(tmp_path, 3, proxy=True)
+    direct = Topology.create(tmp_path, 3)
+
     assert len({proxied.dial_address(source, "n3") for source in ("n1", "n2")} | {proxied.node("n3").peer}) == 3
     assert direct.dial_address("n1", "n3") == direct.node("n3").peer
     assert PROXIES_PROCESS in proxied.processes
@@ -59,6 +62,7 @@ def test_redis_ports_are_distinct_and_persisted(tmp_path: Path) -> None:
     ports = [port for name in created.processes for port in created.ports(name)]
     assert len(set(ports)) == len(ports) == 3 * 5 + 20
     assert created.node("n1").redis == f"127.0.0.1:{created.node('n1').redis_port}"
+
     created.save()
     assert Topology.load(tmp_path) == created
     assert Topology.create(tmp_path, 1).node("n1").redis is None
@@ -84,6 +88,7 @@ def test_a_failed_save_leaves_the_file_as_it_was(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match="no room"):
         Topology.create(tmp_path, 5).save()
+
     assert Topology.load(tmp_path) == created
     assert [path.name for path in tmp_path.iterdir()] == [topology.FILE_NAME]
 
@@ -96,19 +101,22 @@ def test_error_names_a_directory_that_holds_no_cluster(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "{",
-        "[]",
-        "{}",
-        json.dumps({"version": 2, "token": "t", "nodes": []}),
-        json.dumps({"version": 1, "token": "t", "nodes": []}),
-        json.dumps({"version": 1, "token": "t", "nodes": [{"name": "n1"}]}),
-        json.dumps(
-            {
-                "version": 1,
-                "token": "t",
-                "nodes": [{"name": "n1", "http_port": 1, "peer_port": 2}],
-                "links": [{"from": "n1", "to": "n2", "port": 3}],
-            }
+        pytest.param("{", id="not json"),
+        pytest.param("[]", id="a list"),
+        pytest.param("{}", id="no fields"),
+        pytest.param(json.dumps({"version": 2, "token": "t", "nodes": []}), id="newer version"),
+        pytest.param(json.dumps({"version": 1, "token": "t", "nodes": []}), id="no nodes"),
+        pytest.param(json.dumps({"version": 1, "token": "t", "nodes": [{"name": "n1"}]}), id="node without ports"),
+        pytest.param(
+            json.dumps(
+                {
+                    "version": 1,
+                    "token": "t",
+                    "nodes": [{"name": "n1", "http_port": 1, "peer_port": 2}],
+                    "links": [{"from": "n1", "to": "n2", "port": 3}],
+                }
+            ),
+            id="link to an unknown node",
         ),
     ],
 )
@@ -134,10 +142,13 @@ def test_ports_of_a_stopped_cluster_stay_reserved_until_it_is_deleted(
 ) -> None:
     stopped = Topology.create(tmp_path, 1)
     stopped.save()
-    reserved, spare = stopped.nodes[0].peer_port, free_ports(1)[0]
+    reserved = stopped.nodes[0].peer_port
+    spare = free_ports(1)[0]
     monkeypatch.setattr(topology, "_candidate_ports", lambda: [reserved, spare])
+
     assert port_is_free(reserved)
     assert free_ports(1) == [spare]
+
     (tmp_path / topology.FILE_NAME).unlink()
     assert free_ports(1) == [reserved]
 

@@ -16,10 +16,10 @@ def cluster(directory, running, leaders):
 
 
 def test_wait_leader_waits_for_an_election(tmp_path):
-    assert cluster(tmp_path, {"n1", "n2"}, [None, None, "n2"]).wait_leader(60) == "n2"
+    assert cluster(tmp_path, running={"n1", "n2"}, leaders=[None, None, "n2"]).wait_leader(timeout_s=60) == "n2"
 
 
-@pytest.mark.parametrize(("running", "timeout_s"), [({"n1"}, 60), ({"n1", "n2"}, 0)])
+@pytest.mark.parametrize(("running", "timeout_s"), [({"n1"}, 60), ({"n1", "n2"}, 0)], ids=["no majority", "deadline"])
 def test_wait_leader_fails_without_majority_or_at_deadline(tmp_path, running, timeout_s):
     with pytest.raises(NotReady, match="no node reports a leader"):
-        cluster(tmp_path, running, [None]).wait_leader(timeout_s)
+        cluster(tmp_path, running, leaders=[None]).wait_leader(timeout_s)
