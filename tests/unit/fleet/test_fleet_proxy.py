@@ -35,7 +35,7 @@ from kvstore.errors import BadRequest
 from tests.support.security.pki import Pki
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/bin")
-A, B, C = (Server("10.0.0.1", port, 1, "ready") for port in (1001, 1002, 1003))
+A, B, C = (Server("10.0.0.1", port, weight=1, state="ready") for port in (1001, 1002, 1003))
 
 ANY_ROUTE = Route((("", "/"),))
 UNUSUAL_PATH = "/a-._~!$&()*+,;=:@%20%s"
@@ -49,7 +49,7 @@ def instance(
     service_instance = ServiceInstance(
         f"shop-{port}", "shop", "10.0.0.1", port, port, metadata={"route": route}, health_status=health
     )
-    return RegisteredInstance(_with_maintenance(service_instance, maintenance), "a", True)
+    return RegisteredInstance(_with_maintenance(service_instance, maintenance), host_name="a", connected=True)
 
 
 def _with_maintenance(service_instance: ServiceInstance, maintenance: str) -> ServiceInstance:
@@ -73,16 +73,18 @@ def test_servers_keep_their_slots_and_new_ones_fill_free_slots() -> None:
     free = Server()
     slots = fill_slots([free] * 3, {A.address: A, B.address: B})
     assert slots == [A, B, free]
+
     slots = fill_slots(slots, {B.address: B, C.address: C})
     assert slots == [free, B, C]  # that of A may still have requests
+
     slots = fill_slots(slots, {each.address: each for each in (A, B, C, Server("10.0.0.2", 1))})
     assert slots[1:3] == [B, C]
     assert len(slots) > 4
 
 
 def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
-    found = wanted_servers(service(instance(1), instance(2, maintenance="ends"), instance(3, HealthState.UNHEALTHY)))
-    assert {port: server.state for (_, port), server in found.items()} == {1: "ready", 2: "drain"}
+    servers = wanted_servers(service(instance(1), instance(2, maintenance="ends"), instance(3, HealthState.UNHEALTHY)))
+    assert {port: server.state for (_, port), server in servers.items()} == {1: "ready", 2: "drain"}
 
 
 def test_last_instances_stay_when_every_check_fails() -> None:
@@ -90,8 +92,8 @@ def test_last_instances_stay_when_every_check_fails() -> None:
 
     An unchecked instance is left out, since it has only just started.
     """
-    found = wanted_servers(service(instance(1, HealthState.UNHEALTHY), instance(2, HealthState.UNKNOWN)))
-    assert {port: server.state for (_, port), server in found.items()} == {1: "ready"}
+    servers = wanted_servers(service(instance(1, HealthState.UNHEALTHY), instance(2, HealthState.UNKNOWN)))
+    assert {port: server.state for (_, port), server in servers.items()} == {1: "ready"}
 
 
 def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
@@ -110,19 +112,20 @@ def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
         {"port": 0},
         {"metadata": {"route": "/it's"}},
     ],
+    ids=["host", "service name", "weight", "port", "route"],
 )
 def test_another_host_cannot_inject_configuration_lines(invalid: dict[str, Any]) -> None:
     good = instance(1, route="/")
-    bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **invalid), "b", True)
+    bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **invalid), host_name="b", connected=True)
     assert route_from_instances(service(bad)) is None
     if "metadata" not in invalid:
         assert [*wanted_servers(service(good, bad))] == [("10.0.0.1", 1)]
 
 
 def test_path_with_every_allowed_character_is_a_valid_route() -> None:
-    found = route_from_instances(service(instance(1, route=f"odd.example{UNUSUAL_PATH}")))
-    assert found is not None
-    assert found.patterns == (("odd.example", UNUSUAL_PATH),)
+    route = route_from_instances(service(instance(1, route=f"odd.example{UNUSUAL_PATH}")))
+    assert route is not None
+    assert route.patterns == (("odd.example", UNUSUAL_PATH),)
 
 
 def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
@@ -135,21 +138,29 @@ def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
 def test_haproxy_accepts_every_kind_of_route(tmp_path: Path) -> None:
     backends = [
-        Backend("all", Route((("", "/"),), callers=()), Probe("", "", 2.0)),
-        Backend("api", Route((("", "/api"),), "leastconn", callers=("a", "b")), Probe("/up?deep=1", "localhost", 0.1)),
-        Backend("shop", Route((("shop.example", ""),), "source", 5), Probe("/up", "shop.example", 5.0)),
-        Backend("cart", Route((("shop.example", "/cart"),), errors_max=5, timeout_s=600), Probe("", "", 2.0)),
-        Backend("other", Route((("*.example", "/"),), body_mib=1, sticky=True, encrypted=True), Probe("", "", 2.0)),
+        Backend("all", Route((("", "/"),), callers=()), Probe("", "", timeout_s=2.0)),
+        Backend(
+            "api",
+            Route((("", "/api"),), "leastconn", callers=("a", "b")),
+            Probe("/up?deep=1", "localhost", timeout_s=0.1),
+        ),
+        Backend("shop", Route((("shop.example", ""),), "source", 5), Probe("/up", "shop.example", timeout_s=5.0)),
+        Backend("cart", Route((("shop.example", "/cart"),), errors_max=5, timeout_s=600), Probe("", "", timeout_s=2.0)),
+        Backend(
+            "other", Route((("*.example", "/"),), body_mib=1, sticky=True, encrypted=True), Probe("", "", timeout_s=2.0)
+        ),
         Backend(
             "odd",
             Route((("odd.example", UNUSUAL_PATH),), errors_max=1_000_000),
-            Probe(UNUSUAL_PATH, "odd.example", 2.0),
+            Probe(UNUSUAL_PATH, "odd.example", timeout_s=2.0),
         ),
     ]
-    slots = {each.name: [A, Server("::1", 8000, 3, "drain"), Server(), Server()] for each in backends}
+    slots = {each.name: [A, Server("::1", 8000, weight=3, state="drain"), Server(), Server()] for each in backends}
+
     text = render_config(
         Frontend(Address("::1", 8080), trusted=("10.0.0.0/8", "::1/128"), tokens={"0" * 64: "a"}), backends, slots
     )
+
     order = [line.split()[1] for line in text.splitlines() if "use_backend" in line]
     assert order == ["odd", "cart", "shop", "other", "api", "all"]
     for line in (
@@ -163,6 +174,7 @@ def test_haproxy_accepts_every_kind_of_route(tmp_path: Path) -> None:
     ):
         assert line in text
     assert "hard-stop-after" not in text
+
     (tmp_path / "haproxy.cfg").write_text(text)
     checked = subprocess.run(
         [HAPROXY, "-c", "-f", tmp_path / "haproxy.cfg"], cwd=tmp_path, capture_output=True, text=True
@@ -192,6 +204,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
         await proxy.start()
         await several_updates()
         assert (logs, proxy.problem) == ([], "")
+
         runner.problems[HAPROXY_TASK_ID] = "the disk is full"
         await several_updates()
         await proxy.stop()
@@ -203,7 +216,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
     [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a_b", "")],
 )
 def test_health_check_sends_the_host_name_of_the_route(route: str, host: str) -> None:
-    assert probe_for(instance_with_check(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
+    assert probe_for(instance_with_check(route, timeout_s=5.0)) == Probe("/up", host, timeout_s=5.0)
 
 
 async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
@@ -218,13 +231,14 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
         assert await checker.run_check(good) is None
         assert "400" in await checker.run_check(bad)
     await checker.close()
+
     assert common_health_check([good]) == probe_for(good)
 
 
 def test_instances_with_different_checks_get_only_a_connect_check() -> None:
-    assert common_health_check([instance_with_check("a"), instance_with_check("a", timeout_s=5.0)]) == Probe(
-        "/up", "a", 5.0
-    )
+    only_timeouts_differ = [instance_with_check("a"), instance_with_check("a", timeout_s=5.0)]
+    assert common_health_check(only_timeouts_differ) == Probe("/up", "a", timeout_s=5.0)
+
     assert common_health_check([instance_with_check("a"), instance_with_check("a", "/health")]).path == ""
     assert common_health_check([instance_with_check("a"), instance_with_check("b")]).path == ""
     assert common_health_check([instance_with_check("a", "/up ver HTTP/1.0")]).path == ""
@@ -238,13 +252,18 @@ def test_commands_are_sent_in_lines_that_fit_the_buffer_of_haproxy() -> None:
 
 
 async def test_an_instance_that_is_registered_by_name_gets_its_address() -> None:
-    named = RegisteredInstance(msgspec.structs.replace(instance(1).instance, host="localhost"), "a", True)
+    named = RegisteredInstance(
+        msgspec.structs.replace(instance(1).instance, host="localhost"), host_name="a", connected=True
+    )
     resolver = Resolver()
     assert backend_members(service(named), ANY_ROUTE, resolver.resolve) == {}
+
     async with asyncio.timeout(60):
         while not resolver.changes:
             await asyncio.sleep(0.001)
-    assert [*backend_members(service(named), ANY_ROUTE, resolver.resolve)] == [Server("127.0.0.1", 1, 1, "ready")]
+    assert [*backend_members(service(named), ANY_ROUTE, resolver.resolve)] == [
+        Server("127.0.0.1", 1, weight=1, state="ready")
+    ]
     await resolver.close()
 
 
@@ -252,16 +271,17 @@ def test_haproxy_check_result_applies_only_to_the_checked_instance() -> None:
     text = "# pxname,svname,check_status,check_code\nshop,s1,L7OK,200\nshop,s2,L7STS,400\nshop,s3,* L7OK,200\n\n"
     stats = parse_stats(text)
     assert stats[1] == Stats("shop", "s2", "status 400")
-    results, slots = (
-        HealthCheckResults(),
-        {("shop", f"s{port}"): instance_with_check("a", port=port) for port in (1, 2, 3)},
-    )
-    results.set_instances(slots, 0.0)
+
+    results = HealthCheckResults()
+    slots = {("shop", f"s{port}"): instance_with_check("a", port=port) for port in (1, 2, 3)}
+    results.set_instances(slots, now_s=0.0)
     results.observe(stats, 0.5)
     assert results.status() == ProxyStatus()
+
     results.observe(stats, 2.0)
     assert results.status() == ProxyStatus(("shop-1",), {"shop-2": "status 400"})
-    results.set_instances(slots | {("shop", "s1"): instance_with_check("a", port=4)}, 3.0)
+
+    results.set_instances(slots | {("shop", "s1"): instance_with_check("a", port=4)}, now_s=3.0)
     results.observe(stats, 3.5)
     assert results.status() == ProxyStatus((), {"shop-2": "status 400"})
 
@@ -274,14 +294,16 @@ def test_every_haproxy_must_find_an_instance_healthy() -> None:
 
 
 def deployed_service(good: int, *specs: ServiceSpec) -> DeployedService:
-    """A deployed service whose releases 1, 2, ... have these specs."""
-    by_number = {number: releases.Release(spec, 0) for number, spec in enumerate(specs, 1)}
+    """A deployed service whose releases 1, 2, ... have these specs. `good` is the last complete release."""
+    by_number = {number: releases.Release(spec, created_at_ms=0) for number, spec in enumerate(specs, 1)}
     return DeployedService(releases.Service(len(specs), 1), releases.Rollout(good), by_number)
 
 
 def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() -> None:
-    old, new = ServiceSpec(route="a.example", timeout_s=300), ServiceSpec(route="b.example", encrypted=True)
+    old = ServiceSpec(route="a.example", timeout_s=300)
+    new = ServiceSpec(route="b.example", encrypted=True)
     registered = service(instance(1, route="other.example"))
+
     assert current_route(registered, deployed_service(1, old, new)) == Route((("a.example", ""),), timeout_s=300)
     assert current_route(registered, deployed_service(2, old, new)) == Route((("b.example", ""),), encrypted=True)
     assert current_route(registered, deployed_service(1, ServiceSpec(), new)).label == "b.example"
@@ -294,25 +316,29 @@ def test_sticky_route_keeps_no_client_on_a_draining_instance() -> None:
 
 
 def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> None:
-    pki, live = Pki(tmp_path / "pki"), tmp_path / "live"
+    pki = Pki(tmp_path / "pki")
+    live = tmp_path / "live"
     certificates = Certificates(tmp_path, f"{live}/full*.pem", "")
     assert certificates.refresh().certificate_list == ""
     assert "cannot be read" in certificates.problem
+
     live.mkdir()
     for source, name in zip(pki.node("a"), ("fullchain.pem", "privkey.pem"), strict=True):
         shutil.copy(source, live / name)
     first = certificates.refresh()
     assert (bool(first.certificate_list), certificates.problem) == (True, "")
+
     chain, key = pki.node("b")
     shutil.copy(chain, live / "fullchain.pem")
     assert certificates.refresh() == first
     assert "matching key" in certificates.problem
+
     shutil.copy(key, live / "privkey.pem")
     assert (certificates.refresh().digest != first.digest, certificates.problem) == (True, "")
 
 
 def test_wildcard_before_a_hyphen_is_not_parsed_as_a_haproxy_flag() -> None:
-    backend = Backend("shop", Route((("*-api.example", ""),)), Probe("", "", 2.0))
+    backend = Backend("shop", Route((("*-api.example", ""),)), Probe("", "", timeout_s=2.0))
     text = render_config(Frontend(Address("127.0.0.1", 8080)), [backend], {"shop": [A]})
     assert "use_backend shop if { req.hdr(host),host_only,lower -m end -- -api.example }" in text
 
@@ -327,13 +353,13 @@ def test_route_that_has_served_is_kept_when_it_has_no_instances() -> None:
 def test_canary_is_balanced_by_weight() -> None:
     spec = ServiceSpec(route="a.example", balance="leastconn")
     settled = deployed_service(1, spec, spec)
-    on_trial = settled._replace(rollout=releases.Rollout(1, traffic=Traffic(2, 0.05)))
+    on_trial = settled._replace(rollout=releases.Rollout(1, traffic=Traffic(candidate=2, share=0.05)))
     assert [current_route(service(), each).balance for each in (settled, on_trial)] == ["leastconn", "roundrobin"]
 
 
 def test_each_route_of_a_service_has_its_own_precedence() -> None:
     routes = {"a": (("", "/"), ("shop.example", "/cart")), "b": (("shop.example", ""),)}
-    backends = [Backend(name, Route(patterns), Probe("", "", 2.0)) for name, patterns in routes.items()]
+    backends = [Backend(name, Route(patterns), Probe("", "", timeout_s=2.0)) for name, patterns in routes.items()]
     text = render_config(Frontend(Address("127.0.0.1", 8080)), backends, {"a": [A], "b": [B]})
     assert [line.split()[1] for line in text.splitlines() if "use_backend" in line] == ["a", "b", "a"]
 
@@ -358,19 +384,24 @@ async def test_check_reaches_the_health_page_behind_a_redirect(path: str, proble
 
     checker = HealthChecker()
     async with RawTestServer(broken) as server:
-        found = await checker.run_check(instance_with_check("shop.example", path, 60.0, server.port))
+        reported = await checker.run_check(instance_with_check("shop.example", path, timeout_s=60.0, port=server.port))
     await checker.close()
-    assert found is None if problem is None else problem in found
+
+    assert reported is None if problem is None else problem in reported
 
 
 def test_requests_are_ended_only_if_checks_time_out_and_the_host_is_silent() -> None:
-    frozen, slot = FrozenServers(), ("shop", "s1")
+    frozen = FrozenServers()
+    slot = ("shop", "s1")
     frozen.set_hosts({slot: "web"})
     refusing = Stats(*slot, "the connection is refused", active=1)
+
     assert frozen.observe([refusing], {"web"}) == []
     assert frozen.observe([refusing._replace(timed_out=True)], set()) == []
+
     frozen.set_hosts({})  # the registry drops the instance of a silent host, and its checks end
     assert frozen.observe([Stats(*slot, active=1)], {"web"}) == [slot]
+
     frozen.set_hosts({slot: "other"})
     assert frozen.observe([Stats(*slot, active=1)], {"web"}) == []
 
@@ -378,6 +409,7 @@ def test_requests_are_ended_only_if_checks_time_out_and_the_host_is_silent() -> 
 def test_request_durations_have_bounded_labels() -> None:
     line = '1/Jan/2027:00:00:00.000 ::1 {} "a" "{}" status={} bytes=1 ms={} service={} instance=a:1 end=-- caller=-'
     durations = RequestDurations({"shop"})
+
     for fields in (
         ("GET", "/", 200, 12, "shop"),
         ("GET", '/\\" status=500 bytes=1 ms=1 service=shop ', 200, 8, "shop"),
@@ -387,6 +419,7 @@ def test_request_durations_have_bounded_labels() -> None:
     ):
         durations.observe(line.format(*fields).encode())
     durations.observe(b"Server shop/s1 is DOWN")
+
     assert {labels: (each.count, each.total) for labels, each in durations.histograms.items()} == {
         ("shop", "GET", "200"): (2, pytest.approx(0.02)),
         ("shop", "other", "other"): (1, 0.005),

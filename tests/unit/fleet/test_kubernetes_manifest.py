@@ -67,6 +67,7 @@ def test_settings_object_is_named_after_its_content() -> None:
     first, reordered, other = (
         objects(env=env) for env in ({"A": "1", "B": "2"}, {"B": "2", "A": "1"}, {"A": "1", "B": "3"})
     )
+
     assert first == reordered
     assert first["ConfigMap"]["immutable"]
     assert first["ConfigMap"]["metadata"]["name"] != other["ConfigMap"]["metadata"]["name"]
@@ -78,6 +79,7 @@ def test_locked_versions_are_installed_unless_there_is_an_image() -> None:
     (installer,) = pod(LOCKED_REQUIREMENTS)["initContainers"]
     assert installer["image"] == pod(LOCKED_REQUIREMENTS)["containers"][0]["image"] == "python:3.12-slim"
     assert "--require-hashes" in installer["command"][-1]
+
     with_image = pod(LOCKED_REQUIREMENTS, image="shop:1", command="")
     assert "initContainers" not in with_image
     assert "command" not in with_image["containers"][0]
@@ -93,8 +95,10 @@ def test_shell_command_receives_sigterm_as_pid_1(text: str, tmp_path: Path) -> N
     isolated = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
     if shutil.which("unshare") is None or subprocess.run([*isolated, "true"], capture_output=True).returncode:
         pytest.skip("needs a PID namespace")
+
     script = f"trap 'touch {tmp_path}/stopped; exit' TERM; touch {tmp_path}/started; while :; do sleep 0.05; done"
     command = pod(command=text.format(worker=f"sh -c {shlex.quote(script)}"))["containers"][0]["command"]
+
     with subprocess.Popen([*isolated, *(word.replace("$$", "$") for word in command)]) as runtime:
         try:
             wait_for((tmp_path / "started").exists)
@@ -102,27 +106,33 @@ def test_shell_command_receives_sigterm_as_pid_1(text: str, tmp_path: Path) -> N
             runtime.wait(PATIENCE_S)
         finally:
             runtime.kill()
+
     assert (tmp_path / "stopped").exists()
 
 
 def test_deadline_limits_the_time_without_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     def rollout(pods_that_start: int) -> str:
-        clock = Mock(monotonic=lambda: now[0], sleep=lambda _: now.append(now.pop() + 1))
+        """The outcome of a rollout of six pods, in which one more pod becomes ready every 10 s."""
         now = [0]
+        clock = Mock(monotonic=lambda: now[0], sleep=lambda _: now.append(now.pop() + 1))
         monkeypatch.setattr(releases, "time", clock)
-        ready = {"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
-        own = releases.Releases(Mock(get=lambda *_: [ready] * min(now[0] // 10, pods_that_start)), "shop")
-        monkeypatch.setattr(own, "_is_rolled_out", lambda _: min(now[0] // 10, pods_that_start) == 6)
-        strategy = DeploymentStrategy(min_ready_s=4, deadline_s=12)
-        return own._await_rollout(Workload(ServiceSpec(image="shop", replicas=6, strategy=strategy), "3.12"))
 
-    assert (rollout(6), rollout(5)) == ("", "not ready within 12 s")
+        ready = {"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+        shop_releases = releases.Releases(Mock(get=lambda *_: [ready] * min(now[0] // 10, pods_that_start)), "shop")
+        monkeypatch.setattr(shop_releases, "_is_rolled_out", lambda _: min(now[0] // 10, pods_that_start) == 6)
+
+        strategy = DeploymentStrategy(min_ready_s=4, deadline_s=12)
+        return shop_releases._await_rollout(Workload(ServiceSpec(image="shop", replicas=6, strategy=strategy), "3.12"))
+
+    assert rollout(pods_that_start=6) == ""
+    assert rollout(pods_that_start=5) == "not ready within 12 s"
 
 
 def test_scaling_policy_becomes_an_autoscaler_that_owns_the_replica_count() -> None:
     scaling = {"min_replicas": 2, "max_replicas": 9, "cpus": 0.5}
     scaled = objects(scaling=scaling, memory_mib=64)
     autoscaler = scaled["HorizontalPodAutoscaler"]["spec"]
+
     assert "replicas" not in scaled["Deployment"]["spec"]
     assert (autoscaler["minReplicas"], autoscaler["maxReplicas"]) == (2, 9)
     assert [each["resource"]["target"]["averageUtilization"] for each in autoscaler["metrics"]] == [80, 80]
@@ -160,13 +170,13 @@ def test_the_command_prints_a_list_and_warns_on_standard_error(tmp_path: Path) -
     (tmp_path / "shop.toml").write_text('[service.shop]\nimage = "shop:1"\nbalance = "source"\n')
     (tmp_path / "secrets").write_text("PASSWORD=hunter22\n")
     arguments = ["-f", str(tmp_path / "shop.toml"), "--secrets", str(tmp_path / "secrets"), "--image", "shop:2"]
+
     done = CliRunner().invoke(cli, ["deploy", "manifest", "shop", *arguments])
     assert done.exit_code == 0, done.output
+
     secret, deployment = json.loads(done.stdout)["items"]
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
     assert base64.b64decode(secret["data"]["PASSWORD"]) == b"hunter22"
-    assert (container["image"], container["envFrom"]) == (
-        "shop:2",
-        [{"secretRef": {"name": secret["metadata"]["name"]}}],
-    )
+    assert container["image"] == "shop:2"
+    assert container["envFrom"] == [{"secretRef": {"name": secret["metadata"]["name"]}}]
     assert done.stderr == "kv: [service.shop]: no counterpart in Kubernetes for 'balance'\n"

@@ -76,7 +76,7 @@ def archived_names(code: projects.Code) -> list[str]:
 @pytest.mark.parametrize(
     ("files", "lines", "locked"),
     [
-        (
+        pytest.param(
             {"poetry.lock": POETRY_LOCK, "requirements.txt": "ignored"},
             [
                 "django==5.2.1 --hash=sha256:aa --hash=sha256:bb",
@@ -85,8 +85,9 @@ def archived_names(code: projects.Code) -> list[str]:
                 "git+ssh://git@git.example/team/ours.git@abc",
             ],
             True,
+            id="poetry",
         ),
-        (
+        pytest.param(
             {"pylock.toml": PYLOCK},
             [
                 'attrs==25.1 ; python_version >= "0" --hash=sha256:aa',
@@ -94,19 +95,35 @@ def archived_names(code: projects.Code) -> list[str]:
                 "./libs/ours",
             ],
             True,
+            id="pylock",
         ),
-        ({"requirements.txt": "a==1 \\\r\n  --hash=sha256:aa\r\n  # via b\r\n"}, ["a==1 --hash=sha256:aa"], True),
-        ({"requirements.txt": "a==1\n# old==1 \\\nb==2\n"}, ["a==1", "b==2"], False),
-        (
+        pytest.param(
+            {"requirements.txt": "a==1 \\\r\n  --hash=sha256:aa\r\n  # via b\r\n"},
+            ["a==1 --hash=sha256:aa"],
+            True,
+            id="requirements with hashes",
+        ),
+        pytest.param(
+            {"requirements.txt": "a==1\n# old==1 \\\nb==2\n"}, ["a==1", "b==2"], False, id="requirements with a comment"
+        ),
+        pytest.param(
             {"Pipfile.lock": PIPFILE_LOCK},
             ['a==1 ; os_name == "posix" --hash=sha256:aa', "git+https://git.example/b@abc", "./libs/c"],
             True,
+            id="pipfile",
         ),
-        ({"requirements.txt": "-r more/base.txt\nb>=2  # why", "more/base.txt": "a==1"}, ["a==1", "b>=2"], False),
+        pytest.param(
+            {"requirements.txt": "-r more/base.txt\nb>=2  # why", "more/base.txt": "a==1"},
+            ["a==1", "b>=2"],
+            False,
+            id="included requirements",
+        ),
     ],
 )
 async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines: list[str], locked: bool) -> None:
-    assert await lock_files.read(Project.load(write(tmp_path, files))) == (next(iter(files)), lines, locked, "")
+    project = Project.load(write(tmp_path, files))
+    lock_file_name = next(iter(files))
+    assert await lock_files.read(project) == (lock_file_name, lines, locked, "")
 
 
 @pytest.mark.parametrize(
@@ -139,8 +156,10 @@ async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None
         'tzdata==2025.2 ; (sys_platform == "win32") or (os_name == "nt") --hash=sha256:cc',
         "pytest==8.0",
     ]
+
     with pytest.raises(CannotInstall, match="no dependency group 'prod', only dev, main"):
         await lock_files.read(project, ["prod"])
+
     text = 'project.dependencies = ["a"]\n[dependency-groups]\nbase = ["b"]\nprod = ["c", {include-group = "base"}]'
     project = Project.load(write(tmp_path / "plain", {"pyproject.toml": text}))
     assert (await lock_files.read(project, ["prod"])).lines == ["a", "c", "b"]
@@ -161,11 +180,14 @@ def test_python_choice_prefers_current_then_installed_then_oldest_compatible(con
 async def test_python_version_file_is_found_in_a_parent_and_checked_against_the_project(tmp_path: Path) -> None:
     folder = write(tmp_path, {".python-version": "\ufeff3.12\r\n", "web/main.py": ""}) / "web"
     assert (await projects.build(str(folder))).python == "3.12"
+
     write(folder, {"pyproject.toml": 'project.requires-python = "==3.13.*"'})
     with pytest.raises(CannotInstall, match=r"requires Python ==3.13.\*, not 3.12: deploy with --python 3.13"):
         await projects.build(str(folder))
+
     git(folder, "init")  # a file outside the repository is not the project's
     assert (await projects.build(str(folder))).python == "3.13"
+
     with pytest.raises(CannotInstall, match="--python 3.13"):
         await projects.build(str(tmp_path / make_wheel(tmp_path, "shop", "1", python="==3.13.*")), "3.12")
 
@@ -173,9 +195,11 @@ async def test_python_version_file_is_found_in_a_parent_and_checked_against_the_
 async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> None:
     folder = write(tmp_path, {".gitignore": "dist", "dist/js/app.js": "", "dist/.env": "", "dist/index.html": ""})
     git(folder, "init")
+
     code = await projects.build(str(folder), include=["dist"])
     assert archived_names(code) == ["app/.gitignore", "app/dist/index.html", "app/dist/js/app.js"]
     assert code.bundle.include == ("dist",)
+
     for pattern, message in (
         ("out/*", "matches no file"),
         ("dist/.env", "matches no file"),
@@ -183,6 +207,7 @@ async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> Non
     ):
         with pytest.raises(CannotInstall, match=message):
             await projects.build(str(folder), include=[pattern])
+
     with pytest.raises(BadRequest, match="'include' must be a list"):
         service_files.read(write(folder, {"shop.toml": '[service.shop]\ninclude = "dist"'}) / "shop.toml")
 
@@ -192,7 +217,9 @@ async def test_a_folder_is_shipped_with_its_local_wheels_and_without_its_secrets
     requirements = "--index-url https://ann:hunter2@x.example\na==1 --hash=sha256:aa\n../shop-1.0-py3-none-any.whl"
     folder = write(tmp_path / "My_Site", files | {".python-version": "3.12.4\n", "requirements.txt": requirements})
     wheels.shop(tmp_path, "1.0")
+
     code = await projects.build(str(folder))
+
     assert archived_names(code) == [
         "app/.python-version",
         "app/manage.py",
@@ -208,16 +235,17 @@ async def test_repository_is_shipped_at_its_git_ref_without_ignored_files(tmp_pa
     folder = write(tmp_path / "shop", {".gitignore": "*.key", "web/first.py": "", "tls.key": ""})
     for command in (["init"], ["add", "."], ["commit", "-m", "first"], ["tag", "v1"]):
         git(folder, *command)
+
     write(folder, {"web/second.py": ""})
     dirty = await projects.build(str(folder))
-    assert (archived_names(dirty), dirty.bundle.label[-6:]) == (
-        ["app/.gitignore", "app/web/first.py", "app/web/second.py"],
-        "+dirty",
-    )
+    assert archived_names(dirty) == ["app/.gitignore", "app/web/first.py", "app/web/second.py"]
+    assert dirty.bundle.label.endswith("+dirty")
+
     git(folder, "add", ".")
     git(folder, "commit", "-m", "second")
     tagged = await projects.build(f"git+{folder.as_uri()}@v1#subdirectory=web")
     assert (archived_names(tagged), f"{tagged.bundle.label}+dirty") == (["app/first.py"], dirty.bundle.label)
+
     (folder / "link").symlink_to(write(tmp_path, {"outside": ""}) / "outside")
     with pytest.raises(CannotInstall, match="'link' is a link that leads out of the project"):
         await projects.build(str(folder))
@@ -241,9 +269,11 @@ def test_a_bundle_is_unpacked_only_into_its_folders(tmp_path: Path, name: str) -
 async def test_errors_never_reveal_package_index_credentials() -> None:
     with pytest.raises(CannotInstall, match=r"^error: https://\*\*\*@index.example/simple$"):
         await installers.run(["sh", "-c", "echo error: https://ann:hunter2@index.example/simple >&2; exit 1"])
+
     for package, message in (("git+https://x.example/a", "--from"), ("a @ https://u:p@x.example/a.whl", "credentials")):
         with pytest.raises(CannotInstall, match=message):
             await lock(package)
+
     assert installers.index_variables({"PIP_INDEX_URL": "u", "PASSWORD": "p"}) == {
         "PIP_INDEX_URL": "u",
         "UV_DEFAULT_INDEX": "u",
@@ -251,10 +281,9 @@ async def test_errors_never_reveal_package_index_credentials() -> None:
 
 
 def test_a_host_without_the_wanted_python_names_those_that_it_has() -> None:
-    release = Release(ServiceSpec(), 0, python="3.13")
-    assert (
-        HostStatus(("*",), pythons=("3.11", "3.12")).refuses("a", "shop", release) == "has Python 3.11, 3.12, not 3.13"
-    )
+    release = Release(ServiceSpec(), created_at_ms=0, python="3.13")
+    without_uv = HostStatus(("*",), pythons=("3.11", "3.12"))
+    assert without_uv.refuses("a", "shop", release) == "has Python 3.11, 3.12, not 3.13"
     assert not HostStatus(("*",), pythons=("3.11",), uv=True).refuses("a", "shop", release)
 
 
@@ -262,6 +291,7 @@ def test_the_services_of_an_application_inherit_from_its_table(tmp_path: Path) -
     text = '[app]\nfrom = "."\nenv = {A = "1"}\n[service.shop]\nenv = {B = "2"}\n[service.worker]\n'
     path = write(tmp_path, {"app.toml": text}) / "app.toml"
     source = str(tmp_path.resolve())
+
     assert service_files.read(path).tables == {
         "shop": {"from": source, "env": {"A": "1", "B": "2"}},
         "worker": {"from": source, "env": {"A": "1"}},
