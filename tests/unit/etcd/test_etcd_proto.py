@@ -14,9 +14,11 @@ def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:
     subprocess.run([ROOT / ".ci/proto", str(tmp_path)], check=True, capture_output=True)
     generated = sorted(tmp_path.rglob("*_pb2.py*"))
     assert len(generated) == 12
-    assert [
+
+    outdated = [
         path.name for path in generated if path.read_bytes() != (ROOT / path.relative_to(tmp_path)).read_bytes()
-    ] == [], ".ci/proto"
+    ]
+    assert outdated == [], ".ci/proto"
 
 
 # The bytes that an etcd 3.5 client sends.
@@ -28,6 +30,7 @@ def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:
         (rpc.Compare(key=b"a", target="MOD", mod_revision=3, range_end=b"b"), "10021a0161300382040162"),
         (rpc.WatchResponse(watch_id=1, events=[{"type": "DELETE"}]), "10015a020801"),
     ],
+    ids=["range", "put", "compare", "watch"],
 )
 def test_messages_use_etcds_field_numbers(message: object, encoded: str) -> None:
     assert message.SerializeToString().hex() == encoded
