@@ -55,8 +55,10 @@ RESPONSE_ERRORS = [
 @pytest.mark.parametrize("error", RESPONSE_ERRORS)
 def test_every_error_has_a_row_with_its_class_and_exit_code(error: type[KvError]) -> None:
     outcome = "null" if error is Divergence else error.default_outcome
-    found = rf"(?m)^\| {error.status} \| {error.code} \| {outcome}\b.* \| `{error.__name__}` \| {error.exit_code} \|"
-    assert re.search(found, PAGE)
+    row_pattern = (
+        rf"(?m)^\| {error.status} \| {error.code} \| {outcome}\b.* \| `{error.__name__}` \| {error.exit_code} \|"
+    )
+    assert re.search(row_pattern, PAGE)
 
 
 @pytest.mark.parametrize("shape", [batch.BatchBody, batch.GetOp, batch.DeleteOp, batch.PutOp])
@@ -66,7 +68,8 @@ def test_every_batch_field_is_documented(shape: type[msgspec.Struct]) -> None:
 
 
 def test_documented_limits_match_the_code() -> None:
-    settings, page = default_settings(), " ".join(PAGE.split())
+    settings = default_settings()
+    page = " ".join(PAGE.split())
     assert settings[IDEMPOTENCY_WINDOW_MS] == settings[SESSION_WINDOW_MS] == 600_000
     for text in (
         f"1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes",

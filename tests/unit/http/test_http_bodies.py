@@ -27,12 +27,12 @@ async def test_body_of_disconnected_client_is_a_bad_request() -> None:
         MemoryBudget(time.monotonic).account("requests") as held,
         pytest.raises(BadRequest, match="the client has disconnected"),
     ):
-        await read_body(request(transport=None), 100, held)
+        await read_body(request(transport=None), bytes_max=100, account=held)
 
 
 async def test_runtime_error_propagates_while_client_is_connected() -> None:
     with MemoryBudget(time.monotonic).account("requests") as held, pytest.raises(RuntimeError):
-        await read_body(request(transport=object()), 100, held)
+        await read_body(request(transport=object()), bytes_max=100, account=held)
 
 
 async def test_keepalive_stream_ends_when_client_has_disconnected() -> None:

@@ -65,12 +65,12 @@ def test_key_length_is_limited() -> None:
 @pytest.mark.parametrize(
     ("target", "split"),
     [
-        ("/v1/kv/a?level=one", ("/v1/kv/a", "level=one")),
-        ("/v1/kv/a?b?c", ("/v1/kv/a", "b?c")),
-        ("/v1/kv//a", ("/v1/kv//a", "")),
-        ("http://host:1/v1/kv/http://x?y", ("/v1/kv/http://x", "y")),
-        ("http://host", ("/", "")),
-        ("*", ("*", "")),
+        pytest.param("/v1/kv/a?level=one", ("/v1/kv/a", "level=one"), id="query"),
+        pytest.param("/v1/kv/a?b?c", ("/v1/kv/a", "b?c"), id="two question marks"),
+        pytest.param("/v1/kv//a", ("/v1/kv//a", ""), id="double slash"),
+        pytest.param("http://host:1/v1/kv/http://x?y", ("/v1/kv/http://x", "y"), id="absolute form"),
+        pytest.param("http://host", ("/", ""), id="no path"),
+        pytest.param("*", ("*", ""), id="asterisk"),
     ],
 )
 def test_request_targets_are_split_at_the_first_question_mark(target: str, split: tuple[str, str]) -> None:
@@ -110,7 +110,7 @@ def test_bad_parameters_are_refused_by_every_operation(query: str) -> None:
     for options in (parse.write_options, parse.read_options, parse.range_options):
         with pytest.raises(BadRequest) as raised:
             options(query)
-        raised.value.detail.encode()
+        raised.value.detail.encode()  # raises if the message quotes a lone surrogate
 
 
 def test_read_at_revision_rejects_freshness_options() -> None:
@@ -256,19 +256,19 @@ def test_conditional_headers_are_parsed() -> None:
 @pytest.mark.parametrize(
     ("if_match", "if_none_match", "deleting"),
     [
-        (["42"], [], False),
-        (['W/"42"'], [], False),
-        (['"0"'], [], False),
-        (['"042"'], [], False),
-        (['"-1"'], [], False),
-        (['"9223372036854775808"'], [], False),
-        (['"1", "2"'], [], False),
-        (['"1"', '"2"'], [], False),
-        ([""], [], False),
-        (['"x"'], [], False),
-        ([], ['"42"'], False),
-        (["*"], ["*"], False),
-        ([], ["*"], True),
+        pytest.param(["42"], [], False, id="unquoted"),
+        pytest.param(['W/"42"'], [], False, id="weak"),
+        pytest.param(['"0"'], [], False, id="zero"),
+        pytest.param(['"042"'], [], False, id="leading zero"),
+        pytest.param(['"-1"'], [], False, id="negative"),
+        pytest.param(['"9223372036854775808"'], [], False, id="too large"),
+        pytest.param(['"1", "2"'], [], False, id="list"),
+        pytest.param(['"1"', '"2"'], [], False, id="two headers"),
+        pytest.param([""], [], False, id="empty"),
+        pytest.param(['"x"'], [], False, id="not a number"),
+        pytest.param([], ['"42"'], False, id="none match with a revision"),
+        pytest.param(["*"], ["*"], False, id="both headers"),
+        pytest.param([], ["*"], True, id="delete if absent"),
     ],
 )
 def test_any_other_condition_is_refused(if_match: list[str], if_none_match: list[str], deleting: bool) -> None:
@@ -327,13 +327,13 @@ def test_routes_are_unique_and_head_accompanies_get() -> None:
 @pytest.mark.parametrize(
     ("keys", "sessions", "expected"),
     [
-        ((), (), None),
-        ((" a b ",), (), b"a b"),
-        (("\udcff",), (), b"\xff"),
-        (("k" * 256,), (), b"k" * 256),
-        ((), ("7/3/2",), (7, 3, 2)),
-        ((), (" 1/1/1 ",), (1, 1, 1)),
-        ((), ("9223372036854775807/1/1",), (limits.REVISION_MAX, 1, 1)),
+        pytest.param((), (), None, id="neither"),
+        pytest.param((" a b ",), (), b"a b", id="padded key"),
+        pytest.param(("\udcff",), (), b"\xff", id="binary key"),
+        pytest.param(("k" * 256,), (), b"k" * 256, id="longest key"),
+        pytest.param((), ("7/3/2",), (7, 3, 2), id="session"),
+        pytest.param((), (" 1/1/1 ",), (1, 1, 1), id="padded session"),
+        pytest.param((), ("9223372036854775807/1/1",), (limits.REVISION_MAX, 1, 1), id="largest session"),
     ],
 )
 def test_idempotency_key_and_session_headers_are_parsed(
@@ -345,24 +345,24 @@ def test_idempotency_key_and_session_headers_are_parsed(
 @pytest.mark.parametrize(
     ("keys", "sessions"),
     [
-        (("",), ()),
-        (("  ",), ()),
-        (("k" * 257,), ()),
-        (("ü" * 129,), ()),
-        (("a", "a"), ()),
-        (("a",), ("1/1/1",)),
-        ((), ("1/1/1", "1/1/1")),
-        ((), ("",)),
-        ((), ("1/2",)),
-        ((), ("1/2/3",)),
-        ((), ("0/1/1",)),
-        ((), ("1/1/0",)),
-        ((), ("1/-1/1",)),
-        ((), ("01/1/1",)),
-        ((), ("1/1/1/1",)),
-        ((), ("9223372036854775808/1/1",)),
-        ((), ("1/9223372036854775808/1",)),
-        ((), ("\u0661/1/1",)),
+        pytest.param(("",), (), id="empty key"),
+        pytest.param(("  ",), (), id="blank key"),
+        pytest.param(("k" * 257,), (), id="long key"),
+        pytest.param(("ü" * 129,), (), id="long key in bytes"),
+        pytest.param(("a", "a"), (), id="two keys"),
+        pytest.param(("a",), ("1/1/1",), id="key and session"),
+        pytest.param((), ("1/1/1", "1/1/1"), id="two sessions"),
+        pytest.param((), ("",), id="empty session"),
+        pytest.param((), ("1/2",), id="no floor"),
+        pytest.param((), ("1/2/3",), id="floor above sequence"),
+        pytest.param((), ("0/1/1",), id="session 0"),
+        pytest.param((), ("1/1/0",), id="floor 0"),
+        pytest.param((), ("1/-1/1",), id="negative sequence"),
+        pytest.param((), ("01/1/1",), id="leading zero"),
+        pytest.param((), ("1/1/1/1",), id="four parts"),
+        pytest.param((), ("9223372036854775808/1/1",), id="session too large"),
+        pytest.param((), ("1/9223372036854775808/1",), id="sequence too large"),
+        pytest.param((), ("\u0661/1/1",), id="arabic digit"),
     ],
 )
 def test_invalid_idempotency_key_or_session_header_is_refused(keys: tuple[str, ...], sessions: tuple[str, ...]) -> None:
@@ -374,6 +374,7 @@ def test_invalid_idempotency_key_or_session_header_is_refused(keys: tuple[str, .
 @pytest.mark.parametrize(
     "stamp",
     [Stamp(1_700_000_000_000, 3, "n1", 0), Stamp(0, 0, "", 0), Stamp(10**18 - 1, 10**18 - 1, "a.b-c_d.7", 10**18 - 1)],
+    ids=["typical", "smallest", "largest"],
 )
 def test_stamp_round_trips(stamp: Stamp) -> None:
     assert parse.stamp(f" {stamp} ") == stamp

@@ -19,10 +19,11 @@ def run_next_turn(loop):
 
 
 def test_single_client_is_never_delayed(loop):
-    reads, connection = LocalReads(loop, Mock()), object()
+    reads = LocalReads(loop, Mock())
+    connection = object()
     for _ in range(3):
         call = Mock(protocol=connection)
-        reads.start(call, 2.0)
+        reads.start(call, timeout_s=2.0)
         call.execute.assert_called_once_with(b"", 12.0)
 
 
@@ -30,17 +31,21 @@ def test_clients_that_read_at_different_times_are_not_delayed(loop):
     reads = LocalReads(loop, Mock())
     for call in (Mock(), Mock(), Mock()):
         loop.time.return_value += 0.001
-        reads.start(call, 2.0)
+        reads.start(call, timeout_s=2.0)
         call.execute.assert_called_once()
 
 
 def test_concurrent_reads_are_executed_together_although_one_fails(loop):
-    fail, error = Mock(), ValueError()
-    reads, calls = LocalReads(loop, fail), [Mock(), Mock(), Mock()]
+    fail = Mock()
+    error = ValueError()
+    reads = LocalReads(loop, fail)
+    calls = [Mock(), Mock(), Mock()]
     calls[1].execute.side_effect = error
+
     for call in calls:
-        reads.start(call, 2.0)
+        reads.start(call, timeout_s=2.0)
     assert [call.execute.called for call in calls] == [True, False, False]
+
     run_next_turn(loop)
     for call in calls:
         call.execute.assert_called_once_with(b"", 12.0)
@@ -48,11 +53,15 @@ def test_concurrent_reads_are_executed_together_although_one_fails(loop):
 
 
 def test_pipelined_read_behind_a_deferred_one_is_not_lost(loop):
-    reads, first, deferred = LocalReads(loop, Mock()), Mock(), Mock()
+    reads = LocalReads(loop, Mock())
+    first = Mock()
+    deferred = Mock()
     pipelined = Mock(protocol=deferred.protocol)
-    deferred.execute.side_effect = lambda *_: reads.start(pipelined, 2.0)
-    reads.start(first, 2.0)
-    reads.start(deferred, 2.0)
+    deferred.execute.side_effect = lambda *_: reads.start(pipelined, timeout_s=2.0)
+
+    reads.start(first, timeout_s=2.0)
+    reads.start(deferred, timeout_s=2.0)
     run_next_turn(loop)
     run_next_turn(loop)
+
     pipelined.execute.assert_called_once()

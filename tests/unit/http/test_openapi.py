@@ -115,11 +115,11 @@ async def test_documented_query_parameters_match_the_handler(route: Route) -> No
     """Handlers parse the query first, so here they fail on the unknown parameter before doing anything else."""
     with pytest.raises(BadRequest) as raised:
         await route.handler(None, SimpleNamespace(protocol=None, headers={}), "1", "no_such_parameter=1")  # type: ignore[arg-type]
+
     known = re.search(r"this route takes: (.*)$", raised.value.detail)
     parameters = DOCUMENT["paths"][route.path][route.method.lower()]["parameters"]
-    assert sorted(each["name"] for each in parameters if each["in"] == "query") == (
-        known[1].split(", ") if known else []
-    )
+    documented = sorted(each["name"] for each in parameters if each["in"] == "query")
+    assert documented == (known[1].split(", ") if known else [])
 
 
 @pytest.mark.parametrize(
@@ -139,12 +139,14 @@ def test_unsupported_level_is_refused(parse_options: Any, query: str) -> None:
 def test_documented_integer_bounds_match_the_parser() -> None:
     options = {parse.put_options: "PUT /v1/kv/{key}", parse.read_options: "GET /v1/kv/{key}"}
     options |= {parse.range_options: "GET /v1/kv"}
+
     for parser, name in options.items():
         method, path = name.split()
         for parameter in DOCUMENT["paths"][path][method.lower()]["parameters"]:
             schema = parameter["schema"]
             if parameter["in"] == "query" and schema["type"] == "integer":
                 level = "&level=one" if parameter["name"] == "max_staleness_ms" else ""
+
                 for good in (schema["minimum"], schema["maximum"]):
                     parser(f"{parameter['name']}={good}{level}")
                 for bad in (schema["minimum"] - 1, schema["maximum"] + 1):
@@ -160,6 +162,7 @@ def test_every_error_class_is_documented() -> None:
         for problem in [response["content"]["application/problem+json"]["x-properties"]]
         for code in problem["code"]["enum"]
     }
+
     # No route documents method_not_allowed.
     routed = [cls for cls in _class_tree(KvError) if cls is not KvError and cls.code not in _CODES_WITHOUT_ROUTE]
     assert documented == {(cls.status, cls.code) for cls in routed}
@@ -180,11 +183,13 @@ IDEMPOTENCY_TABLE_FULL.names_full = True
         Compacted.at(7, "gone"),
         IDEMPOTENCY_TABLE_FULL,
     ],
+    ids=["bad request", "overloaded", "unavailable", "compacted", "names full"],
 )
 def test_problem_body_matches_its_schema(error: KvError) -> None:
     jsonschema_rs.Draft202012Validator(schema_of("ProblemBody")).validate(error.to_problem())
-    some = {"revision", "names_full"}
-    assert set(error.to_problem()) - some == set(get_type_hints(ProblemBody)) - some
+
+    optional_fields = {"revision", "names_full"}
+    assert set(error.to_problem()) - optional_fields == set(get_type_hints(ProblemBody)) - optional_fields
 
 
 @pytest.mark.parametrize(

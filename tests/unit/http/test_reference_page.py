@@ -38,10 +38,11 @@ def test_page_has_every_route_and_no_broken_links() -> None:
     page = PageParser(text)
     assert page.open == []
     assert len(set(page.ids)) == len(page.ids)
+
     for route in ROUTES:
-        assert re.search(rf">{route.method}</span><span class=\"path\">{re.escape(route.path)}</span>", text), (
-            route.path
-        )
+        heading = rf">{route.method}</span><span class=\"path\">{re.escape(route.path)}</span>"
+        assert re.search(heading, text), route.path
+
     assert {link for link in page.links if link.startswith("#")} <= {f"#{each}" for each in page.ids}
     assert [link for link in page.links if not link.startswith("#")] == ["/openapi.json"]
     assert "shape-ProblemBody" in page.ids
