@@ -108,8 +108,10 @@ def mutations(part: Any) -> Iterator[Any]:
 
 def test_the_decoder_converts_nothing_that_it_accepts() -> None:
     """Otherwise this version would apply an entry at which an earlier one stops, or compute another digest."""
-    accepted = refused = 0
+    accepted = 0
+    refused = 0
     newest = max(RELEASES, key=lambda path: [*map(int, path.parent.name.split("."))])
+
     for _, _, data in recorded_frames(json.loads(newest.read_bytes()), "envelopes"):
         _, kind, ops, *_ = msgpack.unpackb(data)
         for op in mutations(ops[0]) if kind == commands.KIND_OPS and len(ops) == 1 else ():
@@ -120,4 +122,5 @@ def test_the_decoder_converts_nothing_that_it_accepts() -> None:
             else:
                 accepted += 1
                 assert msgspec.msgpack.encode(commands.to_wire(decoded)) == msgpack.packb(op)
+
     assert min(accepted, refused) > 500

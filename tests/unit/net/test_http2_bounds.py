@@ -37,29 +37,37 @@ def test_rate_is_counted_per_second():
 @pytest.mark.parametrize(
     ("bound", "frame", "text"),
     [
-        ("HTTP2_PINGS_PER_S_MAX", f.frame(f.PING, 0, 0, bytes(8)), "pings"),
-        ("HTTP2_SETTINGS_PER_S_MAX", f.settings({}), "changes of settings"),
-        ("HTTP2_EMPTY_FRAMES_PER_S_MAX", data(1, b""), "empty frames"),
-        ("HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(f.PRIORITY, 0, 1, bytes(5)), "empty frames"),
-        ("HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(99, 0, 1, b"x"), "empty frames"),
-        ("HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(f.HEADERS, f.END_HEADERS, 1), "empty frames"),
-        ("HTTP2_RESETS_PER_S_MAX", f.rst_stream(1, f.CANCEL), "resets"),
-        ("HTTP2_FRAMES_PER_S_MAX", f.window_update(1, 1), "frames"),
+        pytest.param("HTTP2_PINGS_PER_S_MAX", f.frame(f.PING, 0, 0, bytes(8)), "pings", id="pings"),
+        pytest.param("HTTP2_SETTINGS_PER_S_MAX", f.settings({}), "changes of settings", id="settings"),
+        pytest.param("HTTP2_EMPTY_FRAMES_PER_S_MAX", data(1, b""), "empty frames", id="empty data"),
+        pytest.param(
+            "HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(f.PRIORITY, 0, 1, bytes(5)), "empty frames", id="priorities"
+        ),
+        pytest.param("HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(99, 0, 1, b"x"), "empty frames", id="unknown frames"),
+        pytest.param(
+            "HTTP2_EMPTY_FRAMES_PER_S_MAX", f.frame(f.HEADERS, f.END_HEADERS, 1), "empty frames", id="empty headers"
+        ),
+        pytest.param("HTTP2_RESETS_PER_S_MAX", f.rst_stream(1, f.CANCEL), "resets", id="resets"),
+        pytest.param("HTTP2_FRAMES_PER_S_MAX", f.window_update(1, 1), "frames", id="window updates"),
     ],
 )
 async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, frame, text):
     monkeypatch.setattr(limits, bound, 20)
     http2_server = server(respond_with_size)
-    client, other = FrameClient(http2_server), FrameClient(http2_server)
+    client = FrameClient(http2_server)
+    other = FrameClient(http2_server)
     client.request(1)
     await run_until_idle()
+
     for _ in range(10):  # an ordinary rate is not punished
         client.send(frame)
     await run_until_idle()
     assert client.goaway() is None
+
     for _ in range(40):
         client.send(frame)
     assert client.goaway() == (f.ENHANCE_YOUR_CALM, f"more than 20 {text} in a second")
+
     other.request(1, b"meanwhile")
     assert (await other.response(1))[1] == b"9"
 
@@ -76,6 +84,7 @@ async def test_stream_limit_counts_reset_streams_still_running(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_STREAMS_MAX", 3)
     client = FrameClient(server(never_respond))
     client.received_frames()
+
     client.send(*[client.headers(number) for number in (1, 3, 5)])
     client.send(f.rst_stream(1, f.CANCEL), client.headers(7))
     assert client.received_frames() == [(f.RST_STREAM, 0, 7, f.REFUSED_STREAM.to_bytes(4, "big"))]
@@ -86,6 +95,7 @@ async def test_headers_are_bounded():
     client = FrameClient(server(never_respond))
     client.send(client.headers(1, ("long", "x" * limits.HTTP2_HEADERS_BYTES_MAX)))
     assert client.goaway()[0] == f.COMPRESSION_ERROR
+
     for parts in ([b""] * 1_000, [b"\0\x01a\x01b" * 3_000] * 5):
         client = FrameClient(server(never_respond))
         client.send(f.frame(f.HEADERS, 0, 1), *[f.frame(f.CONTINUATION, 0, 1, part) for part in parts])
@@ -122,11 +132,14 @@ async def test_many_frames_are_handled_over_several_loop_iterations(monkeypatch)
 async def test_largest_consumer_is_closed_when_memory_runs_out(monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     http2_server = server(respond_with_size)
-    greedy, modest = FrameClient(http2_server), FrameClient(http2_server)
+    greedy = FrameClient(http2_server)
+    modest = FrameClient(http2_server)
     modest.send(modest.headers(1), data(1, bytes(10_000)))
+
     for number in range(1, 21, 2):
         greedy.send(greedy.headers(number), data(number, bytes(10_000)))
     assert greedy.goaway() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
+
     modest.send(data(1, bytes(10_000), ends=True))
     assert (await modest.response(1))[1] == b"20000"
     assert http2_server._budget.used == 0
@@ -139,9 +152,11 @@ async def test_unread_responses_count_against_the_budget(monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     http2_server = server(large)
     client = FrameClient(http2_server, {f.INITIAL_WINDOW_SIZE: 0})
+
     for number in (1, 3, 5, 7):
         client.request(number)
     await run_until_idle()
+
     assert client.goaway() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
     assert http2_server._budget.used == 0
 
@@ -152,6 +167,7 @@ async def test_client_that_never_reads_is_aborted():
     client.transport.waiting = limits.HTTP2_WRITE_BUFFER_BYTES_MAX
     client.send(f.frame(f.PING, 0, 0, bytes(8)))
     assert client.transport.closed == ""
+
     client.transport.waiting += 1
     client.send(f.frame(f.PING, 0, 0, bytes(8)))
     assert client.transport.closed == "aborted"

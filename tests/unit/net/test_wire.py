@@ -17,7 +17,10 @@ from kvstore.transport import framing
 from kvstore.transport.messages import Append, AppendReply, BadMessage, Call, Message, TimeoutNow
 from tests.support.store.plain_messages import to_array
 
-HELLO = framing.Hello(1, "cluster", "n1", "id1", 7, "http://127.0.0.1:8480")
+FLAGS_OFFSET = 8  # behind the length and the checksum
+HELLO = framing.Hello(
+    protocol=1, cluster_id="cluster", name="n1", identity="id1", incarnation=7, http="http://127.0.0.1:8480"
+)
 
 
 def frame(payload: bytes, flags: int = 0) -> bytes:
@@ -48,15 +51,24 @@ def peak_bytes(call: Callable[[], Any]) -> int:
 
 
 def test_frame_is_length_checksum_flags_and_msgpack() -> None:
-    message = AppendReply(5, 6, True, 7, 0, 6, 5)
+    message = AppendReply(term=5, seq=6, success=True, index=7, hint_term=0, applied=6, commit_durable=5)
     assert framing.encode_message(message) == frame(msgpack.packb(to_array(message)))
 
 
 def test_frames_are_found_in_pieces_of_any_size() -> None:
     batch: list[Message] = [
-        TimeoutNow(1),
-        Append(1, 2, 3, 1, 2, False, False, [(1, bytes(range(256)) * 40)]),
-        TimeoutNow(2),
+        TimeoutNow(term=1),
+        Append(
+            term=1,
+            seq=2,
+            prev_index=3,
+            prev_term=1,
+            commit_index=2,
+            sync_commit=False,
+            reserve=False,
+            entries=[(1, bytes(range(256)) * 40)],
+        ),
+        TimeoutNow(term=2),
     ]
     data = b"".join(framing.encode_message(message) for message in batch)
     for piece in (1, 2, 3, 7, 8, 9, 100, len(data)):
@@ -64,24 +76,23 @@ def test_frames_are_found_in_pieces_of_any_size() -> None:
 
 
 def test_a_small_payload_is_not_compressed() -> None:
-    assert framing.encode_frame(b"a" * limits.FRAME_COMPRESS_BYTES_MIN)[8] == 0
+    assert framing.encode_frame(b"a" * limits.FRAME_COMPRESS_BYTES_MIN)[FLAGS_OFFSET] == 0
 
 
 def test_large_payload_is_compressed_only_if_it_shrinks() -> None:
     compressible = b"a" * 10_000
     incompressible = random.Random(1).randbytes(10_000)
-    assert framing.encode_frame(compressible)[8] == 1
+    assert framing.encode_frame(compressible)[FLAGS_OFFSET] == 1
     assert len(framing.encode_frame(compressible)) < 200
     assert framing.encode_frame(incompressible) == frame(incompressible)
-    assert payloads(framing.encode_frame(compressible) + framing.encode_frame(incompressible)) == [
-        compressible,
-        incompressible,
-    ]
+
+    both = framing.encode_frame(compressible) + framing.encode_frame(incompressible)
+    assert payloads(both) == [compressible, incompressible]
 
 
-@pytest.mark.parametrize("position", range(len(framing.encode_message(TimeoutNow(1)))))
+@pytest.mark.parametrize("position", range(len(framing.encode_message(TimeoutNow(term=1)))))
 def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
-    good = framing.encode_message(TimeoutNow(1))
+    good = framing.encode_message(TimeoutNow(term=1))
     for bit in range(8):
         data = bytearray(good)
         data[position] ^= 1 << bit
@@ -111,10 +122,11 @@ def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
 def test_invalid_frame_fails_the_decoder_permanently(data: bytes) -> None:
     decoder = framing.FrameDecoder()
     decoder.feed(data)
+
     for _ in range(2):
         with pytest.raises(framing.BadFrame):
             decoder.next_payload()
-        decoder.feed(framing.encode_message(TimeoutNow(1)))
+        decoder.feed(framing.encode_message(TimeoutNow(term=1)))
     assert decoder.pending == 0
 
 
@@ -127,21 +139,24 @@ def test_frames_before_a_bad_one_are_still_read() -> None:
 
 
 def test_size_limit_can_be_raised_between_two_frames() -> None:
-    decoder = framing.FrameDecoder(10)
+    decoder = framing.FrameDecoder(frame_bytes_max=10)
     decoder.feed(frame(b"123456789") + frame(b"1234567890"))
     assert decoder.next_payload() == b"123456789"
+
     decoder.frame_bytes_max = 11
     assert decoder.next_payload() == b"1234567890"
 
 
 def test_declared_frame_length_allocates_nothing_until_bytes_arrive() -> None:
     decoder = framing.FrameDecoder()
+
     tracemalloc.start()
     decoder.feed(struct.pack(">II", limits.FRAME_BYTES_MAX, 0))
     assert decoder.next_payload() is None
     decoder.feed(b"x" * 1_000)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
+
     assert peak < 10_000
     assert decoder.pending == 1_008
 
@@ -229,10 +244,12 @@ def test_hello_with_extra_fields_is_accepted() -> None:
     released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
     known = partial(framing.Hello, *released[1:])
     assert framing.decode_greeting(msgpack.packb(released)) == known(redis="")
+
     later = [*released, "n1:6379", 10, [2, 8], 9, "n1:26379", None, 0, "", {"new": [1]}]
     assert framing.decode_greeting(msgpack.packb(later)) == known(
         redis="n1:6379", priority=10, identity_position=(2, 8), features_known=9, sentinel="n1:26379"
     )
+
     assert framing.supports_protocol(3)
     assert framing.supports_protocol(1)
     assert not framing.supports_protocol(framing.PROTOCOL_VERSION_MIN - 1)
@@ -241,16 +258,16 @@ def test_hello_with_extra_fields_is_accepted() -> None:
 @pytest.mark.parametrize(
     "hello",
     [
-        ["hello", 0, "c", "n1", "i", 1, ""],
-        ["hello", 1, "c", "", "i", 1, ""],
-        ["hello", 1, "c", "n" * 65, "i", 1, ""],
-        ["hello", 1, "c" * 513, "n1", "i", 1, ""],
-        ["hello", 1, "c", "n1", "i", -1, ""],
-        ["hello", 1, "c", "n1", "i", 1],
-        ["refused"],
-        ["goodbye", 1],
-        [9, 1],
-        "hello",
+        pytest.param(["hello", 0, "c", "n1", "i", 1, ""], id="version 0"),
+        pytest.param(["hello", 1, "c", "", "i", 1, ""], id="empty name"),
+        pytest.param(["hello", 1, "c", "n" * 65, "i", 1, ""], id="long name"),
+        pytest.param(["hello", 1, "c" * 513, "n1", "i", 1, ""], id="long cluster id"),
+        pytest.param(["hello", 1, "c", "n1", "i", -1, ""], id="negative number"),
+        pytest.param(["hello", 1, "c", "n1", "i", 1], id="field missing"),
+        pytest.param(["refused"], id="refusal without a reason"),
+        pytest.param(["goodbye", 1], id="unknown kind"),
+        pytest.param([9, 1], id="a message"),
+        pytest.param("hello", id="not an array"),
     ],
 )
 def test_invalid_greeting_is_a_bad_message(hello: Any) -> None:
@@ -261,4 +278,6 @@ def test_invalid_greeting_is_a_bad_message(hello: Any) -> None:
 def test_invalid_hello_is_rejected_before_sending() -> None:
     assert framing.validate_hello(HELLO) == HELLO
     with pytest.raises(ValueError, match="length"):
-        framing.validate_hello(framing.Hello(1, "c", "n" * 65, "i", 1, ""))
+        framing.validate_hello(
+            framing.Hello(protocol=1, cluster_id="c", name="n" * 65, identity="i", incarnation=1, http="")
+        )
