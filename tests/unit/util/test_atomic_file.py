@@ -28,6 +28,7 @@ def test_new_file_follows_the_umask_unless_a_mode_is_given(tmp_path, strict_umas
 def test_replaced_file_keeps_its_mode_and_its_links(tmp_path):
     write_atomically(tmp_path / "file", "old", mode=0o604)
     (tmp_path / "link").symlink_to("file")
+
     write_atomically(tmp_path / "link", "n\u00e9w")
     assert (tmp_path / "link").is_symlink()
     assert (tmp_path / "file").read_bytes() == b"n\xc3\xa9w"

@@ -9,12 +9,15 @@ from kvstore.util.cloudevents import NoCloudEvent, from_structured, of_event, to
 EVENT = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "order"}
 
 
-@pytest.mark.parametrize("data", [b"[" * 100_000, b"NaN", b"[1e999]", b"no json"])
+@pytest.mark.parametrize(
+    "data", [b"[" * 100_000, b"NaN", b"[1e999]", b"no json"], ids=["too deep", "nan", "infinite", "text"]
+)
 def test_non_json_data_is_not_labelled_as_json(data: bytes) -> None:
     event = of_event({"type": b"order", "data": data}, "5-0", "s")
     headers, body = to_binary(event)
     assert (headers["Content-Type"], body) == ("text/plain", data)
     assert json.loads(to_structured(event)[1])["data"] == data.decode()
+
     declared = of_event({"type": b"order", "datacontenttype": b"application/json", "data": data}, "5-0", "s")
     assert "data_base64" in json.loads(to_structured(declared)[1])
 
@@ -35,6 +38,7 @@ def test_lone_surrogate_in_json_data_round_trips() -> None:
         json.dumps(EVENT).encode()[:-1] + b', "data": NaN}',
         b"[]",
     ],
+    ids=["surrogate in type", "surrogate in text", "too deep", "nan", "not an object"],
 )
 def test_invalid_cloud_event_is_refused(document: bytes) -> None:
     with pytest.raises(NoCloudEvent):
@@ -44,6 +48,7 @@ def test_invalid_cloud_event_is_refused(document: bytes) -> None:
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [({"id": None, "data_base64": "AA=="}, "id is missing"), ({"data_base64": "?"}, "not valid base64")],
+    ids=["no id", "invalid base64"],
 )
 def test_refusal_of_an_event_with_binary_data_names_the_faulty_field(fields: dict[str, object], problem: str) -> None:
     with pytest.raises(NoCloudEvent, match=problem):

@@ -36,7 +36,8 @@ def test_fsync_replaces_an_unsupported_full_sync_but_not_a_failed_one():
 
 
 def test_allocation_keeps_the_contents_and_appends_zeros(tmp_path):
-    (path := tmp_path / "a").write_bytes(b"abc")
+    path = tmp_path / "a"
+    path.write_bytes(b"abc")
     with path.open("r+b") as file:
         file_calls.allocate(file.fileno(), 2_500_000)
     assert path.read_bytes() == b"abc".ljust(2_500_000, b"\0")

@@ -21,4 +21,5 @@ def test_the_hint_names_the_installer_of_the_environment(tmp_path, monkeypatch, 
     monkeypatch.setattr("sys.prefix", str(environment))
     monkeypatch.setattr("sys.executable", "/my env/bin/python")
     monkeypatch.setattr(install_hints, "find_spec", lambda _: object() if has_pip else None)
+
     assert install_hints.install_command("lupa") == command

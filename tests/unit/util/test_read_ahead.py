@@ -33,5 +33,5 @@ async def test_reading_pauses_at_the_bound_and_ends_with_the_consumer():
         await anext(batches)
         for _ in range(10):
             await asyncio.sleep(0)
-        assert next(numbers) == 3 + 3 + 1
+        assert next(numbers) == 3 + 3 + 1  # the batch that was taken, a full one behind it, and one item that waits
     assert asyncio.all_tasks() == tasks_before

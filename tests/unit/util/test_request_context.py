@@ -38,6 +38,7 @@ def test_trace_headers_are_sent_only_inside_the_with_block() -> None:
             assert with_trace_context({}) == {"traceparent": TRACEPARENT}
         assert with_trace_context({})["X-Request-Id"] == "order-7"
     assert with_trace_context({}) == {}
+
     for invalid in ({"request_id": "has space"}, {"request_id": "x" * 129}, {"traceparent": TRACEPARENT[1:]}):
         with pytest.raises(ValueError, match="looks like|has 1 to 128"), traced(**invalid):
             pass
@@ -63,6 +64,7 @@ def test_invalid_context_from_a_peer_is_dropped() -> None:
 def test_traced_call_round_trips_and_counts_as_a_call_message() -> None:
     message = TracedCall(7, "write", [b"a", 1], "r-1", TRACEPARENT)
     assert isinstance(message, Call)
+
     decoder = FrameDecoder()
     decoder.feed(encode_message(message))
     payload = decoder.next_payload()
@@ -76,7 +78,9 @@ async def test_call_of_a_peer_is_served_in_the_context_of_its_request() -> None:
         return EMPTY
 
     loop = asyncio.get_running_loop()
-    seen, calls = loop.create_future(), Calls(loop, RequestTimeouts(loop), lambda _peer, _message: True, first_id=1)
+    seen = loop.create_future()
+    calls = Calls(loop, RequestTimeouts(loop), lambda _peer, _message: True, first_id=1)
     calls.serve(DRAIN, handler)
+
     calls.on_message("n2", TracedCall(1, DRAIN.name, [], "order-7", TRACEPARENT))
     assert await seen == RequestContext("order-7", TRACEPARENT)

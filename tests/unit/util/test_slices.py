@@ -13,7 +13,8 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 from kvstore.util import slices
 from tests.support.turns import TurnMeter
 
-TURN_ITEMS, SLICE_ITEMS = limits.TURN_ITEMS_MAX, limits.SLICE_ITEMS_MAX
+TURN_ITEMS = limits.TURN_ITEMS_MAX
+SLICE_ITEMS = limits.SLICE_ITEMS_MAX
 
 
 class TurnCounter:
@@ -44,7 +45,8 @@ async def test_requests_that_are_ready_together_share_one_budget():
 
 
 async def test_work_that_costs_more_than_announced_postpones_the_rest_in_order():
-    turns, order = TurnCounter(), []
+    turns = TurnCounter()
+    order = []
 
     async def work(number):
         await slices.take()
@@ -101,6 +103,7 @@ async def test_callbacks_run_at_once_until_the_budget_is_spent():
     for number in range(12):
         slices.call(lambda number=number: called.append(number), TURN_ITEMS // 4)
     assert called == [0, 1, 2, 3]
+
     await slices.take(TURN_ITEMS)
     assert called == list(range(12))
 
@@ -116,8 +119,10 @@ def test_each_simulated_node_has_its_own_budget_which_ends_with_its_loop():
     called = []
     for loop in loops:
         loop.call_soon(slices.call, lambda: called.append(time.steps), TURN_ITEMS)
+
     time.run(lambda: len(called) == 2, 1.0)
     assert called == [1, 2]
+
     time.stop()
     references = [weakref.ref(loop) for loop in loops]
     del loops, loop

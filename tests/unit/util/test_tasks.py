@@ -23,6 +23,7 @@ async def test_failure_is_logged_and_only_an_essential_one_stops_the_process(ess
     tasks = Tasks("expiry", essential=essential)
     task = tasks.start(fail())
     await tasks.wait()
+
     assert caplog.messages == ["task fail (expiry) failed"]
     assert "planted bug" in caplog.text
     assert stops == ([task.exception()] if essential else [])
@@ -63,15 +64,18 @@ async def test_stop_waits_for_the_cleanup_and_reports_its_failure(caplog):
 
 
 async def test_start_unless_running_starts_again_in_the_turn_in_which_the_task_ends():
-    tasks, runs = Tasks("expiry"), []
+    tasks = Tasks("expiry")
+    runs = []
 
     async def work():
         runs.append(len(runs))
 
     assert tasks.start_unless_running(work)
     assert not tasks.start_unless_running(work)
+
     await asyncio.sleep(0)
     assert (runs, len(tasks)) == ([0], 1)
+
     assert tasks.start_unless_running(work)
     await tasks.wait()
     assert runs == [0, 1]

@@ -45,10 +45,10 @@ def test_text_is_the_same_however_it_was_saved(encode: Callable[[str], bytes]) -
     assert text_of(data) == text
     assert first_line(data) == text.splitlines()[0]
     assert first_line(data[:-3]) == text.splitlines()[0]
+
     decoder = Decoder()
-    assert (
-        "".join(decoder.decode(data[at : at + 1]) for at in range(len(data))) + decoder.decode(b"", final=True) == text
-    )
+    byte_by_byte = "".join(decoder.decode(data[at : at + 1]) for at in range(len(data)))
+    assert byte_by_byte + decoder.decode(b"", final=True) == text
 
 
 @pytest.mark.parametrize(
@@ -69,9 +69,11 @@ def test_settings_passwords_and_keys_are_read(encode: Callable[[str], bytes], tm
     settings = put("kv.toml", '[serve]\nname = "n7"\n\n[client]\ncacert = "Käthe.pem"\n')
     assert load(path=settings).name == "n7"
     assert profile._read(settings)["cacert"].text == str(Path(settings).with_name("Käthe.pem"))
+
     assert read_secret(put("password", "päss word\n"), "--password-file") == "päss word"
     keys = KeySource(put("keys", f"# new\n7 {'QUJD' * 10}QUI=\n")).load()
     assert (keys.active, keys.keys) == (7, {7: b"ABC" * 10 + b"AB"})
+
     assert parse_token_keys(encode('{"keys": []}')) == {}
     own = put("own.toml", 'title = "mine"\nnodes = 3\nworkloads = ["register"]\nseconds = 7\n')
     assert read_scenario(own, {}).title == "mine"
@@ -86,6 +88,7 @@ def test_undecodable_file_is_named_in_the_error(tmp_path: Path) -> None:
     file = tmp_path / "latin"
     file.write_bytes("name = 'Käthe'\n".encode("cp1252"))
     file.chmod(0o600)
+
     for read, error in (
         (lambda: load(path=str(file)), ConfigError),
         (lambda: profile._read(str(file)), InvalidConfig),
@@ -102,10 +105,9 @@ def test_world_readable_secret_causes_a_warning(tmp_path: Path, capsys: pytest.C
     for mode in (0o600, 0o640, 0o644):
         file.chmod(mode)
         assert read_secret(str(file), "--password-file") == "hush hush"
-    assert (
-        capsys.readouterr().err
-        == f"kv: --password-file: every user on this machine can read {file}: chmod 600 {file}\n"
-    )
+
+    warning = f"kv: --password-file: every user on this machine can read {file}: chmod 600 {file}\n"
+    assert capsys.readouterr().err == warning
 
 
 def test_certificates_are_read_or_their_encoding_reported(encode: Callable[[str], bytes], tmp_path: Path) -> None:
@@ -114,6 +116,7 @@ def test_certificates_are_read_or_their_encoding_reported(encode: Callable[[str]
     ca.key.write_bytes(encode(ca.key.read_text()))
     node = make_node(tmp_path, "n1", [])
     assert isinstance(client_context(str(ca.cert), str(node.cert), str(node.key)), ssl.SSLContext)
+
     node.key.write_bytes(encode(node.key.read_text()))
     if encode("x").startswith((b"x\x00", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with pytest.raises(BadCertificates, match="key.pem is saved as UTF-"):
@@ -127,6 +130,7 @@ def test_symlinked_key_is_replaced_at_its_target(tmp_path: Path) -> None:
     ca.key.rename(tmp_path / "ca-key.pem")
     ca.key.symlink_to(tmp_path / "ca-key.pem")
     before = ca.key.read_bytes()
+
     make_ca(tmp_path / "certs", force=True)
     assert ca.key.is_symlink()
     assert (tmp_path / "ca-key.pem").read_bytes() == ca.key.read_bytes() != before
@@ -136,9 +140,11 @@ def test_line_formats_accept_a_bom_and_reject_utf16(tmp_path: Path) -> None:
     line = b'{"i":1,"t_ns":5,"process":0,"type":"invoke","f":"write","key":"k","value":"v"}\n'
     (tmp_path / "marked").write_bytes(codecs.BOM_UTF8 + line)
     assert len(read_history(tmp_path / "marked").operations) == 1
+
     (tmp_path / "wide").write_bytes(line.decode().encode("utf-16"))
     with pytest.raises(BadHistory, match="wide is saved as UTF-16"):
         read_history(tmp_path / "wide")
+
     assert list(script._lines(io.BytesIO(codecs.BOM_UTF8 + b"put a b\r\n"))) == [(1, "put a b")]
     with pytest.raises(NotText, match="saved as UTF-16"):
         list(script._lines(io.BytesIO("put a b\n".encode("utf-16"))))
