@@ -34,14 +34,32 @@ def cluster_id(settings):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"peers": MEMBERS}, "kv1:8480 kv1:8481 kv1:6379 kv1:2379"),
-        ({"advertise": "kv1"}, "kv1:8480 kv1:8481 kv1:6379 kv1:2379"),
-        ({"advertise": "[2001:db8::1]:443", "peers": MEMBERS}, "[2001:db8::1]:443 kv1:8481 [2001:db8::1]:6379"),
-        ({"advertise_peer": "a:1", "advertise_redis": "b", "advertise_etcd": "c:3"}, "a:8480 a:1 b:6379 c:3"),
-        ({"peers": MEMBERS, "listen_redis": "127.0.0.1:6379"}, "kv1:8480 kv1:8481 127.0.0.1:6379 kv1:2379"),
-        ({"listen": "10.0.0.1:80", "listen_peer": "10.0.0.1:81", "advertise": "nat"}, "nat:80 nat:81"),
-        ({"listen_peer": "kv1:8481", "peers": other_members("n1")}, "kv1:8480 kv1:8481"),
-        ({"listen_peer": "127.0.0.1:8481"}, "0.0.0.0:8480 127.0.0.1:8481"),
+        pytest.param({"peers": MEMBERS}, "kv1:8480 kv1:8481 kv1:6379 kv1:2379", id="from the members"),
+        pytest.param({"advertise": "kv1"}, "kv1:8480 kv1:8481 kv1:6379 kv1:2379", id="one host"),
+        pytest.param(
+            {"advertise": "[2001:db8::1]:443", "peers": MEMBERS},
+            "[2001:db8::1]:443 kv1:8481 [2001:db8::1]:6379",
+            id="ipv6 with a port",
+        ),
+        pytest.param(
+            {"advertise_peer": "a:1", "advertise_redis": "b", "advertise_etcd": "c:3"},
+            "a:8480 a:1 b:6379 c:3",
+            id="each protocol",
+        ),
+        pytest.param(
+            {"peers": MEMBERS, "listen_redis": "127.0.0.1:6379"},
+            "kv1:8480 kv1:8481 127.0.0.1:6379 kv1:2379",
+            id="redis on loopback",
+        ),
+        pytest.param(
+            {"listen": "10.0.0.1:80", "listen_peer": "10.0.0.1:81", "advertise": "nat"},
+            "nat:80 nat:81",
+            id="behind nat",
+        ),
+        pytest.param(
+            {"listen_peer": "kv1:8481", "peers": other_members("n1")}, "kv1:8480 kv1:8481", id="from the peer port"
+        ),
+        pytest.param({"listen_peer": "127.0.0.1:8481"}, "0.0.0.0:8480 127.0.0.1:8481", id="no own name"),
     ],
 )
 def test_each_port_advertises_an_address_of_its_own(settings, expected):
@@ -96,7 +114,9 @@ def debian_hosts(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "members", [{"peers": MEMBERS}, {"peers": other_members("n1")}, {"join": "http://kv3:1,http://kv2:1"}]
+    "members",
+    [{"peers": MEMBERS}, {"peers": other_members("n1")}, {"join": "http://kv3:1,http://kv2:1"}],
+    ids=["all members", "other members", "join"],
 )
 async def test_a_peer_port_on_a_loopback_name_is_refused_if_members_are_remote(debian_hosts, members):
     with pytest.raises(ConfigError, match=r"kv1 is 127\.0\.1\.1 .*/etc/hosts.* 0\.0\.0\.0:8481"):
@@ -106,12 +126,16 @@ async def test_a_peer_port_on_a_loopback_name_is_refused_if_members_are_remote(d
 @pytest.mark.parametrize(
     ("settings", "warnings"),
     [
-        ({}, []),
-        (ALL_INTERFACES | {"peers": MEMBERS}, []),
-        ({"listen": "kv1:8480"}, ["listens_on_loopback"]),
-        ({"listen_peer": "kv1:8481", "peers": ["n2=local:8481"]}, ["listens_on_loopback"]),
-        ({"peers": MEMBERS}, ["listens_on_loopback"]),
-        (ALL_INTERFACES | {"peers": other_members("n1")}, ["own_address_unknown"]),
+        pytest.param({}, [], id="defaults"),
+        pytest.param(ALL_INTERFACES | {"peers": MEMBERS}, [], id="all interfaces"),
+        pytest.param({"listen": "kv1:8480"}, ["listens_on_loopback"], id="http on loopback"),
+        pytest.param(
+            {"listen_peer": "kv1:8481", "peers": ["n2=local:8481"]}, ["listens_on_loopback"], id="all on loopback"
+        ),
+        pytest.param({"peers": MEMBERS}, ["listens_on_loopback"], id="remote members"),
+        pytest.param(
+            ALL_INTERFACES | {"peers": other_members("n1")}, ["own_address_unknown"], id="own address unknown"
+        ),
     ],
 )
 async def test_addresses_that_may_work_get_a_warning(debian_hosts, settings, warnings):

@@ -59,30 +59,30 @@ PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Su
 @pytest.mark.parametrize(
     "token",
     [
-        make_token(exp=None),
-        make_token(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5),
-        make_token(exp=10**400),
-        make_token(exp=float("inf")),
-        make_token(nbf=time.time() + 3_600),
-        make_token(nbf=10**400),
-        make_token(iat=10**400),
-        make_token(aud=None),
-        make_token(aud="other"),
-        make_token(sub=None),
-        make_token(kid=None),
-        make_token(kid="unknown"),
-        make_token(b"another secret of at least 32 bytes"),
-        make_token(OTHER_KEY, "EdDSA", "e"),
+        pytest.param(make_token(exp=None), id="no expiry"),
+        pytest.param(make_token(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5), id="expired"),
+        pytest.param(make_token(exp=10**400), id="huge expiry"),
+        pytest.param(make_token(exp=float("inf")), id="infinite expiry"),
+        pytest.param(make_token(nbf=time.time() + 3_600), id="not yet valid"),
+        pytest.param(make_token(nbf=10**400), id="huge start"),
+        pytest.param(make_token(iat=10**400), id="huge issue time"),
+        pytest.param(make_token(aud=None), id="no audience"),
+        pytest.param(make_token(aud="other"), id="other audience"),
+        pytest.param(make_token(sub=None), id="no subject"),
+        pytest.param(make_token(kid=None), id="no key id"),
+        pytest.param(make_token(kid="unknown"), id="unknown key id"),
+        pytest.param(make_token(b"another secret of at least 32 bytes"), id="other secret"),
+        pytest.param(make_token(OTHER_KEY, "EdDSA", "e"), id="other private key"),
         # The key determines the algorithm, not the token's header.
-        make_token(PRIVATE_KEY, "EdDSA", "h"),
-        make_token(SECRET, "HS256", "e"),
-        make_token(SECRET, "HS384", "h"),
-        unsigned_token({"alg": "none", "kid": "h"}),
-        unsigned_token({"alg": "none", "kid": "e"}),
-        unsigned_token({"alg": "HS256", "kid": "h"}),
-        "a.b.c",
-        "",
-        "x" * (limits.TOKEN_CHARS_MAX + 1),
+        pytest.param(make_token(PRIVATE_KEY, "EdDSA", "h"), id="EdDSA with an HMAC key"),
+        pytest.param(make_token(SECRET, "HS256", "e"), id="HMAC with an EdDSA key"),
+        pytest.param(make_token(SECRET, "HS384", "h"), id="other hash"),
+        pytest.param(unsigned_token({"alg": "none", "kid": "h"}), id="none with an HMAC key"),
+        pytest.param(unsigned_token({"alg": "none", "kid": "e"}), id="none with an EdDSA key"),
+        pytest.param(unsigned_token({"alg": "HS256", "kid": "h"}), id="no signature"),
+        pytest.param("a.b.c", id="malformed"),
+        pytest.param("", id="empty"),
+        pytest.param("x" * (limits.TOKEN_CHARS_MAX + 1), id="too long"),
     ],
 )
 def test_invalid_token_is_refused_and_not_revealed(token: str) -> None:
@@ -100,6 +100,7 @@ def test_public_key_is_not_accepted_as_a_signing_secret() -> None:
     header = b64(json.dumps({"alg": "HS256", "kid": "e"}).encode())
     claims = b64(json.dumps({"sub": "app", "aud": "kvstore", "exp": time.time() + 60}).encode())
     signature = hmac.new(PUBLIC_PEM, f"{header}.{claims}".encode(), hashlib.sha256).digest()
+
     with pytest.raises(BadToken):
         jwt_tokens.read_jwt(f"{header}.{claims}.{b64(signature)}", KEYS, "kvstore")
 
@@ -112,20 +113,24 @@ def private_jwk() -> dict[str, Any]:
 @pytest.mark.parametrize(
     "data",
     [
-        b"",
-        b"[]",
-        b'{"keys": 1}',
-        b'{"keys": [1]}',
-        key_set(oct_key("a"), oct_key("a")),
-        key_set(oct_key("")),
-        key_set({name: value for name, value in oct_key("a").items() if name != "alg"}),
-        key_set(oct_key("a") | {"alg": "none"}),
-        key_set(oct_key("a") | {"alg": "EdDSA"}),
-        key_set(oct_key("a", b"MARKER short")),
-        key_set(private_jwk()),
-        key_set(okp_key("a") | {"crv": "Ed448"}),
-        key_set(okp_key("a") | {"x": "MARKER"}),
-        key_set(*(oct_key(f"k{number}") for number in range(limits.TOKEN_KEYS_MAX + 1))),
+        pytest.param(b"", id="empty"),
+        pytest.param(b"[]", id="a list"),
+        pytest.param(b'{"keys": 1}', id="keys not a list"),
+        pytest.param(b'{"keys": [1]}', id="key not an object"),
+        pytest.param(key_set(oct_key("a"), oct_key("a")), id="repeated id"),
+        pytest.param(key_set(oct_key("")), id="empty id"),
+        pytest.param(
+            key_set({name: value for name, value in oct_key("a").items() if name != "alg"}), id="no algorithm"
+        ),
+        pytest.param(key_set(oct_key("a") | {"alg": "none"}), id="algorithm none"),
+        pytest.param(key_set(oct_key("a") | {"alg": "EdDSA"}), id="wrong algorithm"),
+        pytest.param(key_set(oct_key("a", b"MARKER short")), id="short secret"),
+        pytest.param(key_set(private_jwk()), id="private key"),
+        pytest.param(key_set(okp_key("a") | {"crv": "Ed448"}), id="other curve"),
+        pytest.param(key_set(okp_key("a") | {"x": "MARKER"}), id="invalid public key"),
+        pytest.param(
+            key_set(*(oct_key(f"k{number}") for number in range(limits.TOKEN_KEYS_MAX + 1))), id="too many keys"
+        ),
     ],
 )
 def test_keys_that_cannot_be_used_are_refused_and_not_shown(data: bytes) -> None:
@@ -144,33 +149,42 @@ def test_unsupported_keys_are_ignored_if_one_is_usable() -> None:
 
 
 def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
-    path, clocks = tmp_path / "keys.json", FakeClock()
+    path = tmp_path / "keys.json"
+    clocks = FakeClock()
     path.write_bytes(key_set(oct_key("h")))
     keys = KeyFile(str(path), clocks.monotonic)
+
     path.write_bytes(key_set(oct_key("h"), okp_key("e")))
     assert (keys.refresh(), set(keys.keys)) == (0, {"h"})  # the file was checked less than a second ago
+
     clocks.s += 1
     assert (keys.refresh(), set(keys.keys)) == (1, {"h", "e"})
+
     for broken in (lambda: path.write_bytes(b"junk"), path.unlink):
         broken()
         clocks.s += 1
         assert (keys.refresh(), set(keys.keys)) == (1, {"h", "e"})
+
     path.write_bytes(key_set(okp_key("e")))
     os.utime(path, ns=(1, 1))
     clocks.s += 1
     assert (keys.refresh(), set(keys.keys)) == (2, {"e"})
+
     with pytest.raises(BadKeyFile):
         KeyFile(str(tmp_path / "absent"), clocks.monotonic)
 
 
 @pytest.mark.parametrize(("key", "mode", "warnings"), [("h", 0o604, 1), ("h", 0o640, 0), ("e", 0o644, 0)])
 def test_world_readable_secrets_file_causes_a_warning(tmp_path: Path, key: str, mode: int, warnings: int) -> None:
-    path, clocks = tmp_path / "keys.json", FakeClock()
+    path = tmp_path / "keys.json"
+    clocks = FakeClock()
     path.write_bytes(key_set(oct_key("h") if key == "h" else okp_key("e")))
     path.chmod(mode)
+
     with capture_logs() as logs:
         keys = KeyFile(str(path), clocks.monotonic)
         assert [each["event"] for each in logs] == ["key_readable_by_everybody"] * warnings
+
         os.utime(path, ns=(1, 1))
         clocks.s += 1
         assert keys.refresh() == 1
@@ -208,6 +222,7 @@ def test_verified_credentials_are_cached(auth_fixture: AuthFixture, monkeypatch:
     for module, name in ((tokens, "read_token"), (jwt_tokens, "read_jwt")):
         real = getattr(module, name)
         monkeypatch.setattr(module, name, lambda *arguments, real=real: calls.append(arguments[0]) or real(*arguments))
+
     for header in (auth_fixture.bearer(), f"Bearer {make_token()}"):
         for _ in range(5):
             assert auth_fixture.gate.caller(header).user == "app"
@@ -222,22 +237,29 @@ def test_cache_is_bounded_and_invalidated_by_expiry_and_credential_changes(
     for header in headers:
         auth_fixture.gate.caller(header)
     assert len(auth_fixture.gate.known) == 3
-    expiring, lasting, foreign = auth_fixture.bearer(5), auth_fixture.bearer(500), f"Bearer {make_token()}"
-    for header in (expiring, lasting, foreign):
+
+    expiring = auth_fixture.bearer(ttl_s=5)
+    lasting = auth_fixture.bearer(ttl_s=500)
+    external = f"Bearer {make_token()}"
+    for header in (expiring, lasting, external):
         auth_fixture.gate.caller(header)
+
     auth_fixture.clocks.s += 6
     with pytest.raises(Unauthenticated, match="expired"):
         auth_fixture.gate.caller(expiring)
+
     auth_fixture.path.write_bytes(key_set(oct_key("other")))
     os.utime(auth_fixture.path, ns=(1, 1))
     auth_fixture.clocks.s += 1
     for _ in range(2):
         with pytest.raises(Unauthenticated):
-            auth_fixture.gate.caller(foreign)
+            auth_fixture.gate.caller(external)
     assert auth_fixture.gate.caller(lasting).user == "app"
+
     auth_fixture.change(USER_PASSWORD, "app", b"another")
     with pytest.raises(Unauthenticated):
         auth_fixture.gate.caller(lasting)
+
     renewed = auth_fixture.bearer()
     auth_fixture.gate.caller(renewed)
     auth_fixture.change(USER_DELETE, "app")
@@ -248,9 +270,11 @@ def test_cache_is_bounded_and_invalidated_by_expiry_and_credential_changes(
 def test_certificate_authenticates_only_an_existing_user(auth_fixture: AuthFixture) -> None:
     named = {"subject": ((("commonName", "app"),),)}
     assert auth_fixture.gate.caller(None, named) == Caller("app", "certificate")
+
     for certificate in (None, {}, {"subject": ((("commonName", "stranger"),),)}):
         with pytest.raises(Unauthenticated):
             auth_fixture.gate.caller(None, certificate)
+
     # A token takes precedence over the certificate.
     with pytest.raises(Unauthenticated):
         auth_fixture.gate.caller("Bearer junk", named)
@@ -259,16 +283,18 @@ def test_certificate_authenticates_only_an_existing_user(auth_fixture: AuthFixtu
 @pytest.mark.parametrize(
     ("certificate", "user"),
     [
-        (None, None),
-        ({}, None),
-        ({"subject": ((("countryName", "DE"),), (("commonName", "app-1"),))}, "app-1"),
-        ({"subject": ((("commonName", "a"),), (("commonName", "b"),))}, None),
-        ({"subject": ((("commonName", "with space"),),)}, None),
-        ({"subject": (), "subjectAltName": (("DNS", "app.example"),)}, "app.example"),
-        ({"subjectAltName": (("email", "me@example.org"), ("URI", "x:y"))}, "me@example.org"),
-        ({"subjectAltName": (("DNS", "a"), ("DNS", "b"))}, None),
-        ({"subjectAltName": (("DNS", "*.example"),)}, None),
-        ({"subject": ((("commonName", "cn"),),), "subjectAltName": (("DNS", "san"),)}, "cn"),
+        pytest.param(None, None, id="none"),
+        pytest.param({}, None, id="empty"),
+        pytest.param({"subject": ((("countryName", "DE"),), (("commonName", "app-1"),))}, "app-1", id="common name"),
+        pytest.param({"subject": ((("commonName", "a"),), (("commonName", "b"),))}, None, id="two common names"),
+        pytest.param({"subject": ((("commonName", "with space"),),)}, None, id="invalid name"),
+        pytest.param({"subject": (), "subjectAltName": (("DNS", "app.example"),)}, "app.example", id="dns name"),
+        pytest.param({"subjectAltName": (("email", "me@example.org"), ("URI", "x:y"))}, "me@example.org", id="email"),
+        pytest.param({"subjectAltName": (("DNS", "a"), ("DNS", "b"))}, None, id="two dns names"),
+        pytest.param({"subjectAltName": (("DNS", "*.example"),)}, None, id="wildcard"),
+        pytest.param(
+            {"subject": ((("commonName", "cn"),),), "subjectAltName": (("DNS", "san"),)}, "cn", id="common name first"
+        ),
     ],
 )
 def test_user_name_is_derived_from_the_certificate(certificate: Any, user: str | None) -> None:
@@ -280,16 +306,20 @@ def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
     throttle = LoginThrottle(clocks.monotonic)
     for _ in range(limits.LOGIN_TRIES_MAX):
         throttle.take("u", "1.2.3.4")
+
     with pytest.raises(TooManyTries) as raised:
         throttle.take("u", "1.2.3.4")
     assert raised.value.retry_after_s == pytest.approx(limits.LOGIN_TRY_EVERY_S)
     assert not raised.value.retry_safe
+
     throttle.take("u", "5.6.7.8")  # failures at one address do not lock the user out at another
     throttle.take("v", "1.2.3.4")
+
     clocks.s += limits.LOGIN_TRY_EVERY_S
     throttle.take("u", "1.2.3.4")
     with pytest.raises(TooManyTries):
         throttle.take("u", "1.2.3.4")
+
     for _ in range(limits.LOGIN_TRIES_MAX):
         throttle.end("u", "1.2.3.4", counts=True)
     throttle.end("u", "1.2.3.4", counts=False)
@@ -299,7 +329,8 @@ def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
 
 def test_correct_password_does_not_lock_out_other_clients() -> None:
     """After each successful login, the test starts as many further attempts as the throttle allows."""
-    throttle, in_flight = LoginThrottle(FakeClock().monotonic), 0
+    throttle = LoginThrottle(FakeClock().monotonic)
+    in_flight = 0
     for _ in range(limits.PASSWORDS_WAITING_MAX):
         with contextlib.suppress(TooManyTries):
             while True:
@@ -307,6 +338,7 @@ def test_correct_password_does_not_lock_out_other_clients() -> None:
                 in_flight += 1
         throttle.end("u", "1.2.3.4", counts=False)
         in_flight -= 1
+
     assert in_flight == limits.PASSWORDS_USER_WAITING_MAX - 1
     assert max(limits.PASSWORDS_USER_WAITING_MAX, limits.LOGIN_ADDRESS_TRIES_MAX) < limits.PASSWORDS_WAITING_MAX
     throttle.take("v", "1.2.3.4")
@@ -319,6 +351,7 @@ def test_one_address_cannot_try_all_users(monkeypatch: pytest.MonkeyPatch) -> No
         throttle.take(f"u{number}", "1.2.3.4")
     with pytest.raises(TooManyTries):
         throttle.take("another", "1.2.3.4")
+
     monkeypatch.setattr(limits, "LOGIN_TRIES_KEPT_MAX", 10)
     throttle.take("u", "5.6.7.8")
     assert len(throttle) == 10
@@ -356,6 +389,7 @@ def test_throttle_forgets_the_bucket_that_was_used_longest_ago(monkeypatch: pyte
     for number in range(limits.LOGIN_TRIES_MAX):
         throttle.take("root", "1.2.3.4")
         throttle.take(f"other-{number}", "1.2.3.4")
+
     assert len(throttle) == 4
     with pytest.raises(TooManyTries):
         throttle.take("root", "1.2.3.4")
@@ -368,10 +402,12 @@ async def test_login_waits_only_while_attempts_in_progress_use_up_the_limit(one_
     logins = [asyncio.create_task(throttle.acquire(user, "1.2.3.4")) for user in (*users, "u")]
     await asyncio.sleep(0)
     assert [login.done() for login in logins] == [True] * len(users) + [False]
+
     for user in users[1:]:
         throttle.end(user, "1.2.3.4", counts=True)
     await asyncio.sleep(0)
     assert not logins[-1].done()
+
     throttle.end(users[0], "1.2.3.4", counts=False)
     await asyncio.gather(*logins)
 
@@ -380,8 +416,9 @@ async def test_password_that_this_node_has_not_applied_yet_is_accepted() -> None
     accounts = Accounts()
     store = accounts.store
     store.gate = asyncio.Event()
+
     with contextlib.closing(accounts.gate) as gate:
-        login = asyncio.create_task(gate.authenticate_password("root", "the new password", "1.2.3.4", 60))
+        login = asyncio.create_task(gate.authenticate_password("root", "the new password", "1.2.3.4", timeout_s=60))
         await asyncio.wait_for(store.entered.wait(), 60)  # it has started to catch up
         accounts.change(USER_PASSWORD, "root", passwords.hash_password("the new password"))
         store.gate.set()
@@ -396,7 +433,7 @@ def test_external_token_is_refused_without_a_key_file() -> None:
 def test_oversized_token_is_refused_although_it_is_signed() -> None:
     keys = [(1, bytes(32))]
     with pytest.raises(BadToken, match="malformed"):
-        tokens.read_token(tokens.sign(ShortToken("u" * limits.TOKEN_CHARS_MAX, 1, 60), keys), keys)
+        tokens.read_token(tokens.sign(ShortToken("u" * limits.TOKEN_CHARS_MAX, since=1, expires_s=60), keys), keys)
 
 
 def test_key_file_is_bounded_in_size() -> None:
@@ -419,11 +456,10 @@ async def test_refused_change_of_a_password_is_counted(auth_fixture):
 
 
 async def test_known_password_is_not_hashed_against_the_other_one_of_its_user(auth_fixture, monkeypatch):
-    gate, records = (
-        auth_fixture.gate,
-        {2: passwords.hash_password("new password"), 1: passwords.hash_password("old password")},
-    )
+    gate = auth_fixture.gate
+    records = {2: passwords.hash_password("new password"), 1: passwords.hash_password("old password")}
     assert await gate._match(records, "old password") == 1
+
     monkeypatch.delattr(passwords, "verify_password")
     assert await gate._match(records, "old password") == 1
     gate.close()
@@ -434,5 +470,6 @@ def test_watches_are_rechecked_in_the_order_in_which_they_began(auth_fixture):
     woken = []
     watches = [SimpleNamespace(wake=partial(woken.append, number)) for number in range(100)]
     guards = [GuardedWatch(watch, auth_fixture.gate, check=lambda: None) for watch in watches]
+
     auth_fixture.change(USER_ADD, "other", b"record")
     assert woken == list(range(len(guards)))

@@ -31,6 +31,7 @@ def test_keys_are_private_and_certificates_are_world_readable(tmp_path: Path) ->
     pki = Pki(tmp_path / "new")
     pki.node("n1")
     pki.client("alice")
+
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in pki.directory.glob("[!.]*")}
     assert modes == {
         f"{stem}{end}": mode
@@ -45,11 +46,13 @@ def test_nothing_is_overwritten_without_force(tmp_path: Path) -> None:
     before = pki.ca.read_bytes()
     with pytest.raises(CertError, match=r"ca\.pem and .*ca-key\.pem are there already; --force"):
         authority.make_ca(tmp_path)
+
     (tmp_path / "client-alice-key.pem").write_text("mine")
     with pytest.raises(CertError, match=r"client-alice-key\.pem are there already"):
         authority.make_client(tmp_path, "alice")
     assert (tmp_path / "client-alice-key.pem").read_text() == "mine"
     assert pki.ca.read_bytes() == before
+
     authority.make_ca(tmp_path, force=True)
     assert pki.ca.read_bytes() != before
 
@@ -58,11 +61,14 @@ def test_certificates_have_the_requested_names_usages_and_lifetimes(tmp_path: Pa
     pki = Pki(tmp_path)
     node, _ = pki.node("n1")
     client, _ = pki.client("alice")
+
     assert names_of(decode_certificate(node)) == ("n1", "localhost")
     assert ("IP Address", "127.0.0.1") in decode_certificate(node)["subjectAltName"]
     assert ("IP Address", "0:0:0:0:0:0:0:1") in decode_certificate(node)["subjectAltName"]
+
     assert names_of(decode_certificate(client)) == ()
     assert decode_certificate(client)["subject"] == ((("commonName", "alice"),),)
+
     assert (round(lifetime_days(pki.ca)), round(lifetime_days(node)), round(lifetime_days(client))) == (1_825, 365, 365)
     assert decode_certificate(node)["issuer"] == decode_certificate(pki.ca)["subject"]
 
@@ -72,6 +78,7 @@ def test_certificate_never_outlives_its_ca_and_an_expired_ca_issues_none(tmp_pat
         pki = Pki(tmp_path)
     node, _ = pki.node("n1")
     assert decode_certificate(node)["notAfter"] == decode_certificate(pki.ca)["notAfter"]
+
     with issued_days_ago(1_900):
         authority.make_ca(tmp_path, force=True)
     with pytest.raises(CertError, match="the CA has expired"):
@@ -81,6 +88,7 @@ def test_certificate_never_outlives_its_ca_and_an_expired_ca_issues_none(tmp_pat
 def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
     with pytest.raises(CertError, match="kv cert ca --dir"):
         authority.make_node(tmp_path, "n1")
+
     authority.make_ca(tmp_path)
     for given in (0, limits.CERT_DAYS_MAX + 1):
         with pytest.raises(CertError, match="valid for 1 to"):
@@ -89,11 +97,13 @@ def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
         authority.make_node(tmp_path, "n1", ["h"] * (limits.CERT_HOSTS_MAX + 1))
     with pytest.raises(CertError, match="neither a host name nor an address"):
         authority.make_node(tmp_path, "n1", ["kö.example"])
+
     other = tmp_path / "other"
     authority.make_ca(other)
     (tmp_path / "ca-key.pem").write_bytes((other / "ca-key.pem").read_bytes())
     with pytest.raises(CertError, match="is not the key of the CA"):
         authority.make_node(tmp_path, "n1")
+
     (tmp_path / "ca-key.pem").write_text("nonsense")
     with pytest.raises(CertError, match="the CA cannot be read"):
         authority.make_node(tmp_path, "n1")
@@ -103,12 +113,15 @@ def test_commands_report_the_files_they_created(tmp_path: Path, capfd: pytest.Ca
     options = ["--dir", str(tmp_path), "-o", "json"]
     assert run(["cert", "ca", *options]) == 0
     assert json.loads(capfd.readouterr().out)["cert"] == str(tmp_path / "ca.pem")
+
     assert run(["cert", "node", "n1", "--host", "kv1.example", "--host", "10.0.0.1", *options]) == 0
     report = json.loads(capfd.readouterr().out)
     assert report["key"] == str(tmp_path / "node-n1-key.pem")
     assert report["hosts"] == ["n1", "kv1.example", "10.0.0.1"]
+
     assert run(["cert", "client", "alice", "--days", "30", *options]) == 0
     assert round(lifetime_days(Path(json.loads(capfd.readouterr().out)["cert"]))) == 30
+
     assert run(["cert", "client", "alice", *options]) == 2
     assert "--force" in capfd.readouterr().err
     assert run(["cert", "client", "../up", *options]) == 2

@@ -59,12 +59,11 @@ def test_flag_wins_over_variable_over_file_over_default(file):
     path = file('[serve]\nname = "in-file"\nheartbeat_ms = 60\nelection_ms_min = 400\n')
     env = {"KV_NAME": "in-env", "KV_HEARTBEAT_MS": "70"}
     config = load({"name": "in-flag"}, env, path)
-    assert (config.name, config.heartbeat_ms, config.election_ms_min, config.election_ms_max) == (
-        "in-flag",
-        70,
-        400,
-        500,
-    )
+
+    assert config.name == "in-flag"
+    assert config.heartbeat_ms == 70  # from the variable
+    assert config.election_ms_min == 400  # from the file
+    assert config.election_ms_max == 500  # the default
 
 
 def test_omitted_flag_does_not_hide_the_variable():
@@ -89,7 +88,9 @@ def test_other_tables_of_the_file_are_left_alone(file):
 
 
 @pytest.mark.parametrize(
-    "given", [("n3=[::1]:7", "n2=10.0.0.2:8481"), "n3=[::1]:7, n2=10.0.0.2:8481", ["n2=10.0.0.2:8481", "n3=[::1]:7"]]
+    "given",
+    [("n3=[::1]:7", "n2=10.0.0.2:8481"), "n3=[::1]:7, n2=10.0.0.2:8481", ["n2=10.0.0.2:8481", "n3=[::1]:7"]],
+    ids=["repeated flag", "comma list", "toml list"],
 )
 def test_peers_are_read_from_a_repeated_flag_a_comma_list_and_a_toml_list(given):
     config = load({"peers": given})
@@ -189,12 +190,12 @@ def test_ineffective_or_contradictory_tls_settings_are_refused():
 @pytest.mark.parametrize(
     ("given", "open_to_all"),
     [
-        ({}, False),
-        ({"listen": "0.0.0.0:9"}, True),
-        ({"listen_redis": "0.0.0.0:9"}, True),
-        ({"listen_peer": "0.0.0.0:9"}, False),
-        ({"listen": "0.0.0.0:9", "tls_client_auth": "none"}, True),
-        ({"listen": "0.0.0.0:9", "tls_client_auth": "required"}, False),
+        pytest.param({}, False, id="loopback"),
+        pytest.param({"listen": "0.0.0.0:9"}, True, id="http"),
+        pytest.param({"listen_redis": "0.0.0.0:9"}, True, id="redis"),
+        pytest.param({"listen_peer": "0.0.0.0:9"}, False, id="only peers"),
+        pytest.param({"listen": "0.0.0.0:9", "tls_client_auth": "none"}, True, id="no client certificates"),
+        pytest.param({"listen": "0.0.0.0:9", "tls_client_auth": "required"}, False, id="client certificates required"),
     ],
 )
 def test_remote_access_without_a_client_certificate_is_detected(given, open_to_all):
@@ -213,9 +214,9 @@ def test_peer_addresses_need_no_insecure_bind():
 
 def test_hosts_and_origins_are_kept_as_browsers_write_them():
     given = {"allowed_hosts": "KV.example, kv", "allowed_origins": ["https://Dash.example:443/", "http://[::1]:3000"]}
-    found = load(given)
-    assert found.allowed_hosts == ("kv.example", "kv")
-    assert found.allowed_origins == ("https://dash.example", "http://[::1]:3000")
+    config = load(given)
+    assert config.allowed_hosts == ("kv.example", "kv")
+    assert config.allowed_origins == ("https://dash.example", "http://[::1]:3000")
     assert load({}).allowed_hosts == load({}).allowed_origins == ()
 
 
@@ -259,6 +260,7 @@ def test_hosts_and_origins_are_kept_as_browsers_write_them():
         ({"peers": ["n2=127.0.0.1:1"], "listen": "127.0.0.1:8481"}, r"listen: .* is the peer address of this node"),
         ({"peers": [f"p{i}=127.0.0.1:{i}" for i in range(1, 16)]}, r"peers: 15 others, but .* at most 15 members"),
     ],
+    ids=lambda value: ",".join(value) if isinstance(value, dict) else None,
 )  # fmt: skip
 def test_invalid_setting_is_named_with_its_source(flags, message):
     with pytest.raises(ConfigError, match="^" + message) as caught:
@@ -271,6 +273,7 @@ def test_a_bad_variable_and_a_bad_file_are_named(file):
         ConfigError, match=r"^insecure_bind \(from KV_INSECURE_BIND\): 'maybe' is neither true nor false"
     ):
         load(env={"KV_INSECURE_BIND": "maybe"})
+
     path = file("[serve]\nlisten = 80\n")
     with pytest.raises(ConfigError, match=r"^listen \(from .*kv\.toml\): 80 is not text"):
         load(path=path)
@@ -339,10 +342,15 @@ def test_token_can_be_read_from_a_file(tmp_path):
     for config in (load({"cluster_token_file": str(path)}), load(env={"KV_CLUSTER_TOKEN_FILE": str(path)})):
         assert config.cluster_token == "hush"
         assert "hush" not in repr(config)
+
     with pytest.raises(ConfigError, match="give one of them"):
         load({"cluster_token_file": str(path), "cluster_token": "other"})
+
     for text, message in (("", "is empty"), ("hush\x07", "printable"), (None, "No such file")):
-        path.unlink() if text is None else path.write_text(text)
+        if text is None:
+            path.unlink()
+        else:
+            path.write_text(text)
         with pytest.raises(ConfigError, match=f"^cluster_token_file: .*{message}") as caught:
             load({"cluster_token_file": str(path)})
         assert "hush" not in str(caught.value)

@@ -22,7 +22,9 @@ def test_rich_library_and_ca_file_are_hidden_only_during_the_imports(
     monkeypatch.delenv("SSL_CERT_FILE", raising=False)
     if configured:
         monkeypatch.setenv("SSL_CERT_FILE", configured)
+
     early_imports.import_libraries()
+
     assert seen == {"structlog": (None, configured), "aiohttp": ("importable", os.devnull)}
     assert "rich" not in sys.modules
     assert os.environ.get("SSL_CERT_FILE") == configured

@@ -13,9 +13,14 @@ class FakeProcess:
     """A process with 2 GiB of memory, whose `gc` counts the objects that each collection scans."""
 
     def __init__(self, monkeypatch):
-        self.resident, self.data, self.failed = 60 * MIB, 0, 0
-        self.young, self.frozen, self.scanned = 0, 0, 0
+        self.resident = 60 * MIB
+        self.data = 0
+        self.failed = 0
+        self.young = 0
+        self.frozen = 0
+        self.scanned = 0
         self.garbage_blocks = 0
+
         monkeypatch.setattr(garbage.sys, "getallocatedblocks", lambda: 500_000 + self.garbage_blocks)
         monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
         monkeypatch.setattr(garbage, "_new_objects", lambda: self.young)
@@ -28,11 +33,13 @@ class FakeProcess:
         self.scanned = self.young
 
     def freeze(self):
-        self.young, self.frozen = 0, self.frozen + self.young
+        self.frozen += self.young
+        self.young = 0
 
     def thaw(self):
         self.garbage_blocks = 0
-        self.young, self.frozen = self.young + self.frozen, 0
+        self.young = self.young + self.frozen
+        self.frozen = 0
 
     def grow(self, objects, *, resident=0, data=0, failed=0):
         """Add objects and memory, run the collector, and return the number of objects that it scanned."""
@@ -40,6 +47,7 @@ class FakeProcess:
         self.resident += resident * MIB
         self.data += data * MIB
         self.failed += failed * MIB
+
         if self.collector.is_full_collection_due():
             self.collector.collect_all()
         else:

@@ -40,8 +40,10 @@ async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_s
     for frame in accounts.store.machine.snapshot():
         loader.add(frame)
     accounts.store.install(loader.finish())
+
     with pytest.raises(Forbidden):
         await write(accounts, "mail", commands.revoke(lease))
+
     accounts.change(USER_REVOKE, "shop", "shop")
     assert (await write(accounts, "shop", commands.revoke(lease))).version == 2
     assert accounts.store.machine.leases.owner(lease) is None
@@ -51,6 +53,7 @@ async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_s
 async def test_lease_from_before_the_upgrade_has_no_owner(accounts):
     lease = await lease_with_keys_of_both(accounts)
     assert accounts.store.machine.leases.rows() == [(lease, 60_000)]
+
     accounts.store.raise_level(features.LEASE_OWNERS)
     with pytest.raises(Forbidden):
         await write(accounts, "shop", commands.revoke(lease))
@@ -71,13 +74,18 @@ def test_owners_and_narrow_verbs_stay_out_of_the_log_of_older_clusters():
 
 async def test_revocation_is_authorized_only_after_the_node_has_caught_up(accounts):
     """A node that lags may not know every key that the revocation would delete."""
-    node, lease = accounts.store, (await write(accounts, "shop", commands.grant(60_000))).revision
+    node = accounts.store
+    lease = (await write(accounts, "shop", commands.grant(60_000))).revision
     await write(accounts, "mail", commands.put(b"mail", b"", lease=lease))
-    node.gate, node.entered = asyncio.Event(), asyncio.Event()
+
+    node.gate = asyncio.Event()
+    node.entered = asyncio.Event()
     revocation = asyncio.create_task(write(accounts, "mail", commands.revoke(lease)))
     await node.entered.wait()
+
     node.apply(commands.checked(commands.put(b"shop", b"", lease=lease), node.auth.revision))
     node.gate.set()
+
     with pytest.raises(Forbidden):
         await revocation
     assert b"shop" in node.records

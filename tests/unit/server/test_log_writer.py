@@ -21,13 +21,16 @@ def test_lines_are_dropped_and_counted_while_the_reader_hangs(blocking):
     os.set_blocking(writer, blocking)
     reported = queue.Queue()
     handler = DroppingHandler(writer, reported.put)
+
     for number in range(LINE_COUNT):
         handler.handle(logging.makeLogRecord({"msg": f"{number:01000d}"}))
     assert 0 < handler.dropped_total < LINE_COUNT
+
     with os.fdopen(reader, "rb") as pipe:
         numbers = [int(pipe.readline()) for _ in range(LINE_COUNT - handler.dropped_total)]
     assert numbers == sorted(set(numbers))
     assert reported.get(timeout=60) == handler.dropped_total
+
     handler.close()
     os.close(writer)
 
@@ -52,8 +55,10 @@ def test_audit_entries_are_dropped_and_counted_while_their_file_hangs(tmp_path, 
     release = threading.Event()
     monkeypatch.setattr(AuditLog, "_rotate", lambda _self: release.wait(120))
     audit = AuditLog(str(tmp_path / "audit"), ["write"], "n1")
+
     for _ in range(20):
         audit.note(kind="write")
     assert audit.lost_total >= 20 - 1 - 4 - 4  # one is written, one batch hangs, and the queue is full
+
     release.set()
     audit.close()

@@ -23,6 +23,7 @@ MIB = 1 << 20
         ("4:memory:/docker/abc", {"memory/memory.limit_in_bytes": 8 * MIB}, 8 * MIB),
         ("4:memory:/", {"memory/memory.limit_in_bytes": 9223372036854771712}, None),
     ],
+    ids=["v2 parent", "v2 root", "v1 with a colon", "v1 in docker", "v1 unlimited"],
 )
 def test_lowest_cgroup_memory_limit_applies(tmp_path, cgroup, files, expected):
     machine = memory_bytes(tmp_path)
@@ -43,7 +44,7 @@ async def bound_at_start(directory, data_bytes, memory=400 * MIB):
 
 
 async def test_restart_of_a_full_store_does_not_raise_its_data_limit(tmp_path):
-    assert await bound_at_start(tmp_path, 0) == 100 * MIB
+    assert await bound_at_start(tmp_path, data_bytes=0) == 100 * MIB
     assert await bound_at_start(tmp_path, 101 * MIB) == 100 * MIB
 
 
@@ -57,9 +58,10 @@ def test_compacted_history_releases_its_values():
     value = bytes(bytearray(10_000))
     references = sys.getrefcount(value)
     history = History()
-    history.append(1, b"key", None, (value, 1, 1, 1, 0, (0, 0, "n1", 0), 0), 0)
+    history.append(1, b"key", after=None, before=(value, 1, 1, 1, 0, (0, 0, "n1", 0), 0), prior=0)
     history.revision_before_entry = 1  # a later entry compacts it
-    history.append(2, b"other", None, None, 0)
+    history.append(2, b"other", after=None, before=None, prior=0)
+
     history.compact(1)
     assert sys.getrefcount(value) == references
     assert [change[0] for change in history.after(1, 10)] == [2]
@@ -75,22 +77,28 @@ def test_compacted_history_releases_its_values():
     ],
 )
 async def test_free_memory_is_returned(monkeypatch, samples_mib, trimmed_at_mib):
-    samples, now, trimmed = iter(samples_mib), [], []
+    samples = iter(samples_mib)
+    sampled_mib = []
+    trimmed = []
 
     async def sleep(_seconds):
-        now.append(next(samples, None))
-        if now[-1] is None:
+        sampled_mib.append(next(samples, None))
+        if sampled_mib[-1] is None:
             raise EOFError
 
-    monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace(malloc_trim=lambda _: trimmed.append(now[-1])))
+    monkeypatch.setattr(
+        ctypes, "CDLL", lambda _: SimpleNamespace(malloc_trim=lambda _: trimmed.append(sampled_mib[-1]))
+    )
     monkeypatch.setattr("kvstore.runtime.memory.asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
+
     with pytest.raises(EOFError):
-        await return_free_memory(lambda: now[-1] * MIB if now else 0)
+        await return_free_memory(lambda: sampled_mib[-1] * MIB if sampled_mib else 0)
     assert trimmed == trimmed_at_mib
 
 
 async def test_memory_is_returned_once_after_a_snapshot_has_replaced_the_state(monkeypatch):
-    checks, trimmed = [], []
+    checks = []
+    trimmed = []
 
     async def sleep(seconds):
         checks.append(seconds)
@@ -99,6 +107,7 @@ async def test_memory_is_returned_once_after_a_snapshot_has_replaced_the_state(m
 
     monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace(malloc_trim=lambda _: trimmed.append(len(checks))))
     monkeypatch.setattr("kvstore.runtime.memory.asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
+
     with pytest.raises(EOFError):
         await return_free_memory(lambda: 2_000 * MIB, snapshots_installed=lambda: int(len(checks) >= 2))
     assert trimmed == [3]

@@ -14,6 +14,7 @@ MIB = 1 << 20
         ("0::/kv", "kv/memory.max", f"anon {30 * MIB}\nfile {60 * MIB}\nsock {10 * MIB}"),
         ("4:memory:/kv", "memory/kv/memory.limit_in_bytes", f"total_cache {60 * MIB}\ntotal_rss {40 * MIB}"),
     ],
+    ids=["cgroup v2", "cgroup v1"],
 )
 def test_page_cache_counts_as_available(tmp_path, cgroup, limit_file, stat):
     limit = tmp_path / "sys/fs/cgroup" / limit_file
@@ -25,6 +26,7 @@ def test_page_cache_counts_as_available(tmp_path, cgroup, limit_file, stat):
     }.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
+
     assert [each.available_bytes for each in system_limits(tmp_path)] == [2 * MIB, 60 * MIB]
 
 
@@ -37,9 +39,19 @@ CGROUP_V2 = {"proc/self/cgroup": "0::/", "sys/fs/cgroup/memory.stat": f"anon {MI
     [
         pytest.param({"proc/meminfo": "MemAvailable: 2048 kB", **ZFS}, None, 42, id="ZFS"),
         pytest.param({"proc/meminfo": "MemTotal: 102400 kB\nMemAvailable: 2048 kB", **ZFS}, 100, 2, id="LXC on ZFS"),
-        ({**CGROUP_V2, "sys/fs/cgroup/memory.max": "max", "sys/fs/cgroup/memory.high": 100 * MIB}, 100, 99),
-        ({**CGROUP_V2, "sys/fs/cgroup/memory.max": 50 * MIB, "sys/fs/cgroup/memory.high": 100 * MIB}, 50, 49),
-        (
+        pytest.param(
+            {**CGROUP_V2, "sys/fs/cgroup/memory.max": "max", "sys/fs/cgroup/memory.high": 100 * MIB},
+            100,
+            99,
+            id="memory.high",
+        ),
+        pytest.param(
+            {**CGROUP_V2, "sys/fs/cgroup/memory.max": 50 * MIB, "sys/fs/cgroup/memory.high": 100 * MIB},
+            50,
+            49,
+            id="memory.max",
+        ),
+        pytest.param(
             {
                 "proc/self/cgroup": "4:memory:/task/container",
                 "sys/fs/cgroup/memory/memory.limit_in_bytes": 1 << 62,
@@ -47,6 +59,7 @@ CGROUP_V2 = {"proc/self/cgroup": "0::/", "sys/fs/cgroup/memory.stat": f"anon {MI
             },
             100,
             99,
+            id="limit of a parent",
         ),
     ],
 )
@@ -55,13 +68,15 @@ def test_limit_is_found_wherever_the_system_shows_it(tmp_path, files, total_mib,
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
+
     limit = system_limits(tmp_path)[-1]
     assert limit.total_bytes == (total_mib * MIB if total_mib else host.total_bytes)
     assert limit.available_bytes == available_mib * MIB
 
 
 def test_shortage_that_other_programs_have_caused_is_ignored():
-    machine, group = MemoryLimit("machine", 4_000 * MIB, 10 * MIB), MemoryLimit("group", 1_000 * MIB, 200 * MIB)
+    machine = MemoryLimit("machine", 4_000 * MIB, 10 * MIB)
+    group = MemoryLimit("group", 1_000 * MIB, 200 * MIB)
     assert [tightest_limit([machine, group], mib * MIB) for mib in (100, 300, 800)] == [None, group, machine]
 
 

@@ -29,7 +29,8 @@ class FakeLoop:
 
 
 async def test_the_leader_compares_the_members_and_a_follower_checks_its_membership() -> None:
-    engine, calls = SimpleNamespace(), []
+    engine = SimpleNamespace()
+    calls = []
 
     async def record(call: str) -> None:
         calls.append(call)
@@ -39,8 +40,10 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
         engine=engine, cluster=lambda: record("compare"), removal=SimpleNamespace(check=lambda: record("removal"))
     )
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
+
     for leads, seconds in ((False, 20), (True, 0), (True, 1), (True, 15)):
-        engine.leads, loop.now = leads, loop.now + seconds
+        engine.leads = leads
+        loop.now = loop.now + seconds
         await monitor._check_peers()
     assert calls == ["removal", "compare", "compare"]
 
@@ -54,8 +57,10 @@ def test_peer_checks_do_not_overlap() -> None:
     node.peer_poll = SimpleNamespace(run_once=AsyncMock())
     node.divergence = SimpleNamespace(run_once=AsyncMock())
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
+
     for _ in range(40):
         loop.now += monitoring.CHECK_EVERY_S
         monitor._check()
+
     assert len(loop.tasks) == 3
     monitor.close()

@@ -1,6 +1,4 @@
-"""The service layer: nothing reaches the node without a permission check, which is repeated if permissions have
-changed.
-"""
+"""Nothing reaches the node without a permission check, which is repeated if permissions have changed."""
 
 import asyncio
 import inspect
@@ -97,14 +95,15 @@ async def test_a_user_without_a_role_does_not_reach_the_node(node: MemoryStore, 
 @pytest.mark.parametrize("name", [*CALLS, *OPEN_TO_ALL_USERS])
 async def test_the_anonymous_store_is_closed_while_auth_is_enabled(service: Service, name: str) -> None:
     arguments, options = (CALLS | OPEN_TO_ALL_USERS)[name]
+    timeout = {} if name == "cluster" else {"timeout_s": 5}
     with pytest.raises(AuthChanged):
-        await getattr(service.anonymous, name)(*arguments, **options, **({} if name == "cluster" else {"timeout_s": 5}))
+        await getattr(service.anonymous, name)(*arguments, **options, **timeout)
 
 
 async def test_each_operation_of_a_submission_is_checked_separately(node: MemoryStore, service: Service) -> None:
     ops = [commands.put(key, b"v") for key in (b"a1", b"b1", b"a2")]
-    at = asyncio.get_running_loop().time() + 60
-    results, _ = await submit_future(store_of(service, "alice"), ops, Level.QUORUM, at)
+    deadline = asyncio.get_running_loop().time() + 60
+    results, _ = await submit_future(store_of(service, "alice"), ops, Level.QUORUM, deadline)
     assert [type(each) for each in results] == [OpResult, Forbidden, OpResult]
     assert list(node.records) == [b"a1", b"a2"]
 
@@ -120,9 +119,11 @@ async def test_write_is_checked_again_after_a_concurrent_role_change(
     node.gate = asyncio.Event()
     writing = asyncio.ensure_future(store_of(service, "alice").write(commands.put(b"a", b"v"), timeout_s=60))
     await node.entered.wait()
+
     change_auth(node, *change)
     node.gate.set()
     (result,) = await asyncio.gather(writing, return_exceptions=True)
+
     assert (isinstance(result, Forbidden), b"a" in node.records) == (not applied, applied)
     assert isinstance(result, KvError) is not applied
 
@@ -144,25 +145,31 @@ async def test_cached_permissions_expire_with_the_token(service: Service, monkey
     for clock in ("now_s", "monotonic"):
         monkeypatch.setattr(service.authenticator, clock, lambda: now_s)
     await store.write(commands.put(b"a", b"v"), timeout_s=60)
+
     now_s = 10.1
     with pytest.raises(Unauthenticated):
         await store.write(commands.put(b"a", b"v"), timeout_s=60)
 
 
 async def test_watch_that_loses_its_permission_names_the_first_undelivered_revision():
-    node, check = MemoryStore(), Mock()
+    node = MemoryStore()
+    check = Mock()
     unguarded = await node.watch(b"k", prefix=False, start=None, timeout_s=PATIENCE_S)
     watch = GuardedWatch(unguarded, Authenticator(node), check)
+
     node.apply(commands.put(b"k", b"delivered"))
     assert len(await watch.changes(deadline_in(PATIENCE_S))) == 1
+
     withheld = node.apply(commands.put(b"k", b"withheld"))
     check.side_effect = [None, Forbidden("revoked during the wait")]
     assert await watch.changes(deadline_in(PATIENCE_S)) == ("closed", withheld.revision)
 
 
 async def test_batch_reports_its_committed_entry_although_a_later_round_is_refused():
-    applied, refused, acks = OpResult(APPLIED, 1, 1), NoQuorum("no leader"), Acks(7, 2, 2, "n1")
-    rounds = [([applied, OpResult(AUTH_OLD, 0, 0)], 0, acks), ([refused], 0, NO_ACKS)]
+    applied = OpResult(APPLIED, revision=1, version=1)
+    refused = NoQuorum("no leader")
+    acks = Acks(at_index=7, required=2, acked=2, leader="n1")
+    rounds = [([applied, OpResult(AUTH_OLD, revision=0, version=0)], 0, acks), ([refused], 0, NO_ACKS)]
 
     class Node(MemoryStore):
         def submit(self, pending, ops, level, at):

@@ -10,7 +10,8 @@ from kvstore.telemetry.shared_pages import SharedPages
 
 
 async def test_concurrent_scrapes_share_one_page_for_each_format():
-    metrics, renderings = Metrics(), count(1)
+    metrics = Metrics()
+    renderings = count(1)
     metrics.watch("kv_raft_term", renderings.__next__)
     pages = await asyncio.gather(*map(metrics.scrape, ["", "application/openmetrics-text"] * 100))
     assert len({content_type for _, content_type in pages}) == 2
@@ -18,7 +19,9 @@ async def test_concurrent_scrapes_share_one_page_for_each_format():
 
 
 async def test_request_during_a_rendering_gets_the_next_one_whatever_happens_to_others():
-    pages, began, proceed = SharedPages(), asyncio.Event(), asyncio.Event()
+    pages = SharedPages()
+    began = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def render():
         if began.is_set():
@@ -31,8 +34,10 @@ async def test_request_during_a_rendering_gets_the_next_one_whatever_happens_to_
     await began.wait()
     cancelled, second = (asyncio.create_task(pages.get("page", render)) for _ in range(2))
     await asyncio.sleep(0)
+
     cancelled.cancel()
     proceed.set()
+
     with pytest.raises(TimeoutError):
         await first
     assert await second == b"second"

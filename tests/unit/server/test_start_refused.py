@@ -12,6 +12,7 @@ from kvstore.server import _explained
 @pytest.mark.parametrize(
     "error",
     [OSError(errno.ENOSPC, "No space left on device"), OSError(errno.EDQUOT, "Quota exceeded"), StorageFull("no room")],
+    ids=["no space", "quota", "storage full"],
 )
 def test_startup_error_names_a_full_disk(error: OSError | StorageFull) -> None:
     message = _explained(error, "/var/lib/kv")
@@ -27,7 +28,5 @@ def test_files_of_another_user_suggest_chown() -> None:
 def test_other_errors_are_reported_unchanged() -> None:
     address_in_use = OSError(errno.EADDRINUSE, "address already in use")
     elsewhere = PermissionError(errno.EACCES, "Permission denied", "/etc/kv/key.pem")
-    assert [_explained(error, "/var/lib/kv") for error in (address_in_use, elsewhere)] == [
-        str(address_in_use),
-        str(elsewhere),
-    ]
+    for error in (address_in_use, elsewhere):
+        assert _explained(error, "/var/lib/kv") == str(error)

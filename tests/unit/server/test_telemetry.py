@@ -26,7 +26,8 @@ UI_DIRECTORY = ROOT / "kvstore/ui"
 @pytest.fixture
 def restored_logging() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)
@@ -34,7 +35,8 @@ def restored_logging() -> Iterator[None]:
 
 
 def test_two_servers_in_one_process_have_separate_metrics() -> None:
-    first, second = Metrics(), Metrics()
+    first = Metrics()
+    second = Metrics()
     first.http_meter("GET", "/livez").done(200, "", 0.001)
     line = 'kv_http_requests_total{method="GET",route="/livez",status="200"} 1.0'
     assert line in first.exposition("")[0].decode()
@@ -44,11 +46,14 @@ def test_two_servers_in_one_process_have_separate_metrics() -> None:
 def test_recent_history_of_charted_metrics_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     metrics = Metrics()
     meter = metrics.http_meter("GET", "/v1/kv/{key}", "read")
+
     for at in range(METRICS_RECENT_SAMPLES_MAX + 3):
         meter.done(200, "quorum", 0.001)
         monkeypatch.setattr("kvstore.telemetry.metrics.time.time", lambda at=at: 1000.0 + at)
         metrics.record()
-    oldest, newest = metrics.recent[0], metrics.recent[-1]
+
+    oldest = metrics.recent[0]
+    newest = metrics.recent[-1]
     assert (len(metrics.recent), oldest.time, newest.time) == (90, 1003.0, 1092.0)
     assert 'kv_request_seconds_count{kind="read",level="quorum",outcome="ok"} 4.0' in oldest.text.splitlines()
     assert "livez" not in newest.text
@@ -71,12 +76,14 @@ def test_gauge_callbacks_are_read_at_each_scrape() -> None:
     metrics.watch("kv_raft_elections_total", lambda: 2)
     metrics.watch("kv_tls_refused_total", lambda: {("http", "no_cert"): 3})
     assert "kv_raft_term 3.0" in metrics.exposition("")[0].decode()
+
     term = 4.0
     text = metrics.exposition("")[0].decode()
     assert "kv_raft_term 4.0" in text
     assert 'kv_raft_member_lag_entries{member="n2"} 5.0' in text
     assert "# TYPE kv_raft_elections_total counter\nkv_raft_elections_total 2.0" in text
     assert 'kv_tls_refused_total{door="http",reason="no_cert"} 3.0' in text
+
     with pytest.raises(ValueError, match="kv_raft_term"):
         metrics.watch("kv_raft_term", lambda: 0)
     with pytest.raises(KeyError, match="kv_raft_terms"):
@@ -89,6 +96,7 @@ def test_redis_commands_are_counted_by_outcome() -> None:
     meter.done(("SET", "ok"), 3)
     meter.done(("SET", "NOQUORUM"))
     meter.waited("write", "quorum", 0.002)
+
     text = metrics.exposition("")[0].decode()
     assert 'kv_redis_commands_total{command="SET",outcome="ok"} 3.0' in text
     assert 'kv_redis_commands_total{command="SET",outcome="NOQUORUM"} 1.0' in text
@@ -104,6 +112,7 @@ def test_failing_gauge_does_not_hide_other_metrics() -> None:
 
     metrics.watch("kv_raft_voters", broken)
     metrics.watch("kv_raft_term", lambda: 1)
+
     text = metrics.exposition("")[0].decode()
     assert "kv_raft_term 1.0" in text
     assert "kv_raft_voters" not in text
@@ -111,13 +120,16 @@ def test_failing_gauge_does_not_hide_other_metrics() -> None:
 
 def test_requests_are_counted_by_route_level_outcome_and_api_part() -> None:
     metrics = Metrics()
-    put, get = metrics.http_meter("PUT", "/v1/kv/{key}", "write"), metrics.http_meter("GET", "/v1/kv/{key}", "read")
+    put = metrics.http_meter("PUT", "/v1/kv/{key}", "write")
+    get = metrics.http_meter("GET", "/v1/kv/{key}", "read")
+
     for status, outcome, seconds in ((200, "", 0.002), (504, "unknown", 5.0), (504, "committed", 1.5)):
         put.done(status, "all", seconds, outcome)
     put.done(202, "one", 0.0004)
     get.done(404, "quorum", 0.002)
     get.done(503, "quorum", 0.3)
     metrics.journal_sync_seconds.observe(0.0002)
+
     text = metrics.exposition("")[0].decode()
     for line in (
         'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="504"} 2.0',
@@ -166,7 +178,7 @@ def test_metrics_page_matches_the_table() -> None:
 
 
 def test_slow_request_log_is_rate_limited() -> None:
-    slow = SlowRequests(0.1)
+    slow = SlowRequests(threshold_s=0.1)
     with structlog.testing.capture_logs() as logs:
         for number in range(1_000):
             slow.note("slow_request", 0.25, request_id=f"r{number}")
@@ -181,12 +193,14 @@ def test_the_trace_is_bounded_and_numbered() -> None:
     for number in range(TRACE_EVENTS_MAX + 5):
         trace.note("role", term=number)
     trace.note("leadership_ended", term=9, reason="no_majority")
+
     assert len(trace) == TRACE_EVENTS_MAX
-    first, *_, last = map(json.loads, trace.lines(1, TRACE_EVENTS_MAX).splitlines())
+    first, *_, last = map(json.loads, trace.lines(since=1, limit=TRACE_EVENTS_MAX).splitlines())
     assert first == {"seq": 7, "time": "2023-11-14T22:13:20.000+00:00", "node": "n1", "event": "role", "term": 6}
     assert (last["seq"], last["reason"]) == (TRACE_EVENTS_MAX + 6, "no_majority")
-    assert [json.loads(line)["seq"] for line in trace.lines(100, 2).splitlines()] == [100, 101]
-    assert trace.lines(TRACE_EVENTS_MAX + 7, 10) == b""
+
+    assert [json.loads(line)["seq"] for line in trace.lines(since=100, limit=2).splitlines()] == [100, 101]
+    assert trace.lines(TRACE_EVENTS_MAX + 7, limit=10) == b""
     assert trace.counts == {"role": TRACE_EVENTS_MAX + 5, "leadership_ended": 1}
     assert trace.reasons == {"no_majority": 1}
 
@@ -195,12 +209,14 @@ def test_the_trace_is_bounded_and_numbered() -> None:
 def test_logs_are_json_lines_when_not_on_a_terminal() -> None:
     out = io.StringIO()
     set_up(stream=out)
+
     try:
         raise ValueError("boom")
     except ValueError:
         structlog.get_logger("kvstore.x").error("failed", key="a", exc_info=True)
     logging.getLogger("asyncio").warning("slow %s", "callback")
     structlog.get_logger("kvstore.x").debug("hidden")
+
     ours, theirs = (json.loads(line) for line in out.getvalue().splitlines())
     assert (ours["event"], ours["level"], ours["logger"], ours["key"]) == ("failed", "error", "kvstore.x", "a")
     assert "boom" in ours["exception"]
@@ -235,10 +251,12 @@ def test_slow_syncs_are_reported_for_five_minutes() -> None:
         return metrics.registry.get_sample_value("kv_journal_sync_recent_p99_seconds")
 
     assert recent_p99() == 0
+
     for seconds in [0.002] * 90 + [0.3] * 10:
         metrics.journal_sync_seconds.observe(seconds)
     metrics.record()
     assert recent_p99() == 0.25
+
     for _ in range(29):
         metrics.record()
     metrics.journal_sync_seconds.observe(0.002)
