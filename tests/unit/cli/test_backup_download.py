@@ -23,6 +23,7 @@ async def test_long_download_reports_its_progress_only_to_a_terminal(tmp_path, c
 
     with in_place(str(tmp_path / "backup")) as target:
         await BackupDownload(target).run(SimpleNamespace(backup=backup), "quorum")
+
     reports = [
         "kv: waiting for a node's snapshot, 5 s",
         "kv: received 2.0 KiB, 10 s",
@@ -32,7 +33,9 @@ async def test_long_download_reports_its_progress_only_to_a_terminal(tmp_path, c
 
 
 @pytest.mark.parametrize(
-    ("file_system", "steps"), [("ext4", [200, 400]), ("fuseblk", [200, 400]), ("fuse.s3fs", []), ("fuse", [])]
+    ("file_system", "steps"),
+    [("ext4", [200, 400]), ("fuseblk", [200, 400]), ("fuse.s3fs", []), ("fuse", [])],
+    ids=["ext4", "fuseblk", "s3fs", "fuse"],
 )
 def test_file_is_synced_in_steps_and_can_be_rewritten(tmp_path, monkeypatch, file_system, steps):
     device = tmp_path.stat().st_dev

@@ -29,15 +29,17 @@ class TestPlan:
     def test_seed_determines_values_keys_and_operations_of_each_client(self) -> None:
         def draw(seed: int, client: int) -> tuple[object, ...]:
             plan = Plan("mixed", ENDPOINT, reads_percent=50, seed=seed)
-            number, operation = plan.key_numbers(client), plan.operations(client)
+            number = plan.key_numbers(client)
+            operation = plan.operations(client)
             return plan.value(), [number() for _ in range(50)], [operation() for _ in range(50)]
 
-        assert draw(1, 0) == draw(1, 0)
-        assert draw(1, 0)[1:] != draw(1, 1)[1:]
-        assert all(one != other for one, other in zip(draw(1, 0), draw(2, 0), strict=True))
+        assert draw(seed=1, client=0) == draw(seed=1, client=0)
+        assert draw(seed=1, client=0)[1:] != draw(seed=1, client=1)[1:]
+        assert all(one != other for one, other in zip(draw(seed=1, client=0), draw(seed=2, client=0), strict=True))
 
     def test_two_runs_never_share_a_key(self) -> None:
-        one, other = Plan("put", ENDPOINT, keys=5), Plan("put", ENDPOINT, keys=5)
+        one = Plan("put", ENDPOINT, keys=5)
+        other = Plan("put", ENDPOINT, keys=5)
         assert len({*one.key_names(), *other.key_names()}) == 10
         assert all(key.startswith(one.stem.encode()) for key in one.key_names())
 
@@ -67,21 +69,22 @@ class TestTally:
     def test_rate_is_reported_for_completed_intervals(self) -> None:
         tally = Tally(["put"])
         for ended in (0.05, 0.06, 0.15, 0.25, 0.32):
-            tally.record_success("put", 0.0, ended)
+            tally.record_success("put", started_at=0.0, ended=ended)
         tally.seconds = 0.35
         assert tally.rate() == (0.1, [20.0, 10.0, 10.0])
 
     def test_idle_intervals_appear_in_the_rate(self) -> None:
         tally = Tally(["put"])
-        tally.record_success("put", 0.0, 0.05)
+        tally.record_success("put", started_at=0.0, ended=0.05)
         tally.seconds = 0.5
         assert tally.rate() == (0.1, [10.0, 0.0, 0.0, 0.0, 0.0])
 
     def test_long_run_is_summarized_in_few_points_that_add_up(self) -> None:
         tally = Tally(["put"])
         for number in range(6_000):
-            tally.record_success("put", 0.0, number / 10 + 0.05, operations=2)
+            tally.record_success("put", started_at=0.0, ended=number / 10 + 0.05, operations=2)
         tally.seconds = limits.BENCH_S_MAX
+
         interval_s, rates = tally.rate()
         assert (interval_s, len(rates)) == (10.0, 60)
         assert sum(rate * interval_s for rate in rates) == tally.total == 12_000
@@ -98,6 +101,7 @@ class TestTally:
             ConnectionLost("x"),
         ):
             tally.failed(error)
+
         assert tally.errors == {
             ("no_quorum", "not_applied"): 2,
             ("no_quorum", None): 1,
@@ -109,22 +113,25 @@ class TestTally:
 
     def test_rate_and_total_count_only_the_workloads_main_operations(self) -> None:
         tally = Tally(["event", "put"], headline=["event"])
-        tally.record_success("put", 0.0, 0.01)
+        tally.record_success("put", started_at=0.0, ended=0.01)
         for _ in range(3):
-            tally.record_success("event", 0.0, 0.02)
+            tally.record_success("event", started_at=0.0, ended=0.02)
         tally.seconds = 0.1
+
         assert (tally.total, tally.rate(), list(tally.headline_s())) == (3, (0.1, [30.0]), [0.02] * 3)
 
 
 def sample_run(cpu_s: float = 1.0) -> Run:
     """A mixed run of two seconds."""
     run = Run(Plan("mixed", ENDPOINT, reads_percent=40, seed=7, seconds=2, stem="bench/00000000/"))
-    run.nodes, run.leader = 3, "n2"
+    run.nodes = 3
+    run.leader = "n2"
     for number in range(1, 201):
-        run.tally.record_success("get" if number % 5 < 2 else "put", 0.0, number / 100)
+        run.tally.record_success("get" if number % 5 < 2 else "put", started_at=0.0, ended=number / 100)
     for error in (NoQuorum("x"), NoQuorum("x"), DeadlineExceeded("x", read=True)):
         run.tally.failed(error)
-    run.tally.seconds, run.tally.cpu_s = 2.0, cpu_s
+    run.tally.seconds = 2.0
+    run.tally.cpu_s = cpu_s
     return run
 
 
@@ -144,6 +151,7 @@ class TestOutput:
         run = Run(Plan("put", ENDPOINT))
         run.tally.failed(NoQuorum("x"))
         run.tally.seconds = 0.0
+
         report = document.document(run)
         assert (report["operations"], report["operations_per_second"]) == (0, 0.0)
         assert set(report["latency_ms"].values()) == {None}
@@ -164,27 +172,31 @@ class TestOutput:
     def test_progress_covers_only_the_time_since_the_last_update(self, monkeypatch: pytest.MonkeyPatch) -> None:
         now = 100.0
         monkeypatch.setattr("kvcli.bench.live.time.monotonic", lambda: now)
-        live, tally = Live(Plan("put", ENDPOINT)), Tally(["put"])
+        live = Live(Plan("put", ENDPOINT))
+        tally = Tally(["put"])
+
         for _ in range(50):
-            tally.record_success("put", 0.0, 0.002)
+            tally.record_success("put", started_at=0.0, ended=0.002)
         now = 101.0
         assert live.progress_line(tally) == "50/s, p50 2.00 ms, p99 2.00 ms"
+
         for _ in range(10):
-            tally.record_success("put", 0.0, 0.004)
+            tally.record_success("put", started_at=0.0, ended=0.004)
         tally.failed(NoQuorum("x"))
         now = 103.0
         assert live.progress_line(tally) == "5/s, p50 4.00 ms, p99 4.00 ms, 1 errors"
+
         now = 104.0
         assert live.progress_line(tally) == "0/s, 1 errors"
 
     def test_progress_takes_the_new_latencies_of_every_operation(self) -> None:
         live = Live(Plan("put", ENDPOINT))
         tally = Tally(["get", "put"])
-        tally.record_success("put", 0.0, 0.009)
+        tally.record_success("put", started_at=0.0, ended=0.009)
         live.progress_line(tally)
 
-        tally.record_success("get", 0.0, 0.001)
-        tally.record_success("put", 0.0, 0.004)
+        tally.record_success("get", started_at=0.0, ended=0.001)
+        tally.record_success("put", started_at=0.0, ended=0.004)
         assert live.progress_line(tally).endswith("p50 1.00 ms, p99 4.00 ms")
 
 
@@ -192,17 +204,33 @@ class TestCommand:
     @pytest.mark.parametrize(
         ("arguments", "message"),
         [
-            (["put", "--clients", "300"], "at most 256 with --protocol http"),
-            (["put", "--clients", "1025", "--protocol", "batch"], "not a whole number from 1 to 1,024"),
-            (["put", "--seconds", "601"], "not a number above 0 and of at most 600"),
-            (["put", "--count", "10000001"], "not a whole number from 1 to 10,000,000"),
-            (["watch", "--size", "15"], "at least 16"),
-            (["watch", "--level", "one"], "not one of 'quorum', 'all'"),
-            (["put", "--protocol", "window"], "not one of"),
-            (["put", "--protocol", "redis", "--redis-endpoints", "127.0.0.1"], "'127.0.0.1' is not HOST:PORT"),
-            (["put", "--protocol", "redis", "--redis-endpoints", ","], "at least one HOST:PORT"),
-            (["batch", "--protocol", "redis", "--batch", "10000", "--size", "1048576"], "in a pipeline"),
-            (["batch", "--protocol", "http"], "not one of"),
+            pytest.param(["put", "--clients", "300"], "at most 256 with --protocol http", id="clients over http"),
+            pytest.param(
+                ["put", "--clients", "1025", "--protocol", "batch"],
+                "not a whole number from 1 to 1,024",
+                id="clients in batches",
+            ),
+            pytest.param(["put", "--seconds", "601"], "not a number above 0 and of at most 600", id="seconds"),
+            pytest.param(["put", "--count", "10000001"], "not a whole number from 1 to 10,000,000", id="count"),
+            pytest.param(["watch", "--size", "15"], "at least 16", id="watch size"),
+            pytest.param(["watch", "--level", "one"], "not one of 'quorum', 'all'", id="watch level"),
+            pytest.param(["put", "--protocol", "window"], "not one of", id="unknown protocol"),
+            pytest.param(
+                ["put", "--protocol", "redis", "--redis-endpoints", "127.0.0.1"],
+                "'127.0.0.1' is not HOST:PORT",
+                id="no port",
+            ),
+            pytest.param(
+                ["put", "--protocol", "redis", "--redis-endpoints", ","],
+                "at least one HOST:PORT",
+                id="no redis endpoint",
+            ),
+            pytest.param(
+                ["batch", "--protocol", "redis", "--batch", "10000", "--size", "1048576"],
+                "in a pipeline",
+                id="pipeline size",
+            ),
+            pytest.param(["batch", "--protocol", "http"], "not one of", id="batch over http"),
         ],
     )
     def test_unbounded_load_is_a_usage_error(

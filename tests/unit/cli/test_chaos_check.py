@@ -44,13 +44,13 @@ def violating_history(tmp_path: Path) -> Path:
             recorder.ok(line, **({"value": read_value} if f == "read" else {}), **fields)
 
         complete(0, "write", "old", revision=3, version=1)
-        long = recorder.invoke(3, "write", key="accounts/7", value="lost\n", client="c3", node="n1", level="all")
+        timed_out = recorder.invoke(3, "write", key="accounts/7", value="lost\n", client="c3", node="n1", level="all")
         complete(1, "cas", ["old", "new"], revision=4, version=2)
         recorder.fault("partition", [["n1"], ["n2", "n3"]])
         complete(2, "read", read_value="new", revision=4, version=2)
         refused = recorder.invoke(4, "write", key="accounts/7", value="x", client="c4", node="n2", revision=3)
         recorder.fail(refused, "precondition_failed")
-        recorder.info(long, "timeout")
+        recorder.info(timed_out, "timeout")
         complete(5, "read", read_value="old", revision=3, version=1)
         complete(5, "read", read_value="never written", key="b", revision=9)
         complete(5, "write", 1, key="c", revision=10)
@@ -85,8 +85,10 @@ def test_linearizable_history_passes(tmp_path: Path) -> None:
     with path.open("wb") as sink:
         recorder = Recorder(sink)
         recorder.ok(recorder.invoke(1, "write", key="a", value=1), revision=1)
+
     result = kv("chaos", "check", str(path))
     assert (result.returncode, result.stdout, result.stderr) == (0, "linearizable\n", "")
+
     document = json.loads(kv("chaos", "check", str(path), "-o", "json").stdout)
     assert document == {
         "verdict": "linearizable",
@@ -102,6 +104,7 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
     path = tmp_path / "hard.jsonl"
     with path.open("wb") as sink:
         recorder = Recorder(sink)
+        # Thirty concurrent writes and reads have too many orders to try within the time limit.
         writes = [recorder.invoke(value, "write", key="hard", value=value) for value in range(30)]
         reads = [recorder.invoke(100 + value, "read", key="hard") for value in range(30)]
         for value in range(30):
@@ -111,9 +114,11 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
         last = [recorder.invoke(200 + value, "read", key="hard") for value in range(2)]
         for value in range(2):
             recorder.ok(last[value], value=value)
+
     result = kv("chaos", "check", str(path), "--seconds-per-key", "0.2")
     assert (result.returncode, result.stdout) == (5, "unknown\n")
     assert result.stderr == "kv: key hard: not decided within 0.2 s\n"
+
     assert json.loads(kv("chaos", "check", str(path), "--seconds-per-key", "0.2", "-o", "json").stdout) == {
         "verdict": "unknown",
         "model": "kv",
@@ -146,6 +151,7 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
             ([], 2, "Missing argument 'HISTORY'"),
         ],
     ),
+    ids=["no file", "not json", "not jepsen", "wrong model", "unknown format", "no time", "no argument"],
 )
 def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, message: str) -> None:
     result = kv("chaos", "check", *arguments)
@@ -160,8 +166,9 @@ class TestWindow:
         window = windows.explain(operations, check(operations))
         assert window.problem == "key k0: this operation of 1 cannot be linearized"
         assert window.notes == ["29 more keys fail of 30: k1, k2, k3, k4, k5, k6, k7, k8, k9, k10, ..."]
+
         undecided = tuple((f"k{n}", "too much") for n in range(12))
-        result = Linearizability(Verdict.UNKNOWN, "kv", 30, 30, undecided=undecided)
+        result = Linearizability(Verdict.UNKNOWN, "kv", keys=30, ops=30, undecided=undecided)
         notes = windows.explain(operations, result).notes
         assert (len(notes), notes[0], notes[-1]) == (11, "key k0: too much", "12 of 30 keys are undecided")
 
@@ -170,6 +177,7 @@ class TestWindow:
         operations = history(op("read", "\x1b[31m" + "x" * 100, (0, 1), key=key))
         result = check(operations)
         window = windows.explain(operations, result)
+
         text = "".join([window.problem or "", *window.rows[0]])
         assert text.isprintable()
         assert "x" * 50 not in text
@@ -188,6 +196,7 @@ def test_history_without_a_successful_operation_is_not_called_linearizable(tmp_p
     with path.open("wb") as sink:
         recorder = Recorder(sink)
         recorder.fail(recorder.invoke(0, "write", key="k", value=1), "no_quorum")
+
     done = kv("chaos", "check", str(path))
     assert (done.returncode, done.stdout.strip()) == (5, "unknown")
     assert "nothing to check" in done.stderr

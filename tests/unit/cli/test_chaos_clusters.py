@@ -49,6 +49,7 @@ def run(*words: str) -> int:
         ("chaos", "--endpoints", ENDPOINT, "run"),
         ("--endpoints", ENDPOINT, "chaos", "run"),
     ],
+    ids=["after the command", "after the group", "before the group"],
 )
 def test_run_attaches_to_endpoints_on_the_command_line(
     words: tuple[str, ...], run_endpoints: list[tuple[str, ...]], capsys: pytest.CaptureFixture[str]
@@ -73,8 +74,10 @@ def test_cluster_in_the_environment_is_ignored_with_a_notice(
     else:
         (tmp_path / "kv.toml").write_text(f'[client]\nendpoints = ["{ENDPOINT}"]\n')
         monkeypatch.setenv("KV_CONFIG", "kv.toml")
+
     assert run(command) == 2
     assert run_endpoints == [()]
+
     first = capsys.readouterr().err.splitlines()[0]
     assert f"; {source} is ignored. " in first
     assert "--endpoints URL,..." in first

@@ -16,10 +16,11 @@ def test_interrupted_simulation_has_not_passed(monkeypatch):
 
 
 def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
-    result = Result(0, None, "", 1.0, excuses={"lost_disk": 3})
+    result = Result(seed=0, problem=None, trace_hash="", simulated_s=1.0, excuses={"lost_disk": 3})
     monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
     _, shown = kv("chaos", "simulate", "--seeds", "2")
     assert " ".join(shown.split()).endswith("write at one lost with its disk 6")
+
     _, shown = kv("chaos", "simulate", "--seeds", "2", "-o", "json")
     assert json.loads(shown)["excuses"] == {"lost_disk": 6}
 
@@ -29,6 +30,7 @@ def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, caps
     document |= {"not_reached": ["pause", "kill"], "skipped": [{"fault": "disk-full", "why": "it needs root"}]}
     result = SimpleNamespace(document=document, verdict=document["verdict"], directory=tmp_path)
     monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+
     kv("chaos", "run", "--out", str(tmp_path / "new"))
     messages = capsys.readouterr().err
     assert "never injected: pause, kill, because the run ended first" in messages
@@ -40,5 +42,6 @@ def test_summary_of_a_real_run_counts_the_excuses(monkeypatch, tmp_path):
     document["excuses"] = {"popped_twice": 2}
     result = SimpleNamespace(document=document, verdict=document["verdict"], directory=tmp_path)
     monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+
     _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
     assert "job taken again after a fault 2" in " ".join(shown.split())

@@ -33,6 +33,7 @@ def test_a_local_cluster_needs_no_connection_options(stopped_cluster, monkeypatc
     monkeypatch.setenv(variable, value)
     code, printed = kv("cluster", "env", "--dir", str(stopped_cluster))
     assert (code, "export KV_ENDPOINTS=" in printed) == (Exit.OK, True)
+
     assert kv("cluster", "down", "--purge", "--dir", str(stopped_cluster))[0] == Exit.OK
     assert not stopped_cluster.exists()
 
@@ -47,6 +48,7 @@ def test_a_usage_error_comes_before_any_change(stopped_cluster, tmp_path, monkey
     monkeypatch.setenv("KV_OUTPUT", "jsn")
     assert main.run(["cluster", "down", "--purge", "--dir", str(stopped_cluster)]) == Exit.USAGE
     assert (stopped_cluster / FILE_NAME).exists()
+
     assert main.run(["keyring", "add", str(tmp_path / "keys")]) == Exit.USAGE
     assert not (tmp_path / "keys").exists()
 
@@ -79,7 +81,8 @@ def test_export_escapes_control_characters_on_a_terminal_only(file_format):
         )
         return file.getvalue().decode()
 
-    shown, piped = exported(FakeTerminal()), exported(io.BytesIO())
+    shown = exported(FakeTerminal())
+    piped = exported(io.BytesIO())
     assert shown.replace("\n", "").isprintable()
     assert "\x9b" in piped
     assert file_format == "env" or json.loads(shown) == json.loads(piped)
@@ -88,12 +91,12 @@ def test_export_escapes_control_characters_on_a_terminal_only(file_format):
 @pytest.mark.parametrize(
     ("clusters", "variable", "arguments", "used"),
     [
-        (["kv-quickstart"], "", [], "kv-quickstart"),
-        (["kv-quickstart"], "", ["--dir", "other"], ""),
-        (["kv-quickstart"], "./kv-quickstart", [], "./kv-quickstart"),
-        (["kv-quickstart", "kv-cluster"], "", [], ""),
-        (["kv-quickstart", "demo"], "demo", [], "demo"),
-        ([], "", [], ""),
+        pytest.param(["kv-quickstart"], "", [], "kv-quickstart", id="only the quickstart"),
+        pytest.param(["kv-quickstart"], "", ["--dir", "other"], "", id="flag"),
+        pytest.param(["kv-quickstart"], "./kv-quickstart", [], "./kv-quickstart", id="variable"),
+        pytest.param(["kv-quickstart", "kv-cluster"], "", [], "", id="also the default cluster"),
+        pytest.param(["kv-quickstart", "demo"], "demo", [], "demo", id="variable names another"),
+        pytest.param([], "", [], "", id="no cluster"),
     ],
 )
 @pytest.mark.parametrize("script", ["down.sh", "status.sh", "kill-leader.sh", "up.sh"])
@@ -101,6 +104,7 @@ def test_the_scripts_find_the_cluster_of_the_quickstart(tmp_path, script, cluste
     for name in clusters:
         (tmp_path / name).mkdir()
         (tmp_path / name / FILE_NAME).touch()
+
     # The real scripts, without the installation, and with a `kv` that prints the directory it would use.
     shutil.copytree(ROOT / "cluster", tmp_path / "cluster", ignore=lambda _, names: set(names) - {script, "setup.sh"})
     with (tmp_path / "cluster" / "setup.sh").open("a") as setup:

@@ -3,6 +3,7 @@
 import re
 import shlex
 from functools import cache
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -55,11 +56,12 @@ class TestEveryCommand:
         for name in ("data.ndjson", "backup.kvsnap", "conf/a", "old/n1/a", "old/n2/a"):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).touch()
+
         calls = [words for words in split_commands(text) if words[0] == "kv"]
         assert calls
-        output = [command_path(words[1:]) for words in calls]
+        invoked_paths = [command_path(words[1:]) for words in calls]
         # A command's example uses that command. A group's example uses a subcommand or a related command.
-        assert isinstance(COMMAND_TREE[path], Group) or path in output
+        assert isinstance(COMMAND_TREE[path], Group) or path in invoked_paths
 
     def test_every_command_has_a_group_and_a_summary(self) -> None:
         assert set(EXAMPLES) == set(COMMAND_TREE)
@@ -88,13 +90,14 @@ def split_commands(text: str) -> list[list[str]]:
     inner = text.replace("$(", " ; ").replace(")", " ").replace('eval "', "eval ").rstrip('" ')
     lexer = shlex.shlex(inner, posix=True, punctuation_chars="|<>;")
     lexer.whitespace_split = True
-    found: list[list[str]] = [[]]
+
+    commands: list[list[str]] = [[]]
     for word in lexer:
         if word in ("|", ";", "&&"):
-            found.append([])
+            commands.append([])
         else:
-            found[-1].append(word)
-    return [words[: next((n for n, w in enumerate(words) if w in ("<", ">")), len(words))] for words in found if words]
+            commands[-1].append(word)
+    return [list(takewhile(lambda word: word not in ("<", ">"), words)) for words in commands if words]
 
 
 def command_path(words: list[str]) -> str:
@@ -125,6 +128,7 @@ class TestTopics:
 
         code, output = kv("help", "settings")
         assert code == Exit.OK
+
         text = " ".join(output.split())
         for setting in SETTINGS:
             assert f"{setting.flag}" in text
@@ -146,13 +150,13 @@ class TestTypos:
     @pytest.mark.parametrize(
         ("arguments", "suggestion"),
         [
-            (["staus"], "'status'"),
-            (["lease", "gant", "5"], "'grant'"),
-            (["get", "k", "--levl", "one"], "'--level'"),
-            (["get", "k", "--level", "quorom"], "'quorum'"),
-            (["get", "k", "-o", "jsn"], "'json'"),
-            (["role", "grant", "r", "raed", "--prefix", "a"], "'read'"),
-            (["completion", "bsh"], "'bash'"),
+            pytest.param(["staus"], "'status'", id="command"),
+            pytest.param(["lease", "gant", "5"], "'grant'", id="subcommand"),
+            pytest.param(["get", "k", "--levl", "one"], "'--level'", id="option"),
+            pytest.param(["get", "k", "--level", "quorom"], "'quorum'", id="level"),
+            pytest.param(["get", "k", "-o", "jsn"], "'json'", id="output"),
+            pytest.param(["role", "grant", "r", "raed", "--prefix", "a"], "'read'", id="verb"),
+            pytest.param(["completion", "bsh"], "'bash'", id="shell"),
         ],
     )
     def test_error_suggests_the_intended_name(

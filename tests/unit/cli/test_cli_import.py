@@ -43,7 +43,9 @@ class FakeClient:
         self.stored: dict[bytes, bytes] = {}
         self.running: set[bytes] = set()
         self.batches: list[int] = []
-        self.peak_requests = self.peak_writes = self._requests = 0
+        self.peak_requests = 0
+        self.peak_writes = 0
+        self._requests = 0
         self.overlapped = False
 
     async def batch(self, ops: Sequence[Put], timeout_s: float) -> list[WriteResult | Exception]:
@@ -54,6 +56,7 @@ class FakeClient:
         self._requests += 1
         self.peak_requests = max(self.peak_requests, self._requests)
         self.peak_writes = max(self.peak_writes, len(self.running))
+
         try:
             # Later batches are faster: without order they would overtake earlier ones.
             for _ in range(10 - len(self.batches) % 10):
@@ -69,7 +72,9 @@ class FakeClient:
         if error is not None:
             return error
         self.stored[key] = op.value  # type: ignore[assignment]
-        return WriteResult(key, 1, 1, Level(op.level), 1, 1, "committed", None)
+        return WriteResult(
+            key, revision=1, version=1, level=Level(op.level), required=1, acked=1, outcome="committed", receipt=None
+        )
 
 
 async def source(*items: Item | Problem) -> AsyncIterator[Item | Problem]:
@@ -92,6 +97,7 @@ def items(count: int) -> list[Item]:
 async def test_import_writes_concurrent_batches() -> None:
     client = FakeClient()
     summary, progress = await run(client, *items(5_000))
+
     assert client.stored == {item.key: item.value for item in items(5_000)}
     assert max(client.batches) == cli_limits.IMPORT_BATCH_OPS_MAX
     assert (client.peak_requests, client.peak_writes) == (4, limits.CLIENT_SESSION_WRITES_MAX)
@@ -127,6 +133,7 @@ async def test_slow_input_is_written_as_it_arrives() -> None:
         CannotConnect("refused"),
         NoQuorum("lost"),
     ],
+    ids=["level not met", "cannot connect", "no quorum"],
 )
 async def test_failed_write_is_retried_until_it_is_acknowledged(error: Exception) -> None:
     client = FakeClient(lambda key, number: error if key == b"k3" and number <= 3 else None)
@@ -135,7 +142,9 @@ async def test_failed_write_is_retried_until_it_is_acknowledged(error: Exception
     assert (summary.keys, summary.retries, summary.exit_code) == (10, 3, Exit.OK)
 
 
-@pytest.mark.parametrize("error", [ConnectionLost("reset"), DeadlineExceeded("no response")])
+@pytest.mark.parametrize(
+    "error", [ConnectionLost("reset"), DeadlineExceeded("no response")], ids=["connection lost", "timeout"]
+)
 async def test_write_with_an_unknown_outcome_is_not_repeated_under_a_new_name(error: Exception) -> None:
     client = FakeClient(lambda key, number: error if key == b"k3" and number == 1 else None)
     summary, _ = await run(client, *items(10))
@@ -169,11 +178,16 @@ async def test_unreadable_input_makes_the_import_incomplete() -> None:
     assert (summary.keys, summary.exit_code, summary.to_json()["complete"]) == (1, Exit.INVALID, False)
 
 
-@pytest.mark.parametrize("error", [NoQuorum("lost"), CannotConnect("refused"), ConnectionLost("reset")])
+@pytest.mark.parametrize(
+    "error",
+    [NoQuorum("lost"), CannotConnect("refused"), ConnectionLost("reset")],
+    ids=["no quorum", "cannot connect", "connection lost"],
+)
 async def test_aborted_import_exits_with_the_code_of_its_cause(error: KvError | LocalError) -> None:
     client = FakeClient(lambda key, number: error if int(key[1:]) >= 50 else None)
     async with asyncio.timeout(5):
         summary, _ = await run(client, *items(1_000), give_up_s=0.0)
+
     assert summary.exit_code == error.exit_code
     assert summary.keys == 50
     assert summary.unknown == (950 if error.exit_code == Exit.UNKNOWN else 0)
@@ -186,14 +200,15 @@ async def test_full_disk_is_reported_once_and_import_resumes(
     """The message appears once, however many writes are blocked; the import resumes when there is space."""
     monkeypatch.setattr("kvcli.transfer.importer._BACKOFF_S_MAX", 0.025)
     full = StorageFull("a majority of the voters has no room on disk")
+
     summary, _ = await run(FakeClient(lambda key, number: full if number == 1 else None), *items(20))
     assert (summary.keys, summary.exit_code) == (20, Exit.OK)
     expected = "kv: a majority of the voters has no room on disk; retrying for up to 60 s\n"
     assert capsys.readouterr().err == expected
+
     for failures, expected_stderr in ((7, ""), (8, "kv: lost; retrying for up to 60 s\n")):
-        await run(
-            FakeClient(lambda key, number, last=failures: NoQuorum("lost") if number <= last else None), *items(1)
-        )
+        client = FakeClient(lambda key, number, last=failures: NoQuorum("lost") if number <= last else None)
+        await run(client, *items(1))
         assert capsys.readouterr().err == expected_stderr
 
 
@@ -216,9 +231,11 @@ async def test_cancelled_import_reports_completed_writes(monkeypatch: pytest.Mon
     running = asyncio.create_task(importer.run(source(*items(100_000))))
     while not client.stored:
         await asyncio.sleep(0.001)
+
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
+
     summary = importer.summary
     assert (summary.keys, summary.unknown) == (len(client.stored), 0)
     assert (summary.exit_code, summary.to_json()["complete"]) == (Exit.INTERRUPTED, False)
@@ -232,6 +249,7 @@ async def test_cancellation_counts_unanswered_writes_as_unknown(monkeypatch: pyt
     async with asyncio.timeout(30):
         while len(client.running) < 100:
             await asyncio.sleep(0)
+
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running

@@ -44,13 +44,16 @@ def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def kv(*arguments: str) -> tuple[int, str, str]:
     """Runs `kv odds` in this process: exit code, standard output, standard error."""
-    stdout, stderr = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = io.TextIOWrapper(io.BytesIO(), encoding="utf-8"), io.StringIO()
+    stdout = sys.stdout
+    stderr = sys.stderr
+    sys.stdout = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
+    sys.stderr = io.StringIO()
     try:
         code = main.run(["odds", *arguments])
         return code, sys.stdout.buffer.getvalue().decode(), sys.stderr.getvalue()
     finally:
-        sys.stdout, sys.stderr = stdout, stderr
+        sys.stdout = stdout
+        sys.stderr = stderr
 
 
 def test_output_of_each_mode_matches_the_golden_file() -> None:
@@ -82,14 +85,17 @@ def test_json_output_has_the_exact_odds() -> None:
     assert (code, err, list(document), document["p"]) == (0, "", ["p", "rows"], 0.125)
     assert [row["n"] for row in document["rows"]] == [1, 2, 3, 4, 5, 6]
     assert [row["even_warning"] for row in document["rows"]] == [False, True] * 3
+
     for row in document["rows"]:
         assert list(row) == DOCUMENT_FIELDS
+
         exact = {
-            level: probability_of(is_served(level, False), row["n"], Fraction(1, 8))
+            level: probability_of(is_served(level, pinned=False), row["n"], Fraction(1, 8))
             for level in ("one", "quorum", "all")
         }
         exact["raft"] = exact["quorum"]
         exact["documented"] = 1 - probability_of(lambda up: 2 * up.count(False) > len(up), row["n"], Fraction(1, 8))
+
         assert set(row["nines"]) == set(row["downtime_s_per_year"]) == set(exact)
         for name, probability in exact.items():
             assert row[name] == pytest.approx(float(probability), rel=1e-14)
@@ -114,6 +120,7 @@ def test_lines_fit_into_eighty_columns(mode: str, p: str) -> None:
 @pytest.mark.parametrize(
     ("given", "nodes"),
     [("3", [3]), ("1-4", [1, 2, 3, 4]), ("7,3,5", [3, 5, 7]), ("1-3,2-4, 9", [1, 2, 3, 4, 9]), ("5-5", [5])],
+    ids=["one", "range", "list", "overlapping ranges", "range of one"],
 )
 def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) -> None:
     rows = json.loads(kv("--nodes", given, "-o", "json")[1])["rows"]
@@ -154,6 +161,7 @@ def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) ->
         (["--plot", "odds.pdf"], "odds.pdf must end in .png or .svg"),
         (["--p", "0", "--plot", "odds.png"], "with p = 0 some of these clusters practically never fail"),
     ],
+    ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
 def test_invalid_arguments_are_reported(
     arguments: list[str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -169,6 +177,7 @@ def test_table_of_layouts_on_the_sizing_page_is_true():
     page = (ROOT / "docs/operations/sizing.md").read_text()
     shown = re.findall(r"(?m)^\| (\d[+\d]+) \| (yes|no) \| ([\d.]+) min", page)
     assert len(shown) == 4
+
     for layout, survives, minutes in shown:
         (row,) = json.loads(kv("--zones", layout, "--p", "0.1%", "--zone-p", "0.1%", "-o", "json")[1])["rows"]
         assert list(row) == [*DOCUMENT_FIELDS, "zones", "survives_zone_failure"]
@@ -213,9 +222,7 @@ class TestTarget:
         assert (code, err) == (0, "kv: 99.99% at QUORUM needs at least n=5\n")
 
     def test_exactly_met_target_counts_as_met(self) -> None:
-        """Rounding must not matter: in doubles, 1 - 0.99 is a little more than 0.01, and 1 - 0.9 a little less than
-        0.1.
-        """
+        """Rounding must not matter: in doubles, 1 - 0.99 is just above 0.01, and 1 - 0.9 just below 0.1."""
         for p, met, missed in (("0.01", "99%", "99.0001%"), ("0.1", "0.9", "0.9000001"), ("0.3", "70%", "70.01%")):
             assert kv("--nodes", "1", "--p", p, "--target", met)[0] == 0
             assert kv("--nodes", "1", "--p", p, "--target", missed)[0] == 1
@@ -229,7 +236,7 @@ class TestTarget:
 
 class TestCells:
     @pytest.mark.parametrize(
-        ("probability", "loss", "outputs"),
+        ("probability", "loss", "expected"),
         [
             (1.0, 0.0, "100%"),
             (0.0, 1.0, "0%"),
@@ -242,11 +249,11 @@ class TestCells:
             (1e-120, 1.0, "<0.00001%"),
         ],
     )
-    def test_percentages_keep_their_significant_digits(self, probability: float, loss: float, outputs: str) -> None:
-        assert percent(probability, loss) == outputs
+    def test_percentages_keep_their_significant_digits(self, probability: float, loss: float, expected: str) -> None:
+        assert percent(probability, loss) == expected
 
     @pytest.mark.parametrize(
-        ("seconds", "outputs"),
+        ("seconds", "expected"),
         [
             (0, "0"),
             (1e-9, "<1us"),
@@ -260,8 +267,8 @@ class TestCells:
             (1e200, ">999d"),
         ],
     )
-    def test_durations_are_printed_compactly(self, seconds: float, outputs: str) -> None:
-        assert duration(seconds) == outputs
+    def test_durations_are_printed_compactly(self, seconds: float, expected: str) -> None:
+        assert duration(seconds) == expected
 
 
 class TestPlot:
@@ -269,6 +276,7 @@ class TestPlot:
         figures = []
         monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
         kv("--zones", "2+1,1+1+1", "--p", "0", "--zone-p", "0.1", "--target", "99.999%", "--plot", "unused.png")
+
         axes = figures[0].axes[0]
         assert [10 ** -bar.get_height() for bar in axes.patches] == pytest.approx(
             [0.01, 0.001, 0.1, 0.028, 0.19, 0.271]
@@ -287,6 +295,7 @@ class TestPlot:
 
         monkeypatch.setattr(Figure, "savefig", record_figure)
         assert kv("--nodes", "1-6", "--p", "0.1", "--plot", str(tmp_path / "odds.png"))[0] == 0
+
         (figure,) = figures
         axes = figure.axes[0]
         documented, exact = axes.lines
@@ -295,6 +304,7 @@ class TestPlot:
         for line, losses in ((documented, majority_fails), (exact, half_fail)):
             assert line.get_xdata().tolist() == [1, 2, 3, 4, 5, 6]
             assert [10**-y for y in line.get_ydata()] == pytest.approx(losses, rel=1e-9)
+
         (gaps,) = axes.collections
         spans = [[tuple(point) for point in path.vertices.tolist()] for path in gaps.get_paths()]
         assert [(x, y) for span in spans for x, y in span] == [
@@ -303,7 +313,9 @@ class TestPlot:
         assert [note.get_text() for note in axes.texts] == [
             f"{factor}\N{MULTIPLICATION SIGN}" for factor in (19, 14, 12)
         ]
-        shares, downtimes = axes.get_ylim(), figure.axes[1].get_ylim()
+
+        shares = axes.get_ylim()
+        downtimes = figure.axes[1].get_ylim()
         assert shares == downtimes
 
     @pytest.mark.parametrize("nodes", long_except(["4", "3,5", "1-60"], ["3,5"]))
@@ -325,6 +337,7 @@ class TestPlot:
         code, out, err = kv("--plot", str(tmp_path / "odds.png"))
         assert (code, out) == (2, "")
         assert f"--plot needs matplotlib, which is optional: {install_command('matplotlib')}" in err
+
         monkeypatch.undo()
         assert kv("--nodes", "3")[0] == 0
 

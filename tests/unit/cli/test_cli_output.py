@@ -96,14 +96,11 @@ class TestOptions:
         assert self.resolve("-o", "json", "command", KV_OUTPUT="table")[1] == "json"
 
     def test_variables_win_over_defaults_and_empty_ones_do_not_count(self) -> None:
-        assert self.resolve("command", KV_ENDPOINTS="a:1", KV_TIMEOUT="9", KV_OUTPUT="") == (
-            ("http://a:1",),
-            "simple",
-            9.0,
-        )
+        resolved = self.resolve("command", KV_ENDPOINTS="a:1", KV_TIMEOUT="9", KV_OUTPUT="")
+        assert resolved == (("http://a:1",), "simple", 9.0)
 
     @pytest.mark.parametrize(
-        "flag", [["--timeout", "0"], ["-o", "xml"], ["--endpoints", "ftp://a"], ["--timeout", "nan"]]
+        "flag", [["--timeout", "0"], ["-o", "xml"], ["--endpoints", "ftp://a"], ["--timeout", "nan"]], ids=" ".join
     )
     def test_invalid_option_is_a_usage_error(self, flag: list[str]) -> None:
         with pytest.raises(click.BadParameter):
@@ -142,6 +139,7 @@ class TestExitCodes:
             (["receipt"], Exit.USAGE, "Missing argument 'ID'"),
             (["serve", "--heartbeat-ms", "200"], Exit.USAGE, "election_ms_min"),
         ],
+        ids=lambda value: " ".join(value)[:60] if isinstance(value, list) else None,
     )
     def test_failure_gives_its_exit_code_and_message(self, kv, arguments: list[str], code: int, message: str) -> None:
         done = kv(*arguments)
@@ -176,6 +174,7 @@ class TestExitCodes:
         documented = {getattr(errors, name): code for name, code in rows}
         classes = {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
         assert set(documented) == classes - {errors.KvError, errors.LocalError}
+
         for error_class, code in documented.items():
             expected = Exit(int(code or documented[error_class.__base__]))
             assert exit_codes.exit_code(error_class.__new__(error_class)) == expected, error_class
@@ -184,6 +183,7 @@ class TestExitCodes:
     def test_errors_of_all_packages_have_exit_codes_that_the_help_explains(self) -> None:
         for name in module_names():
             importlib.import_module(name)
+
         classes = [errors.KvError, errors.LocalError]
         while classes:
             error_class = classes.pop()
@@ -195,6 +195,7 @@ class TestExitCodes:
         env = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'cli'}"}
         read, write = os.pipe()
         os.close(read)
+
         done = subprocess.run(arguments, env=env, stdout=write, stderr=subprocess.PIPE, check=False)
         os.close(write)
         assert (done.returncode, done.stderr) == (Exit.READER_GONE, b"")
@@ -316,7 +317,19 @@ def test_lost_lock_and_vacuous_run_have_exit_codes() -> None:
 
 def test_write_reports_how_many_acknowledgements_were_required(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     for acked in (2, 3):
-        output.write_acknowledgement(WriteResult(b"k", 7, 1, Level.QUORUM, 2, acked, "committed", None), Mode.SIMPLE)
+        output.write_acknowledgement(
+            WriteResult(
+                b"k",
+                revision=7,
+                version=1,
+                level=Level.QUORUM,
+                required=2,
+                acked=acked,
+                outcome="committed",
+                receipt=None,
+            ),
+            Mode.SIMPLE,
+        )
     output.flush()
     assert capfdbinary.readouterr().out.decode() == (
         "revision 7, level quorum, acknowledged by 2 (2 needed)\n"
@@ -324,13 +337,19 @@ def test_write_reports_how_many_acknowledgements_were_required(capfdbinary: pyte
     )
 
 
-@pytest.mark.parametrize(("keys", "count_text"), [([], "0 keys"), ([b"a"], "1 key"), ([b"a", b"b"], "2 keys")])
+@pytest.mark.parametrize(
+    ("keys", "count_text"), [([], "0 keys"), ([b"a"], "1 key"), ([b"a", b"b"], "2 keys")], ids=["none", "one", "two"]
+)
 def test_lease_key_count_is_pluralized(
     keys: list[bytes], count_text: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    monkeypatch.setattr("kvcli.commands.lease.run_with_client", lambda _: LeaseView(7, 10.0, 9.5, keys))
+    monkeypatch.setattr(
+        "kvcli.commands.lease.run_with_client",
+        lambda _: LeaseView(id=7, ttl_seconds=10.0, remaining_seconds=9.5, keys=keys),
+    )
     assert main.run(["lease", "show", "7"]) == Exit.OK
     assert capfdbinary.readouterr().out.decode().splitlines()[0] == f"9.5 s of 10 s remaining; {count_text}"
+
     monkeypatch.setattr("kvcli.commands.lease.run_with_client", lambda _: len(keys))
     assert main.run(["lease", "revoke", "7"]) == Exit.OK
     assert capfdbinary.readouterr().out.decode() == f"revoked; {count_text} deleted\n"
@@ -345,8 +364,8 @@ class TestValues:
         assert printable(data) == expected
 
     def test_long_values_are_truncated(self) -> None:
-        assert printable(b"x" * 100, 10) == "xxxxxxxxx…"
-        assert printable(b"x" * 10, 10) == "x" * 10
+        assert printable(b"x" * 100, width=10) == "xxxxxxxxx…"
+        assert printable(b"x" * 10, width=10) == "x" * 10
 
     @pytest.mark.parametrize(
         ("terminal", "mode", "printed"),
@@ -384,35 +403,36 @@ class TestValues:
 
         output.write_value(hostile.encode(), Mode.SIMPLE)
         assert printed(stdout) == (f"{expected}\n" if terminal else hostile)
+
         output.write_value(hostile.encode(), Mode.RAW)
         assert printed(stdout) == hostile
+
         output.write_line(hostile)
         assert printed(stdout) == f"{expected if terminal else hostile}\n"
+
         output.write_json({"key": "a\x7f\x9bü"})
         assert printed(stdout) == '{"key": "a%sü"}\n' % (r"\u007f\u009b" if terminal else "\x7f\x9b")
+
         output.message(hostile)
         assert printed(stderr) == f"kv: {expected if terminal else hostile}\n"
+
         output.write_rows(["key"], [["a\x9b\x1b]"]], Mode.TABLE)
         assert r"a\x9b\x1b]" in printed(stdout)
 
     def test_sizes_are_formatted(self) -> None:
-        assert [human_bytes(size) for size in (0, 1_023, 1_536, 5 << 20, 3 << 30)] == [
-            "0 B",
-            "1023 B",
-            "1.5 KiB",
-            "5.0 MiB",
-            "3.0 GiB",
-        ]
+        formatted = [human_bytes(size) for size in (0, 1_023, 1_536, 5 << 20, 3 << 30)]
+        assert formatted == ["0 B", "1023 B", "1.5 KiB", "5.0 MiB", "3.0 GiB"]
 
     def test_progress_without_a_terminal_prints_only_messages(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
         now = 0.0
         monkeypatch.setattr("kvcli.display.progress.time.monotonic", lambda: now)
-        with Progress("imported", 1_000) as progress:
+
+        with Progress("imported", total=1_000) as progress:
             for _ in range(600):
                 now += 1 / 64
-                progress.advance(10)
+                progress.advance(size=10)
             progress.message("retrying")
         assert capsys.readouterr().err == "kv: retrying\n"
 
@@ -421,6 +441,6 @@ class TestValues:
     ) -> None:
         monkeypatch.setattr("sys.stderr.isatty", lambda: True)
         monkeypatch.setenv("COLUMNS", "120")
-        with Progress("imported", 1_000) as progress:
-            progress.advance(2_048, 600)
+        with Progress("imported", total=1_000) as progress:
+            progress.advance(size=2_048, units=600)
         assert "600/1000 keys 2.0 KiB" in click.unstyle(capsys.readouterr().err)

@@ -41,12 +41,15 @@ def test_flag_overrides_variable_and_variable_overrides_file(tmp_path: Path, mon
         'cacert = "file.pem"\ntimeout = 7\noutput = "json"\n'
     )
     assert resolved_settings().tls is None
+
     monkeypatch.setenv("KV_CONFIG", str(file))
     from_file = resolved_settings()
     assert from_file.endpoints == ("https://a:1", "https://b:2")
     assert (from_file.tls, from_file.timeout_s, from_file.output) == (Tls(str(tmp_path / "file.pem")), 7.0, "json")
+
     monkeypatch.setenv("KV_CACERT", "variable.pem")
     assert resolved_settings().tls == Tls("variable.pem")
+
     assert resolved_settings("--cacert", "flag.pem", "--cert", "c", "--key", "k").tls == Tls("flag.pem", "c", "k")
     assert resolved_settings("--endpoints", "https://c:3").endpoints == ("https://c:3",)
 

@@ -41,6 +41,7 @@ def fake_cluster(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
     directory.mkdir()
     topology = Topology.create(directory, 3)
     topology.save()
+
     me = processes.identify(os.getpid())
     assert me is not None
     for name in topology.names:
@@ -77,6 +78,7 @@ def test_environment_variable_identifies_the_cluster_without_port_records(
     topology = fake_cluster(workdir / "c")
     monkeypatch.setattr(tempfile, "tempdir", str(workdir / "c"))
     assert "kv serve" in advice(topology.endpoints)[0]
+
     monkeypatch.setenv("KV_CLUSTER_DIR", str(workdir / "c"))
     assert advice(topology.endpoints)[0].startswith(f"The cluster in {workdir}/c is not running")
 
@@ -111,8 +113,10 @@ def test_directory_without_endpoints_gets_advice_for_its_state(workdir: Path, mo
     monkeypatch.setenv("KV_CLUSTER_DIR", "c")
     follow_up = 'eval "$(kv cluster env --dir c)"'
     assert advice(DEFAULT_ENDPOINTS) == [f"There is no cluster in c: kv cluster up --dir c; then: {follow_up}"]
+
     topology = fake_cluster(workdir / "c")
     assert advice(DEFAULT_ENDPOINTS) == [f"The cluster in c is not running: kv cluster up --dir c; then: {follow_up}"]
+
     me = processes.identify(os.getpid())
     topology.pid_path("n1").write_text(json.dumps(me))
     assert advice(DEFAULT_ENDPOINTS) == [f"The cluster in c is running, and has other endpoints: {follow_up}"]
@@ -143,7 +147,8 @@ def test_unreadable_directory_causes_no_further_error(workdir: Path, damaged: st
 
 
 def test_advice_accompanies_only_connection_failures() -> None:
-    unreachable, refused = errors.CannotConnect("x"), errors.NotFound("x")
+    unreachable = errors.CannotConnect("x")
+    refused = errors.NotFound("x")
     for error in (unreachable, refused):
         advise(error, DEFAULT_ENDPOINTS)
     assert diagnosis_of(unreachable) == advice(DEFAULT_ENDPOINTS)
@@ -152,7 +157,7 @@ def test_advice_accompanies_only_connection_failures() -> None:
 
 async def test_doctor_gives_advice_for_each_unreachable_endpoint(workdir: Path) -> None:
     topology = fake_cluster(workdir / "c", running=("n1",))
-    evidence = await gather(Settings(tuple(topology.endpoints[1:]), None, 1.0))
+    evidence = await gather(Settings(tuple(topology.endpoints[1:]), chosen_output=None, timeout_s=1.0))
     assert evidence.todos == {
         topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
         topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
@@ -163,6 +168,7 @@ def test_responding_node_is_not_advised_to_start() -> None:
     url = "http://127.0.0.1:1"
     assert "kv serve" in remedy_for(errors.CannotConnect("x"), url)
     assert "--user" in remedy_for(errors.Unauthenticated("auth is enabled", read=True), url)
+
     ssl_error = ssl.SSLError("x")
     ssl_error.reason = "CERTIFICATE_VERIFY_FAILED"
     distrust = errors.CannotConnect(distrust_reason(ssl_error))

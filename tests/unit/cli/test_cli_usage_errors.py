@@ -37,14 +37,16 @@ def test_invalid_number_error_lists_the_valid_values(arguments: str, message: st
         (click.FloatRange(0, 1, min_open=True), "0", "'0' is not a number above 0 and of at most 1"),
         (click.FloatRange(0.5, max_open=True, max=1), "1", "'1' is not a number of at least 0.5 and below 1"),
     ],
+    ids=["integer", "float", "maximum", "open minimum", "open maximum"],
 )
 def test_bounds_are_described_in_words(kind: click.ParamType, given: str, message: str) -> None:
     option = click.Option(["--n"], type=kind)
     with pytest.raises(click.BadParameter) as raised:
         kind.convert(given, option, None)
-    found = reworded(raised.value)
-    assert found.message == message
-    assert "--n" in found.format_message()
+
+    error = reworded(raised.value)
+    assert error.message == message
+    assert "--n" in error.format_message()
 
 
 def test_usage_errors_raised_by_commands_are_unchanged() -> None:
@@ -62,6 +64,7 @@ def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: C
     stderr = capsys.readouterr().err
     assert f"Try '{typed}' for help." in stderr
     assert "Try 'kv" not in stderr
+
     assert main.run(line.split()) == Exit.USAGE
     assert "Try 'kv" in capsys.readouterr().err
 
@@ -72,24 +75,48 @@ PRIVATE_KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY----
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["put", "k", PRIVATE_KEY], "kv put KEY - < FILE"),
-        (["put", "k", "--hunter"], "kv put KEY - < FILE"),
-        (["put", "k", "-ohunter2"], "kv put KEY - < FILE"),
-        (["put", "k", "my", "hunter2"], "One argument too many: kv put takes KEY VALUE. Quote a value"),
-        (["put", "k"], "read it from standard input: kv put KEY - < FILE"),
-        (["put", "k", "v", "--lease", PRIVATE_KEY], "'…' is not a whole number of at least 1"),
-        (["put", "k", "v", f"--lease={PRIVATE_KEY}"], "'…' is not a whole number of at least 1"),
-        (["put", "k", "v", "--level", PRIVATE_KEY], "'…' is not one of"),
-        (["elect", "n", PRIVATE_KEY], "kv elect NAME -- CMD ARGUMENT..."),
-        (["elect", "n", "v", "hunter2"], "kv elect NAME -- CMD ARGUMENT..."),
-        (["user", "add", "ann", "--hunter"], "Unknown option"),
-        (["user", "add", "ann", "hunter2"], "--new-password-file FILE"),
-        (["user", "add", "ann", "--new-password-file", "hunter2"], "it takes the name of a file"),
-        (["get", "k", "--user", "ann", "--password-file", "hunter2"], "it takes the name of a file"),
-        (["get", "k", "--endpoints", "http://ann:hunter2@host:1"], "without a user and a password"),
-        (["import", f'{{"key": "k", "value": "{PRIVATE_KEY}"}}'], "File '…' does not exist"),
-        ([PRIVATE_KEY], "Unknown option"),
-        (["hunter2 --rest"], "No such command."),
+        pytest.param(["put", "k", PRIVATE_KEY], "kv put KEY - < FILE", id="private key as value"),
+        pytest.param(["put", "k", "--hunter"], "kv put KEY - < FILE", id="value like an option"),
+        pytest.param(["put", "k", "-ohunter2"], "kv put KEY - < FILE", id="value like a short option"),
+        pytest.param(
+            ["put", "k", "my", "hunter2"],
+            "One argument too many: kv put takes KEY VALUE. Quote a value",
+            id="unquoted value",
+        ),
+        pytest.param(["put", "k"], "read it from standard input: kv put KEY - < FILE", id="no value"),
+        pytest.param(
+            ["put", "k", "v", "--lease", PRIVATE_KEY], "'…' is not a whole number of at least 1", id="as lease"
+        ),
+        pytest.param(
+            ["put", "k", "v", f"--lease={PRIVATE_KEY}"],
+            "'…' is not a whole number of at least 1",
+            id="as lease after equals sign",
+        ),
+        pytest.param(["put", "k", "v", "--level", PRIVATE_KEY], "'…' is not one of", id="as level"),
+        pytest.param(["elect", "n", PRIVATE_KEY], "kv elect NAME -- CMD ARGUMENT...", id="private key in an election"),
+        pytest.param(["elect", "n", "v", "hunter2"], "kv elect NAME -- CMD ARGUMENT...", id="election without dashes"),
+        pytest.param(["user", "add", "ann", "--hunter"], "Unknown option", id="password like an option"),
+        pytest.param(["user", "add", "ann", "hunter2"], "--new-password-file FILE", id="password as argument"),
+        pytest.param(
+            ["user", "add", "ann", "--new-password-file", "hunter2"],
+            "it takes the name of a file",
+            id="new password as file",
+        ),
+        pytest.param(
+            ["get", "k", "--user", "ann", "--password-file", "hunter2"],
+            "it takes the name of a file",
+            id="password as file",
+        ),
+        pytest.param(
+            ["get", "k", "--endpoints", "http://ann:hunter2@host:1"],
+            "without a user and a password",
+            id="password in an endpoint",
+        ),
+        pytest.param(
+            ["import", f'{{"key": "k", "value": "{PRIVATE_KEY}"}}'], "File '…' does not exist", id="data as file name"
+        ),
+        pytest.param([PRIVATE_KEY], "Unknown option", id="private key as command"),
+        pytest.param(["hunter2 --rest"], "No such command.", id="password as command"),
     ],
 )
 def test_error_messages_never_reveal_a_value(arguments: list[str], message: str, capsys: Captured) -> None:
@@ -151,7 +178,7 @@ def test_hints_name_only_existing_commands_and_options() -> None:
             assert words in tree or words in names
         if option:
             assert any(f"--{option}" in each.opts for each in tree[words].params)
+
     options = {name for command in tree.values() for each in command.params for name in each.opts}
-    assert {
-        suggestion.split()[0] for alternatives in OPTIONS_ELSEWHERE.values() for suggestion in alternatives
-    } <= options
+    suggested = {suggestion.split()[0] for alternatives in OPTIONS_ELSEWHERE.values() for suggestion in alternatives}
+    assert suggested <= options

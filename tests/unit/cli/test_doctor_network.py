@@ -19,8 +19,21 @@ def links_of(names, value):
 
 def findings(*, names="abc", leader="a", loss=None, round_trips=None, **member_changes):
     """The findings by code. Only the links in `loss` export that metric, so the others are as in release 0.17."""
-    template = MemberView("", "follower", True, True, None, "", 9, 9, 0, None, priority=50)
+    template = MemberView(
+        name="",
+        role="follower",
+        voter=True,
+        reachable=True,
+        http=None,
+        peer="",
+        match_index=9,
+        applied_index=9,
+        intents_pending=0,
+        digest=None,
+        priority=50,
+    )
     members = [template._replace(name=name, **member_changes.get(name, {})) for name in names]
+
     scrapes = []
     for name in names:
         lines = ["kv_raft_election_timeout_seconds 3"]
@@ -29,12 +42,23 @@ def findings(*, names="abc", leader="a", loss=None, round_trips=None, **member_c
                 lines.append(f'kv_peer_round_trip_seconds{{member="{other}"}} {seconds}')
             if ratio := (loss or {}).get(name + other):
                 lines.append(f'kv_peer_packet_loss_ratio{{member="{other}"}} {ratio}')
-        view = ClusterView("cluster", name, leader, 3, 9, 8, members, [])
-        scrapes.append(Scrape(name, name, view, read("\n".join(lines)), 1.0))
+        view = ClusterView(
+            cluster_id="cluster",
+            node=name,
+            leader=leader,
+            term=3,
+            commit_index=9,
+            revision=8,
+            members=members,
+            alarms=[],
+        )
+        scrapes.append(Scrape(name, name, view, read("\n".join(lines)), at=1.0))
     return {finding.code: finding for finding in network(Evidence(scrapes)).findings}
 
 
-@pytest.mark.parametrize(("ratio", "codes"), [(0.01, []), (0.03, [Exit.OK]), (0.04, [Exit.ABSENT])])
+@pytest.mark.parametrize(
+    ("ratio", "codes"), [(0.01, []), (0.03, [Exit.OK]), (0.04, [Exit.ABSENT])], ids=["ignored", "advisory", "problem"]
+)
 def test_loss_is_judged_by_its_size(ratio, codes):
     assert [finding.exit_code for finding in findings(loss={"bc": ratio}).values()] == codes
 
@@ -49,18 +73,18 @@ def test_lossy_links_are_named_even_before_a_round_trip_is_known():
 @pytest.mark.parametrize(
     ("bad_members", "cluster", "successor"),
     [
-        ("a", {}, "b"),
-        ("b", {}, None),
-        ("abc", {}, None),
-        ("a", {"leader": None}, None),
-        ("a", {"names": "a"}, None),
-        ("a", {"names": "ab"}, None),
-        ("a", {"c": {"reachable": False}}, None),
-        ("a", {"b": {"reachable": False}, "c": {"reachable": False}}, None),
-        ("a", {"names": "abcd", "b": {"voter": False}}, "c"),
-        ("a", {"names": "abcde", "b": {"writable": False}}, "c"),
-        ("ab", {"names": "abcde"}, "c"),
-        ("de", {"names": "abcde"}, None),
+        pytest.param("a", {}, "b", id="bad leader"),
+        pytest.param("b", {}, None, id="bad follower"),
+        pytest.param("abc", {}, None, id="all bad"),
+        pytest.param("a", {"leader": None}, None, id="no leader"),
+        pytest.param("a", {"names": "a"}, None, id="one node"),
+        pytest.param("a", {"names": "ab"}, None, id="two nodes"),
+        pytest.param("a", {"c": {"reachable": False}}, None, id="one down"),
+        pytest.param("a", {"b": {"reachable": False}, "c": {"reachable": False}}, None, id="two down"),
+        pytest.param("a", {"names": "abcd", "b": {"voter": False}}, "c", id="learner is skipped"),
+        pytest.param("a", {"names": "abcde", "b": {"writable": False}}, "c", id="unwritable is skipped"),
+        pytest.param("ab", {"names": "abcde"}, "c", id="bad leader and follower"),
+        pytest.param("de", {"names": "abcde"}, None, id="two bad followers"),
     ],
 )
 def test_a_transfer_is_suggested_if_it_helps(measurement, code, bad_members, cluster, successor):
@@ -70,7 +94,7 @@ def test_a_transfer_is_suggested_if_it_helps(measurement, code, bad_members, clu
     assert {finding.code: finding.todo for finding in found.values()} == expected
 
 
-@pytest.mark.parametrize("links", [("ab", "ac"), ("ba", "ca")])
+@pytest.mark.parametrize("links", [("ab", "ac"), ("ba", "ca")], ids=["from the leader", "to the leader"])
 def test_one_end_of_each_link_is_enough_to_find_a_lossy_leader(links):
     assert "leader_lossy" in findings(loss=dict.fromkeys(links, 0.1))
 

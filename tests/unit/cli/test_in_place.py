@@ -21,6 +21,7 @@ def test_symlink_is_kept_and_its_target_is_written(tmp_path: Path) -> None:
     for name in ("there", "not there yet"):
         (tmp_path / name).symlink_to(tmp_path / "big" / name)
     (tmp_path / "big" / "there").write_bytes(b"old")
+
     for name in ("there", "not there yet"):
         write(tmp_path / name)
         assert (tmp_path / name).is_symlink()
@@ -56,6 +57,7 @@ def test_standard_output_is_appended_to(name: str, tmp_path: Path) -> None:
     code = "import sys; from kvcli.transfer.output_files import in_place\n"
     code += "with in_place(sys.argv[1]) as t: t.file.write(b'new')"
     (tmp_path / "log").write_bytes(b"old\n")
+
     with (tmp_path / "log").open("ab") as log:
         subprocess.run([sys.executable, "-c", code, name], env=environment(), cwd=tmp_path, stdout=log, check=True)
     assert (tmp_path / "log").read_bytes() == b"old\nnew"
@@ -68,5 +70,6 @@ def test_pipes_are_written_incrementally(tmp_path: Path) -> None:
     os.close(sink)
     with open(read, "rb") as source:
         assert source.read() == b"new"
+
     write("/dev/null")
     assert not os.path.isfile("/dev/null")

@@ -172,6 +172,7 @@ class TestBuiltins:
             ("put k '<< a b'", None),
             ("<<END", None),
         ],
+        ids=["plain", "with an option", "no delimiter", "quoted", "no command"],
     )
     def test_here_documents_are_parsed(self, line: str, found: object) -> None:
         assert here_document(line) == found
@@ -197,9 +198,11 @@ class TestHistory:
         monkeypatch.setattr(limits, "SHELL_HISTORY_LINES_MAX", 3)
         file = history.path()
         assert file == tmp_path / "kv" / "history"
+
         file.parent.mkdir()
         file.write_text("+1\n+2\n+3\n+4\n")
         file.chmod(0o644)
+
         history.prepare(file)
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         assert file.read_text() == "+3\n+4\n"
@@ -224,6 +227,7 @@ class TestCompletion:
             ("put 'not closed", []),
             (".exit now", []),
         ],
+        ids=lambda value: ",".join(value) if isinstance(value, list) else None,
     )
     def test_completion_offers_candidates(self, line: str, offered: list[str], session: Session) -> None:
         assert [item.value for item in complete(session, line)[1]] == offered
@@ -249,5 +253,6 @@ def test_colour_can_be_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.delenv("NO_COLOR", raising=False)
     assert not output.colourless()
+
     monkeypatch.setenv("NO_COLOR", "1")
     assert output.colourless()

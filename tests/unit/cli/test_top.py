@@ -52,11 +52,30 @@ def metrics(gets: int, puts: int, failed: int = 0, *, others: int = 0) -> Sample
 
 def view(node: str, up: str = "n1 n2") -> ClusterView:
     members = [
-        MemberView(name, "leader" if name == "n1" else "follower", True, name in up.split(), f"http://{name}:1", "", 9,
-                   applied if name in up.split() else None, 2, None)
+        MemberView(
+            name,
+            "leader" if name == "n1" else "follower",
+            voter=True,
+            reachable=name in up.split(),
+            http=f"http://{name}:1",
+            peer="",
+            match_index=9,
+            applied_index=applied if name in up.split() else None,
+            intents_pending=2,
+            digest=None,
+        )
         for name, applied in (("n1", 100), ("n2", 90), ("n3", 0))
-    ]  # fmt: skip
-    return ClusterView("c", node, "n1", 7, 100, 99, members, [{"code": "clock_drift", "node": "n2", "detail": "off"}])
+    ]
+    return ClusterView(
+        cluster_id="c",
+        node=node,
+        leader="n1",
+        term=7,
+        commit_index=100,
+        revision=99,
+        members=members,
+        alarms=[{"code": "clock_drift", "node": "n2", "detail": "off"}],
+    )
 
 
 def scrape(node: str, at: float, samples: Samples | Exception) -> Scrape:
@@ -65,8 +84,14 @@ def scrape(node: str, at: float, samples: Samples | Exception) -> Scrape:
 
 @pytest.fixture
 def second_frame() -> Frame:
-    before = [scrape("n1", 10.0, metrics(100, 50)), scrape("n2", 10.0, metrics(0, 0))]
-    now = [scrape("n1", 12.0, metrics(300, 150, 4, others=50)), scrape("n2", 12.0, metrics(20, 0))]
+    before = [
+        scrape("n1", at=10.0, samples=metrics(gets=100, puts=50)),
+        scrape("n2", at=10.0, samples=metrics(gets=0, puts=0)),
+    ]
+    now = [
+        scrape("n1", at=12.0, samples=metrics(gets=300, puts=150, failed=4, others=50)),
+        scrape("n2", at=12.0, samples=metrics(gets=20, puts=0)),
+    ]
     refused = errors.CannotConnect("refused")
     return frame([*now, Scrape("http://n3:1", None, refused, refused)], before)
 
@@ -87,7 +112,8 @@ def test_monitoring_requests_do_not_count_as_load(second_frame: Frame) -> None:
 
 def test_latencies_cover_only_requests_between_rounds(second_frame: Frame) -> None:
     by_kind = {load.kind: load for load in second_frame.loads}
-    p50, p99 = by_kind["read"].p50_s, by_kind["read"].p99_s
+    p50 = by_kind["read"].p50_s
+    p99 = by_kind["read"].p99_s
     assert p50 is not None
     assert p99 is not None
     assert 0.0005 < p50 < p99 <= 0.001
@@ -108,8 +134,10 @@ def test_outcomes_are_shown_when_nodes_report_them() -> None:
         lines += [f"kv_http_request_seconds_count{{{labels}}} {ok + refused}"]
         return read("\n".join(lines) + "\n")
 
-    found = frame([scrape("n1", 12.0, outcome_metrics(30, 4))], [scrape("n1", 10.0, outcome_metrics(10, 0))])
-    assert [(load.kind, load.level, load.outcome, load.hz) for load in found.loads] == [
+    shown = frame(
+        [scrape("n1", at=12.0, samples=outcome_metrics(30, 4))], [scrape("n1", at=10.0, samples=outcome_metrics(10, 0))]
+    )
+    assert [(load.kind, load.level, load.outcome, load.hz) for load in shown.loads] == [
         ("write", "all", "ok", 10.0),
         ("write", "all", "not_applied", 2.0),
     ]
@@ -117,17 +145,19 @@ def test_outcomes_are_shown_when_nodes_report_them() -> None:
 
 def test_redis_and_etcd_requests_count() -> None:
     counted = Metrics()
-    redis, etcd = RedisMeter(counted), EtcdMeter(counted)
+    redis = RedisMeter(counted)
+    etcd = EtcdMeter(counted)
     counted.requests.add_protocol("redis", lambda: redis_requests(redis))
     counted.requests.add_protocol("etcd", lambda: etcd_requests(etcd))
     before = read(counted.exposition("")[0].decode())
-    for which, count in {
+
+    for command_and_outcome, count in {
         ("SET", "ok"): 100,
         ("EXEC", "NOLEADER"): 8,
         ("GET", "WRONGTYPE"): 4,
         ("PING", "ok"): 2,
     }.items():
-        redis.done(which, count)
+        redis.done(command_and_outcome, count)
     redis.done(("LPUSH", "OVERLOADED"), 6)
     redis.done(("EVAL", "MYERROR"), 10)
     redis.waited("write", "quorum", 0.004)
@@ -136,8 +166,9 @@ def test_redis_and_etcd_requests_count() -> None:
     counted.http_meter("GET", "/readyz").done(503, "", 0.001)
     now = read(counted.exposition("")[0].decode())
     assert now.total("kv_requests_total", protocol="http") == 0
-    found = frame([scrape("n1", 11.0, now)], [scrape("n1", 10.0, before)])
-    assert {(load.protocol, load.kind, load.outcome): load.hz for load in found.loads} == {
+
+    shown = frame([scrape("n1", at=11.0, samples=now)], [scrape("n1", at=10.0, samples=before)])
+    assert {(load.protocol, load.kind, load.outcome): load.hz for load in shown.loads} == {
         ("redis", "write", "ok"): 100,
         ("redis", "write", "rejected"): 10,
         ("redis", "write", "failed"): 8,
@@ -147,8 +178,8 @@ def test_redis_and_etcd_requests_count() -> None:
         ("etcd", "read", "ok"): 1,
         ("etcd", "write", "failed"): 1,
     }
-    assert 0.0025 < found.loads[0].p50_s <= 0.005
-    assert (found.nodes[0].requests_hz, found.nodes[0].errors_hz) == (132, 9)
+    assert 0.0025 < shown.loads[0].p50_s <= 0.005
+    assert (shown.nodes[0].requests_hz, shown.nodes[0].errors_hz) == (132, 9)
 
 
 def test_lag_and_down_nodes_are_shown(second_frame: Frame) -> None:
@@ -161,14 +192,17 @@ def test_lag_and_down_nodes_are_shown(second_frame: Frame) -> None:
 
 
 def test_first_screen_shows_no_rates() -> None:
-    found = frame([scrape("n1", 12.0, metrics(300, 150))], [])
-    assert (found.seconds, list(found.loads), found.nodes[0].requests_hz) == (0.0, [], None)
+    shown = frame([scrape("n1", at=12.0, samples=metrics(gets=300, puts=150))], [])
+    assert (shown.seconds, list(shown.loads), shown.nodes[0].requests_hz) == (0.0, [], None)
 
 
 def test_restarted_node_counts_from_zero() -> None:
-    found = frame([scrape("n1", 12.0, metrics(10, 0))], [scrape("n1", 10.0, metrics(1_000, 50))])
-    assert found.nodes[0].requests_hz == 5.0
-    assert all(load.hz >= 0 for load in found.loads)
+    shown = frame(
+        [scrape("n1", at=12.0, samples=metrics(gets=10, puts=0))],
+        [scrape("n1", at=10.0, samples=metrics(gets=1_000, puts=50))],
+    )
+    assert shown.nodes[0].requests_hz == 5.0
+    assert all(load.hz >= 0 for load in shown.loads)
 
 
 def test_display_fits_eighty_columns_and_has_no_colour_without_a_terminal(second_frame: Frame) -> None:

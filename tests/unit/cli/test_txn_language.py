@@ -51,13 +51,14 @@ del b/ --prefix
 get owner
 """
     )
+
     assert compare == [
         value(b"color") == b"dark blue",
         ~exists(b"owner"),
         txn.mod_revision(b"color") > 5,
         lease(b"k") != 0,
     ]
-    assert then == [Put(b"owner", b"me and you", 7), Range(prefix=b"config/"), Delete(b"a")]
+    assert then == [Put(b"owner", b"me and you", lease=7), Range(prefix=b"config/"), Delete(b"a")]
     assert otherwise == [DeleteRange(prefix=b"b/"), Get(b"owner")]
 
 
@@ -146,13 +147,13 @@ def test_error_messages_never_reveal_a_value(text: str) -> None:
 @pytest.mark.parametrize(
     "document",
     [
-        [],
-        {"if": []},
-        {"then": {}},
-        {"then": [1]},
-        {"then": [{"op": "burn", "key": "k"}]},
-        {"then": [{"op": "get"}]},
-        {"compare": [{"key": "k", "target": "version", "to": "x"}]},
+        pytest.param([], id="a list"),
+        pytest.param({"if": []}, id="unknown field"),
+        pytest.param({"then": {}}, id="steps not a list"),
+        pytest.param({"then": [1]}, id="step not an object"),
+        pytest.param({"then": [{"op": "burn", "key": "k"}]}, id="unknown operation"),
+        pytest.param({"then": [{"op": "get"}]}, id="no key"),
+        pytest.param({"compare": [{"key": "k", "target": "version", "to": "x"}]}, id="text as version"),
     ],
 )
 def test_json_that_is_not_a_transaction_is_refused(document) -> None:
