@@ -16,9 +16,11 @@ async def test_calls_beyond_the_bound_are_refused_as_overloaded():
     async def handler(_peer, _request):
         return EMPTY
 
-    loop, sent = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    sent = []
     calls = Calls(loop, RequestTimeouts(loop), lambda _peer, message: sent.append(message), first_id=1)
     calls.serve(DRAIN, handler, served_max=2)
+
     for number in range(3):
         calls.on_message("n2", Call(number, DRAIN.name, []))
     await eventually(lambda: calls.incoming_call_count == 0)
@@ -29,7 +31,8 @@ def test_only_the_newest_digests_are_kept():
     digests = Digests()
     indices = [number * DIGEST_EVERY_ENTRIES for number in range(DIGESTS_KEPT + 2)]
     for index in range(indices[-1] + 1):
-        digests.record(machine := SimpleNamespace(applied_index=index, digest=-index))
+        machine = SimpleNamespace(applied_index=index, digest=-index)
+        digests.record(machine)
     assert digests.by_index(machine) == {index: -index for index in indices[2:]}
 
 

@@ -16,9 +16,11 @@ from kvstore.node.lineage import LineageGuard
         (True, {FOUNDED_MS: 5, BACKUP_REVISION: 1}, None),
         (True, {FOUNDED_MS: 5, BACKUP_REVISION: 1, RESTORED_MS: 9}, 9),
     ],
+    ids=["before a join", "founded", "restoring", "restored"],
 )
 async def test_beginning_is_unknown_before_a_join_and_during_a_restore(has_log, settings, began_ms):
     node = MagicMock()
-    node.engine.has_log, node.machine.settings = has_log, settings
+    node.engine.has_log = has_log
+    node.machine.settings = settings
     guard = LineageGuard(node, "cluster", config=MagicMock(cluster_token=""), disk=MagicMock())
     assert guard.lineage().began_ms == began_ms

@@ -26,10 +26,10 @@ FIRST = Position(b"")
 def machine():
     """COUNT strings, streams and leases."""
     machine = new_machine()
-    event = stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)
+    event = stream_actions.Add(b"", pack_fields([b"f", b"v"]), trim=None, must_exist=0)
     for number in range(COUNT):
         put = commands.put(b"k%d" % number, bytes(VALUE_BYTES))
-        apply(machine, put, commands.stream(b"s%d" % number, event), commands.grant(5_000))
+        apply(machine, put, commands.stream(b"s%d" % number, event), commands.grant(ttl_ms=5_000))
     return machine
 
 
@@ -56,8 +56,10 @@ async def test_other_work_runs_between_two_expensive_queries(machine, monkeypatc
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", COUNT)
     other_work = asyncio.Event()
     asyncio.get_running_loop().call_soon(other_work.set)
+
     await execute(new_query(), machine)
     assert not other_work.is_set()
+
     await execute(new_query(), machine)
     assert other_work.is_set()
 

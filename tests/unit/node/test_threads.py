@@ -9,7 +9,9 @@ from kvjepsen.run.observer import in_thread
 
 
 async def test_cancelled_call_waits_for_its_thread() -> None:
-    started, release, ended = threading.Event(), threading.Event(), threading.Event()
+    started = threading.Event()
+    release = threading.Event()
+    ended = threading.Event()
 
     def work() -> None:
         started.set()
@@ -18,6 +20,7 @@ async def test_cancelled_call_waits_for_its_thread() -> None:
 
     task = asyncio.create_task(in_thread(work))
     await asyncio.to_thread(started.wait, 10)
+
     task.cancel()
     asyncio.get_running_loop().call_later(0.05, release.set)
     with pytest.raises(asyncio.CancelledError):

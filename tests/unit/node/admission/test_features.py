@@ -22,20 +22,18 @@ OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True
 
 
 def test_comparison_in_any_position_may_require_a_feature_level() -> None:
-    old, new = (
-        txn_steps.Comparison(TARGET_MOD_REVISION, b"k", EQUAL, 0),
-        txn_steps.Comparison(TARGET_CHANGE, b"k", LESS, 1),
-    )
-    assert required_level(transaction([old], [txn_steps.Delete(b"k")], ())) == 1
-    assert required_level(transaction([old, new], (), ())) == 4
-    assert required_level(transaction([old], (), [txn_steps.Nested((new,), (), ())])) == 4
-    assert required_level(checked(transaction([new], (), ()), 7)) == 4
+    old = txn_steps.Comparison(TARGET_MOD_REVISION, b"k", EQUAL, 0)
+    new = txn_steps.Comparison(TARGET_CHANGE, b"k", LESS, 1)
+    assert required_level(transaction([old], then=[txn_steps.Delete(b"k")], otherwise=())) == 1
+    assert required_level(transaction([old, new], then=(), otherwise=())) == 4
+    assert required_level(transaction([old], then=(), otherwise=[txn_steps.Nested((new,), (), ())])) == 4
+    assert required_level(checked(transaction([new], then=(), otherwise=()), auth_revision=7)) == 4
 
 
 def test_idempotency_keys_and_sessions_of_a_user_need_their_level() -> None:
-    owned = put(b"k", b"v", None, user_scoped_key("a", b"1"))
-    assert required_level(checked(auth(USER_ADD, "ann", b""), 1)) == 3
-    for op in (owned, checked(owned, 7), open_session("ann")):
+    owned = put(b"k", b"v", condition=None, idempotency_token=user_scoped_key("a", b"1"))
+    assert required_level(checked(auth(USER_ADD, "ann", b""), auth_revision=1)) == 3
+    for op in (owned, checked(owned, auth_revision=7), open_session("ann")):
         assert required_level(op) == USER_SCOPES
         assert is_well_formed(op)
 
@@ -44,6 +42,7 @@ def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> No
     machine = Machine()
     apply(machine, set_setting(FEATURE_LEVEL, 2), set_setting(FEATURE_LEVEL, 1))
     assert machine.feature_level == 2
+
     with pytest.raises(UnknownFeatureLevel):
         apply(machine, set_setting(FEATURE_LEVEL, LEVEL + 1))
     assert load(machine.snapshot()).feature_level == 2
@@ -59,7 +58,9 @@ def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
 
 
 @pytest.mark.parametrize(
-    "op", [(11, "clock_drift_ms_max", 5), (11, "nonsense", 5), (11, b"leases_max", 5), (11, "leases_max", 0)]
+    "op",
+    [(11, "clock_drift_ms_max", 5), (11, "nonsense", 5), (11, b"leases_max", 5), (11, "leases_max", 0)],
+    ids=["fixed setting", "unknown setting", "name as bytes", "zero"],
 )
 def test_no_other_setting_can_be_changed(op: Any) -> None:
     assert not wire.is_accepted(op)
@@ -71,6 +72,7 @@ def test_lowering_the_history_limit_trims_it_at_once() -> None:
     for number in range(300):
         apply(machine, put(b"%d" % number, b"v"))
     assert machine.compacted == 0
+
     apply(machine, set_setting("history_revisions_max", 100))
     assert (machine.compacted, machine.revision) == (200, 300)
 
@@ -79,11 +81,24 @@ def test_handshake_without_a_feature_level_means_an_old_version() -> None:
     hello = framing.decode_greeting(framing._pack(OLD_HELLO))
     assert isinstance(hello, framing.Hello)
     assert hello.features == 1
-    packed = framing._pack(framing.Hello(1, "cluster", "n2", "identity", 3, "http://x", "x:1", True, LEVEL))
+
+    packed = framing._pack(
+        framing.Hello(
+            protocol=1,
+            cluster_id="cluster",
+            name="n2",
+            identity="identity",
+            incarnation=3,
+            http="http://x",
+            address="x:1",
+            has_log=True,
+            features=LEVEL,
+        )
+    )
     assert framing.decode_greeting(packed).features == LEVEL  # type: ignore[union-attr]
 
 
 def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
     op = put(b"k", b"v", ttl_ms=1_000)
-    assert required_level(op) == required_level(checked(op, 7)) == 4
-    assert required_level(checked(put(b"k", b"v"), 7)) == 3
+    assert required_level(op) == required_level(checked(op, auth_revision=7)) == 4
+    assert required_level(checked(put(b"k", b"v"), auth_revision=7)) == 3

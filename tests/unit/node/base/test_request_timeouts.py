@@ -8,7 +8,8 @@ def failure_times(*deadlines_s: float) -> list[float]:
     """The times at which waiters with these deadlines fail. All begin to wait at 10 s."""
     time = VirtualTime()
     loop = SimLoop(time, offset_s=10.0)
-    deadlines, failed_s = RequestTimeouts(loop), {}
+    deadlines = RequestTimeouts(loop)
+    failed_s = {}
 
     def on_done(future) -> None:
         assert isinstance(future.exception(), Expired)
@@ -18,6 +19,7 @@ def failure_times(*deadlines_s: float) -> list[float]:
     for future, at in zip(futures, deadlines_s, strict=True):
         future.add_done_callback(on_done)
         deadlines.add_waiter(future, at)
+
     time.run(lambda: len(failed_s) == len(futures), until=100.0)
     return [failed_s[future] for future in futures]
 
@@ -34,7 +36,8 @@ def test_already_overdue_waiter_fails_after_one_timer_interval() -> None:
 
 
 def test_a_distant_deadline_wakes_the_loop_once_a_second(monkeypatch) -> None:
-    sweeps, sweep = [], RequestTimeouts._sweep
+    sweeps = []
+    sweep = RequestTimeouts._sweep
     monkeypatch.setattr(RequestTimeouts, "_sweep", lambda deadlines: sweeps.append(sweep(deadlines)))
     failure_times(70.0)
     assert len(sweeps) <= 61

@@ -23,6 +23,7 @@ def new_clock(wall: int = 1_000) -> tuple[HybridClock, ManualClock]:
 def test_clock_follows_wall_time_and_counts_within_a_millisecond() -> None:
     clock, wall = new_clock()
     assert [clock.next(), clock.next(7)] == [Stamp(1_000, 0, "n1", 0), Stamp(1_000, 1, "n1", 7)]
+
     wall.wall = 1_001
     assert clock.next(8) == Stamp(1_001, 0, "n1", 8)
 
@@ -39,6 +40,7 @@ def test_clock_advances_past_applied_stamps_however_far_ahead() -> None:
     clock, _ = new_clock()
     clock.resume(1_000_000, 5)
     assert clock.next() == Stamp(1_000_000, 6, "n1", 0)
+
     clock.resume(999_999, 900)
     assert clock.next() == Stamp(1_000_000, 7, "n1", 0)
 
@@ -47,6 +49,7 @@ def test_remote_stamps_are_followed_only_up_to_the_drift_limit() -> None:
     clock, _ = new_clock()
     clock.observe(Stamp(1_000 + DRIFT_MS + 1, 0, "n9", 0))
     assert clock.next() == Stamp(1_000, 0, "n1", 0)
+
     clock.observe(Stamp(1_000 + DRIFT_MS, 3, "n9", 0))
     assert clock.next() == Stamp(1_000 + DRIFT_MS, 4, "n1", 0)
 
@@ -56,6 +59,7 @@ def test_replicated_drift_limit_is_read_on_every_use() -> None:
     clock = HybridClock(ManualClock(1_000), "n1", lambda: drift[0])
     clock.observe(Stamp(1_050, 0, "n9", 0))
     assert clock.highest().ms == 0
+
     drift[0] = 50
     clock.observe(Stamp(1_050, 0, "n9", 0))
     assert clock.highest().ms == 1_050
@@ -76,6 +80,7 @@ def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[An
     clock, wall = new_clock()
     below = (0, 0)
     issued = []
+
     for kind, *values in steps:
         before = clock.highest()
         if kind == "wall":
@@ -96,15 +101,20 @@ def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[An
                 below = max(below, tuple(values))
         assert clock.highest() >= before
         assert clock.highest()[:2] == below
+
     assert issued == sorted(set(issued))
 
 
 @pytest.mark.parametrize(("further_ms", "is_accepted"), [(1_000, True), (1_001, False)])
 def test_steady_clock_accepts_a_jump_that_has_stayed_within_the_drift(further_ms, is_accepted) -> None:
-    now_s = jump_ms = 0
+    now_s = 0
+    jump_ms = 0
     system = SimpleNamespace(monotonic=lambda: now_s, wall_ms=lambda: now_s * 1000 + jump_ms)
     steady = SteadyClock(system, lambda: 1_000)
+
     jump_ms = 50_000
     assert steady.wall_ms() == 0
-    now_s, jump_ms = limits.CLOCK_JUMP_ACCEPTED_S, jump_ms + further_ms
+
+    now_s = limits.CLOCK_JUMP_ACCEPTED_S
+    jump_ms = jump_ms + further_ms
     assert (steady.wall_ms() == system.wall_ms()) is is_accepted

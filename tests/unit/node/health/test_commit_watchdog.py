@@ -16,9 +16,11 @@ async def test_followers_are_queried_after_consecutive_late_checks():
     watchdog = CommitWatchdog(asyncio.get_running_loop(), engine, Mock(), Mock(), writable_from)
     watchdog.on_leadership_changed()
     await asyncio.sleep(CHECK_EVERY_S / 2)
+
     for late, checks in ((True, LATE_CHECKS_MIN - 1), (False, 1), (True, LATE_CHECKS_MIN)):
         writable_from.assert_not_awaited()
         engine.leadership.has_late_replies.return_value = late
         await asyncio.sleep(checks * CHECK_EVERY_S)
     watchdog.close()
+
     writable_from.assert_awaited_once()

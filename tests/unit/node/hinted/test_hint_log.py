@@ -42,13 +42,15 @@ def test_acknowledgements_share_one_fsync_per_loop_iteration() -> None:
     node = HintLogFixture(disk, segment_bytes=64_000)
     node.add(b"first")
     node.settle_all()
-    syncs_before = disk.operations
+    operations_before = disk.operations
+
     futures = [node.submit(b"k%d" % number, b"v") for number in range(10)]
-    assert disk.operations == syncs_before, "nothing was written yet"
+    assert disk.operations == operations_before, "nothing was written yet"
     assert not any(future.done() for future in futures)
     assert (len(node.log), node.log.batch(), len(node.log.overlay)) == (10, [], 0)
+
     node.loop.turn()
-    assert disk.operations - syncs_before == 2, "one write, one sync"
+    assert disk.operations - operations_before == 2, "one write, one sync"
     assert [future.result().sequence for future in futures] == list(range(2, 12))
     assert node.wakes == 2
 
@@ -60,11 +62,12 @@ def test_restart_recovers_acknowledged_hints_with_order_and_stamps(fate) -> None
     acknowledged = [first.add(b"k%d" % (number % 3), b"%d" % number, b"once%d" % number) for number in range(8)]
     acknowledged.append(first.add(b"k0", None))
     first.submit(b"never synced", b"v")
+
     restarted = HintLogFixture(disk.after_crash(fate), incarnation=2)
     assert restarted.pending() == acknowledged
     assert restarted.log.overlay._keys[b"k0"][-1].value is None
     assert restarted.log.overlay._keys[b"k1"][-1].value == b"7"
-    assert restarted.log.is_pending(*acknowledged[3][1:3])
+    assert restarted.log.is_pending(acknowledged[3].epoch, acknowledged[3].sequence)
 
 
 def test_epoch_rises_at_every_start_even_after_a_directory_restore() -> None:
@@ -75,8 +78,10 @@ def test_epoch_rises_at_every_start_even_after_a_directory_restore() -> None:
         epochs.append(node.add(b"k").epoch)
         node.close()
     assert epochs == sorted(set(epochs))
+
     restored = HintLogFixture(disk.copy(), incarnation=2, seed="another process")
     assert restored.log.epoch > epochs[-1], "its number of starts is from before"
+
     empty = HintLogFixture(node_disk(), incarnation=1, applied_epoch=epochs[-1])
     assert empty.log.epoch > epochs[-1], "the cluster knows higher ones than this directory"
 
@@ -104,15 +109,18 @@ def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> No
     disk = node_disk()
     node = HintLogFixture(disk)
     futures = [node.submit(b"k", b"v") for _ in range(3)]
+
     with pytest.raises(Overloaded) as raised:
         node.submit(b"k", b"one too many")
     assert (raised.value.status, raised.value.outcome) == (429, "not_applied")
     assert raised.value.retry_after_s > 0
+
     node.loop.turn()
     with pytest.raises(Overloaded):
         node.submit(b"k", b"one too many")
     assert [future.result().sequence for future in futures] == [1, 2, 3]
     assert len(HintLogFixture(disk.after_crash(KEPT), incarnation=2).pending()) == 3
+
     node.settle_all()
     assert node.add(b"k").sequence == 4, "no number was used up"
 
@@ -124,6 +132,7 @@ def test_hints_beyond_the_byte_limit_are_refused_until_some_settle(monkeypatch) 
     node.submit(b"k", bytes(100))
     with pytest.raises(Overloaded):
         node.submit(b"k", bytes(1_000))
+
     node.loop.turn()
     node.settle_all()
     assert node.log._bytes == 0
@@ -135,15 +144,18 @@ def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
     node = HintLogFixture(disk)
     node.add(b"k")
     fill_disk(disk)
+
     taken = 1
     while node.journal.has_room(limits.HINT_OVERHEAD_BYTES + 51):
         node.add(b"k", bytes(50))
         taken += 1
+
     with pytest.raises(StorageFull) as raised:
         node.add(b"k", bytes(50))
     assert (raised.value.status, raised.value.outcome) == (507, "not_applied")
     assert taken > 1
     assert len(HintLogFixture(disk.after_crash(KEPT), incarnation=2).pending()) == taken
+
     disk.capacity_bytes = 1 << 40
     assert node.add(b"k").sequence == taken + 1
 
@@ -154,6 +166,7 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     kept = node.add(b"kept")
     monkeypatch.setattr(node.journal, "has_room", lambda _size=0: True)
     fill_disk(disk)
+
     futures = [node.submit(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
     node.loop.turn()
     for future in futures:
@@ -161,6 +174,7 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     assert node.pending() == [kept]
     assert node.log._bytes == hint_bytes(kept.op)
     assert node.failures == []
+
     disk.capacity_bytes = 1 << 40
     assert node.add(b"k").sequence == 2, "their numbers are free again"
     assert [hint.sequence for hint in HintLogFixture(disk.after_crash(LOST), incarnation=2).pending()] == [1, 2]
@@ -170,6 +184,7 @@ def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     future = node.submit(b"k", b"v")
+
     disk.failing["sync"] = errno.EIO
     node.loop.turn()
     assert future.cancelled()
@@ -183,22 +198,26 @@ def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
 
 def test_pending_idempotency_key_returns_its_receipt_or_a_conflict() -> None:
     node = HintLogFixture(node_disk())
-    first = node.add(b"k", b"v", b"once")
-    assert node.submit(b"k", b"v", b"once").result() is first
+    first = node.add(b"k", b"v", idempotency_key=b"once")
+    assert node.submit(b"k", b"v", idempotency_key=b"once").result() is first
+
     for key, value in ((b"k", b"other"), (b"other", b"v"), (b"k", None), (b"k", b"")):
         with pytest.raises(IdempotencyConflict):
-            node.submit(key, value, b"once")
+            node.submit(key, value, idempotency_key=b"once")
     assert node.pending() == [first]
-    assert node.add(b"k", b"v", b"another").sequence == 2
+    assert node.add(b"k", b"v", idempotency_key=b"another").sequence == 2
 
 
 def test_pending_idempotency_key_survives_restart_and_is_forgotten_once_applied() -> None:
     disk = node_disk()
-    deleted = HintLogFixture(disk).add(b"k", None, b"once")
+    deleted = HintLogFixture(disk).add(b"k", None, idempotency_key=b"once")
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
-    assert restarted.submit(b"k", None, b"once").result() == deleted
+    assert restarted.submit(b"k", None, idempotency_key=b"once").result() == deleted
+
     restarted.settle_all()
-    assert restarted.add(b"k", b"v", b"once").sequence == 1, "from now on the state machine knows the key"
+    assert restarted.add(b"k", b"v", idempotency_key=b"once").sequence == 1, (
+        "from now on the state machine knows the key"
+    )
 
 
 # -- handing over
@@ -212,12 +231,15 @@ def test_handoff_batch_is_ordered_bounded_and_from_a_single_epoch(monkeypatch) -
     node = HintLogFixture(disk, incarnation=2)
     newer = [node.add(b"%d" % number) for number in range(3)]
     assert node.log.batch() == older
+
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 3)
     assert node.log.batch() == older[:3]
+
     node.settle(older[1].epoch, older[1].sequence)
     assert node.log.batch() == older[2:]
     node.settle(older[3].epoch, older[3].sequence)
     assert node.log.batch() == newer
+
     monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 2 * hint_bytes(newer[0].op))
     assert node.log.batch() == newer[:2]
     monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 1)
@@ -235,28 +257,33 @@ def test_applied_hints_are_dropped_from_the_log_and_the_overlay(covered) -> None
     for number in range(3):
         node.add(b"%d" % (number % 2), b"new %d" % number)
     everything = node.pending()
+
     if covered:
-        node.settle(*everything[covered - 1][1:3])
+        node.settle(everything[covered - 1].epoch, everything[covered - 1].sequence)
     else:
-        node.settle(everything[0].epoch, 0)
+        node.settle(everything[0].epoch, mark=0)
+
     left = everything[covered:]
     assert node.pending() == left
     assert len(node.log) == len(left)
     for index, hint in enumerate(everything):
         assert node.log.is_pending(hint.epoch, hint.sequence) == (index >= covered)
+
     newest = {key_and_value(hint.op)[0]: hint for hint in left}
     visible = {key: of_key[-1].position for key, of_key in node.log.overlay._keys.items()}
     assert visible == {key: hint.position for key, hint in newest.items()}
     kept = sorted(pending.position for of_key in node.log.overlay._keys.values() for pending in of_key)
     assert kept == [hint.position for hint in left]
+
     assert set(node.log._by_idempotency_key) == {
         hint.idempotency_key for hint in left if hint.idempotency_key is not None
     }
     assert node.log.drained_position == (everything[covered - 1].position if covered else 1)
+
     # Settling the same mark again, as every applied entry does, changes nothing; nor does an older mark.
     if covered:
-        node.settle(*everything[covered - 1][1:3])
-    node.settle(everything[0].epoch, 0)
+        node.settle(everything[covered - 1].epoch, everything[covered - 1].sequence)
+    node.settle(everything[0].epoch, mark=0)
     assert node.pending() == left
 
 
@@ -276,6 +303,7 @@ def test_waiting_for_handoff_ignores_a_trailing_clock_record(monkeypatch) -> Non
     hints = [node.add(b"k", bytes(250)) for _ in range(3)]
     node.settle(hints[1].epoch, hints[1].sequence)
     assert node.journal.entries[-1][1] > hints[2].position, "the clock was noted behind it"
+
     waited_for = node.log.last_position
     node.settle_all()
     assert node.log.drained_position >= waited_for
@@ -288,13 +316,16 @@ def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> No
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 8_000)
     disk = node_disk()
     node = HintLogFixture(disk, segment_bytes=32_000)
-    peak_bytes = peak_entries = 0
+    peak_bytes = 0
+    peak_entries = 0
+
     for number in range(3_000):
         node.add(b"k%d" % (number % 7), bytes(100))
         if number % 3 == 2:
             node.settle_all()
         peak_bytes = max(peak_bytes, used_bytes(disk))
         peak_entries = max(peak_entries, len(node.journal.entries))
+
     assert peak_bytes <= 5 * 32_000, "of 600,000 that were written"
     assert peak_entries < 600, "of 3,000"
     assert len(disk.list(DIRECTORY)) <= 5
@@ -306,11 +337,13 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
     disk = node_disk()
     node = HintLogFixture(disk, ManualClock(70_000))
     last = node.add(b"k")
+
     node.wall.wall = 3  # from now on only the counter advances
     for _ in range(300):
         last = node.add(b"k", bytes(100))
         node.settle_all()
     assert node.journal.entries[0][1] > 1, "something was dropped"
+
     for fate in (LOST, KEPT):
         restarted = HintLogFixture(disk.after_crash(fate), ManualClock(1), incarnation=2)
         assert restarted.clock.highest()[:2] >= last.stamp[:2]
@@ -323,6 +356,7 @@ def test_write_that_is_synced_by_a_compaction_is_acknowledged_and_durable(monkey
     node = HintLogFixture(disk)
     node.add(b"applied", bytes(200))
     waiting = node.submit(b"waiting", b"v")
+
     node.settle_all()
     assert node.pending() == [waiting.result()]
     assert HintLogFixture(disk.after_crash(LOST), incarnation=2).pending() == [waiting.result()]
@@ -333,6 +367,7 @@ def test_a_failed_write_while_compacting_stops_the_node(monkeypatch) -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     node.add(b"k", bytes(200))
+
     disk.failing["sync"] = errno.EIO
     node.settle_all()
     assert [type(failure) for failure in node.failures] == [JournalFailed]
@@ -351,10 +386,12 @@ def test_compaction_is_skipped_without_room_for_the_clock_record(monkeypatch) ->
     disk = node_disk()
     node = HintLogFixture(disk)
     node.add(b"k", bytes(200))
+
     monkeypatch.setattr(node.journal, "has_room", lambda _size=0: False)
     node.settle_all()
     assert node.journal.entries[0][1] == 1
     assert node.failures == []
+
     monkeypatch.undo()
     assert node.add(b"k").sequence == 2
 
@@ -364,16 +401,20 @@ def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) 
     disk = node_disk()
     node = HintLogFixture(disk)
     assert not node.log.retired
+
     waiting = node.submit(b"k", b"v")
     node.log.retire(True)
     assert waiting.done(), "what came before is acknowledged"
+
     for _ in range(100):
         node.add(b"k", bytes(100))
         node.settle_all()
     assert node.journal.entries[0][1] > 10, "the first record of it is gone"
+
     crashed_disk = disk.after_crash(LOST)
     restarted = HintLogFixture(crashed_disk, incarnation=2)
     assert restarted.log.retired
+
     restarted.log.retire(False)
     assert not HintLogFixture(crashed_disk.after_crash(LOST), incarnation=3).log.retired
 
@@ -393,6 +434,7 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     with pytest.raises(StorageFull):
         retire_until_full()
     assert node.failures == []
+
     disk.capacity_bytes = 1 << 40
     assert node.add(b"k").sequence == 1
 
@@ -410,18 +452,19 @@ def start_copied_hint_log() -> tuple[HintLogFixture, list, list, int]:
     first = HintLogFixture(disk)
     before = [first.add(b"before %d" % number) for number in range(2)]
     first.close()
+
     copy = HintLogFixture(disk.copy(), incarnation=2, seed="copy")
     after = [copy.add(b"after %d" % number, b"v", b"once %d" % number) for number in range(3)]
     copy.machine.applied.update((hint.epoch, hint.sequence) for hint in before)  # the original has handed them off
-    foreign = copy.log.epoch + (5 << 32)
-    return copy, before, after, foreign
+    foreign_epoch = copy.log.epoch + (5 << 32)
+    return copy, before, after, foreign_epoch
 
 
 @pytest.mark.parametrize("applied", [0, 1])
 def test_overtaken_hints_of_an_earlier_start_are_renumbered(applied) -> None:
-    copy, before, after, foreign = start_copied_hint_log()
+    copy, before, after, foreign_epoch = start_copied_hint_log()
     copy.machine.applied = {(hint.epoch, hint.sequence) for hint in before[:applied]}
-    copy.settle(foreign, 3)
+    copy.settle(foreign_epoch, mark=3)
     assert [hint.op for hint in copy.pending()] == [hint.op for hint in before[applied:] + after]
 
 
@@ -430,41 +473,47 @@ def test_renumbering_that_a_power_loss_interrupts_is_completed_in_order(durable)
     disk = node_disk()
     first = HintLogFixture(disk)
     hints = [first.add(b"k", b"%d" % number) for number in range(3)]
-    foreign = first.log.epoch + (5 << 32)
+
+    foreign_epoch = first.log.epoch + (5 << 32)
     for hint in hints[:durable]:
-        moved = WriteRecord(foreign + (1 << 32), hint.sequence, hint.op)
+        moved = WriteRecord(foreign_epoch + (1 << 32), hint.sequence, hint.op)
         first.journal.append(moved.encode(), first.journal.last_index + 1, 1)
     first.journal.sync()
     first.close()
+
     restarted = HintLogFixture(disk, incarnation=2)
-    restarted.settle(foreign, 3)
+    restarted.settle(foreign_epoch, mark=3)
     assert [hint.op for hint in restarted.pending()] == [hint.op for hint in hints]
 
 
 def test_hints_whose_results_have_expired_are_not_renumbered() -> None:
-    copy, before, after, foreign = start_copied_hint_log()
-    copy.settle(before[0].epoch, 1)
+    copy, before, after, foreign_epoch = start_copied_hint_log()
+    copy.settle(before[0].epoch, mark=1)
     copy.machine.applied.clear()
-    copy.settle(foreign, 3)
+    copy.settle(foreign_epoch, mark=3)
     assert [hint.op for hint in copy.pending()] == [hint.op for hint in after]
 
 
 def test_copied_node_renumbers_its_hints_above_the_originals_epoch() -> None:
-    copy, before, after, foreign = start_copied_hint_log()
+    copy, before, after, foreign_epoch = start_copied_hint_log()
     future = copy.submit(b"unsynced", b"v")
-    copy.settle(foreign, 3)
+
+    copy.settle(foreign_epoch, mark=3)
     after.append(future.result())
     moved = copy.pending()
-    assert copy.log.epoch > foreign
+
+    assert copy.log.epoch > foreign_epoch
     assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in after]
     assert [(hint.epoch, hint.sequence) for hint in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
     assert [hint.stamp[:2] for hint in moved] == [hint.stamp[:2] for hint in after]
+
     for old, new in zip(after, moved, strict=True):
         assert copy.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
         assert not copy.log.is_pending(old.epoch, old.sequence)
         assert copy.log.is_pending(new.epoch, new.sequence)
     assert not copy.log.is_pending(before[0].epoch, before[0].sequence)
-    assert copy.submit(b"after 1", b"v", b"once 1").result() == moved[1]
+
+    assert copy.submit(b"after 1", b"v", idempotency_key=b"once 1").result() == moved[1]
     assert len(copy.log.overlay) == 4
     assert copy.add(b"next").sequence == 5
 
@@ -473,12 +522,14 @@ def test_renumbered_hints_are_durable_and_renumbered_once() -> None:
     disk = node_disk()
     copy = HintLogFixture(disk)
     acknowledged = [copy.add(b"%d" % number) for number in range(3)]
-    copy.settle(copy.log.epoch + (1 << 40), 0)
+    copy.settle(copy.log.epoch + (1 << 40), mark=0)
     moved = copy.pending()
+
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     assert restarted.pending() == moved
     assert len(restarted.log) == 3
-    restarted.settle(acknowledged[0].epoch + (1 << 40), 0)
+
+    restarted.settle(acknowledged[0].epoch + (1 << 40), mark=0)
     assert restarted.pending() == moved
     assert restarted.log.epoch > moved[0].epoch
     for old, new in zip(acknowledged, moved, strict=True):  # old receipts still refer to the same writes
@@ -486,9 +537,10 @@ def test_renumbered_hints_are_durable_and_renumbered_once() -> None:
 
 
 def test_receipt_is_found_after_its_hint_was_renumbered_repeatedly() -> None:
-    copy, _, after, foreign = start_copied_hint_log()
-    copy.settle(foreign, 1)
-    copy.settle(copy.log.epoch + (5 << 32), 1)
+    copy, _, after, foreign_epoch = start_copied_hint_log()
+    copy.settle(foreign_epoch, mark=1)
+    copy.settle(copy.log.epoch + (5 << 32), mark=1)
+
     moved = copy.pending()
     assert len(moved) == 3
     for old, new in zip(after, moved, strict=True):
@@ -498,8 +550,8 @@ def test_receipt_is_found_after_its_hint_was_renumbered_repeatedly() -> None:
 def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
     copy, _, after, _ = start_copied_hint_log()
     epoch = copy.log.epoch
-    copy.settle(epoch, 1)
-    copy.settle(epoch, 1)
+    copy.settle(epoch, mark=1)
+    copy.settle(epoch, mark=1)
     assert copy.log.epoch == epoch
     assert copy.pending() == after[1:]
 
@@ -507,22 +559,23 @@ def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
 def test_hint_numbers_exceed_those_of_a_replaced_directory_with_as_many_starts() -> None:
     node = HintLogFixture(node_disk())
     replaced = node.log.epoch - 1
-    node.settle(replaced, 500)
+    node.settle(replaced, mark=500)
     node.add(b"key")
     assert node.log.last_number > hint_number(replaced, 500)
 
 
 def test_hint_applied_under_its_old_id_is_not_renumbered() -> None:
-    copy, _, after, foreign = start_copied_hint_log()
+    copy, _, after, foreign_epoch = start_copied_hint_log()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
-    copy.settle(foreign, 3)
+    copy.settle(foreign_epoch, mark=3)
     assert [key_and_value(hint.op) for hint in copy.pending()] == [key_and_value(hint.op) for hint in after[1:]]
 
 
 def test_node_forgotten_by_the_cluster_moves_pending_hints_to_a_new_epoch() -> None:
     node = HintLogFixture(node_disk())
     acknowledged = [node.add(b"%d" % number) for number in range(4)]
-    node.settle(acknowledged[0].epoch, 2)
+    node.settle(acknowledged[0].epoch, mark=2)
+
     node.machine.at = 0, 0
     node.log.on_refused()
     moved = node.pending()
@@ -533,7 +586,9 @@ def test_node_forgotten_by_the_cluster_moves_pending_hints_to_a_new_epoch() -> N
 
 def test_pending_hints_move_to_a_new_epoch_if_the_cluster_has_lost_an_earlier_one() -> None:
     node = HintLogFixture(node_disk())
-    kept, lost, pending = node.add(b"kept"), node.add(b"lost"), node.add(b"pending")
+    kept = node.add(b"kept")
+    lost = node.add(b"lost")
+    pending = node.add(b"pending")
     node.settle(lost.epoch, lost.sequence)
 
     node.machine.at = kept.epoch, kept.sequence
@@ -547,8 +602,9 @@ def test_restart_keeps_hints_pending_if_their_application_may_be_lost() -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     acknowledged = [node.add(b"%d" % number) for number in range(4)]
-    node.settle(acknowledged[0].epoch, 3, durable=False)
+    node.settle(acknowledged[0].epoch, mark=3, durable=False)
     assert node.pending() == acknowledged[3:]
+
     acknowledged.append(node.add(b"later"))
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     assert restarted.pending() == acknowledged
@@ -557,7 +613,7 @@ def test_restart_keeps_hints_pending_if_their_application_may_be_lost() -> None:
 def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
     node = HintLogFixture(node_disk())
     node.machine.keys.add(b"once")
-    node.add(b"k", b"again", b"once")
+    node.add(b"k", b"again", idempotency_key=b"once")
     assert node.log.overlay.visible_entry(node.machine, b"k") is None
     assert len(node.pending()) == 1
 
@@ -566,7 +622,7 @@ def test_writes_with_idempotency_keys_are_refused_while_the_key_table_is_full() 
     node = HintLogFixture(node_disk())
     node.machine.hint_idempotency_keys = (100_000, 100_000)
     with pytest.raises(Overloaded, match="idempotency keys"):
-        node.submit(b"k", b"v", b"once")
+        node.submit(b"k", b"v", idempotency_key=b"once")
     assert node.add(b"k").sequence == 1
 
 
@@ -586,28 +642,29 @@ def disk_with_record(disk: SimDisk, *contents: object) -> SimDisk:
 @pytest.mark.parametrize(
     "content",
     [
-        b"\xc1",
-        b"",
-        7,
-        [],
-        [1, 2, 3, 4],
-        [1, 1, []],
-        [1, 1, None],
-        [1, 1, [OP_PUT, b"k"]],
-        [1, 1, [OP_PUT, b"k", b"v", 5, 0]],
-        [1, 1, [OP_PUT, b"k", b"v", "soon", 0, None]],
-        [1, 1, [9, b"k", 5, 0, None]],
-        [1, "one", [OP_PUT, b"k", b"v", 5, 0, None]],
-        [0, 1, [OP_PUT, b"k", b"v", 5, 0, None]],
-        ["soon", 0],
-        ["retired"],
-        [-1, 0],
+        pytest.param(b"\xc1", id="not msgpack"),
+        pytest.param(b"", id="no bytes"),
+        pytest.param(7, id="a number"),
+        pytest.param([], id="empty list"),
+        pytest.param([1, 2, 3, 4], id="invalid clock record"),
+        pytest.param([1, 1, []], id="empty operation"),
+        pytest.param([1, 1, None], id="no operation"),
+        pytest.param([1, 1, [OP_PUT, b"k"]], id="put without a value"),
+        pytest.param([1, 1, [OP_PUT, b"k", b"v", 5, 0]], id="put without its last field"),
+        pytest.param([1, 1, [OP_PUT, b"k", b"v", "soon", 0, None]], id="text as stamp"),
+        pytest.param([1, 1, [9, b"k", 5, 0, None]], id="unknown operation"),
+        pytest.param([1, "one", [OP_PUT, b"k", b"v", 5, 0, None]], id="text as sequence"),
+        pytest.param([0, 1, [OP_PUT, b"k", b"v", 5, 0, None]], id="epoch 0"),
+        pytest.param(["soon", 0], id="text as clock"),
+        pytest.param(["retired"], id="one field"),
+        pytest.param([-1, 0], id="negative clock"),
     ],
 )
 def test_unknown_record_stops_the_start_with_exit_code_7(content) -> None:
     disk = disk_with_record(node_disk(), [1 << 32, 1, [OP_PUT, b"k", b"v", 5, 0, None]], content)
     with pytest.raises(CorruptData) as raised:
         HintLogFixture(disk, incarnation=2)
+
     assert raised.value.exit_code == 7
     assert "intents" in raised.value.path
     assert "3" in raised.value.path
@@ -621,6 +678,7 @@ def test_records_in_the_current_format_are_read_back() -> None:
         [900, 4, 1, 0],
         [1 << 32, 2, [1, b"k", 6, 1, b"once"]],
     )
+
     node = HintLogFixture(disk, incarnation=2)
     assert [hint.stamp for hint in node.pending()] == [Stamp(5, 0, "n1", 1), Stamp(6, 1, "n1", 2)]
     assert node.clock.highest()[:2] == (900, 4)
@@ -635,9 +693,11 @@ def test_retirement_survives_a_restart(end: str) -> None:
     node.log.retire(True)
     if end == "close":
         node.close()
+
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     assert restarted.log.retired
     assert len(restarted.pending()) == 1
+
     restarted.log.retire(False)
     assert not HintLogFixture(restarted.disk.after_crash(LOST), incarnation=3).log.retired
 
@@ -648,9 +708,11 @@ def test_a_bit_flipped_in_an_acknowledged_record_stops_the_start() -> None:
     for number in range(5):
         node.add(b"key %d" % number, b"a value that is there once")
     node.close()
+
     (name,) = [name for name in disk.list(DIRECTORY) if b"key 2" in disk.read(f"{DIRECTORY}/{name}")]
     path = f"{DIRECTORY}/{name}"
     disk.flip(path, disk.read(path).index(b"key 2"))
+
     with pytest.raises(CorruptData) as raised:
         HintLogFixture(disk, incarnation=2)
     assert raised.value.exit_code == 7
@@ -672,6 +734,7 @@ def test_applied_hints_that_wait_for_a_sync_take_bounded_memory(monkeypatch) -> 
     for _ in range(5):
         last = hints.add(b"k")
         hints.settle(last.epoch, last.sequence, durable=False)
+
     assert len(hints.log._settled) == 2
     assert hints.log._settled[-1].position == last.position
 
@@ -686,20 +749,23 @@ def test_refused_hints_keep_their_numbers_if_no_earlier_one_is_missing(applied) 
 
 
 def test_only_the_latest_renumberings_are_remembered(monkeypatch) -> None:
-    node, ids = HintLogFixture(node_disk()), []
+    node = HintLogFixture(node_disk())
+    ids = []
     node.add(b"k")
     monkeypatch.setattr(limits, "HINTS_PENDING_MAX", 2)
+
     for _ in range(3):
         ids.append((node.log.epoch, 1))
-        node.settle(node.log.epoch + (1 << 40), 0)
+        node.settle(node.log.epoch + (1 << 40), mark=0)
     assert [node.log.current_id(*each) for each in ids] == [ids[0], (node.log.epoch, 1), (node.log.epoch, 1)]
 
 
-@pytest.mark.parametrize("scope", [b"", user_scoped_key("app", b"")])
+@pytest.mark.parametrize("scope", [b"", user_scoped_key("app", b"")], ids=["anonymous", "of a user"])
 def test_automatic_idempotency_keys_leave_room_for_chosen_ones(scope) -> None:
     node = HintLogFixture(SimDisk())
     node.machine.hint_idempotency_keys = (74, 100)
     node.add(b"k", b"v", scope + b"kv-auto-1")
+
     with pytest.raises(Overloaded) as refused:
         node.add(b"k", b"v", scope + b"kv-auto-2")
     assert refused.value.names_full
@@ -710,14 +776,15 @@ def test_retry_of_an_applied_write_needs_no_room_for_its_idempotency_key() -> No
     node = HintLogFixture(SimDisk())
     node.machine.hint_idempotency_keys = (100, 100)
     node.machine.keys.add(b"applied")
-    assert node.add(b"k", b"v", b"applied").idempotency_key == b"applied"
+    assert node.add(b"k", b"v", idempotency_key=b"applied").idempotency_key == b"applied"
 
 
 def test_renumbering_waits_for_a_slow_disk() -> None:
-    copy, _, after, foreign = start_copied_hint_log()
+    copy, _, after, foreign_epoch = start_copied_hint_log()
     copy.log._executor = DeferredDisk()
     unsynced = copy.submit(b"unsynced", b"v")
-    copy.settle(foreign, 3)
+
+    copy.settle(foreign_epoch, mark=3)
     keys = [hint.op.key for hint in (*after, unsynced.result())]
     assert [(hint.epoch, hint.op.key) for hint in copy.pending()] == [(copy.log.epoch, key) for key in keys]
 
@@ -728,6 +795,7 @@ def test_segment_is_dropped_as_soon_as_its_last_hint_is_applied(monkeypatch) -> 
     first_segment = node.journal.segments[0].sequence
     while len(node.journal.segments) == 1:
         newest = node.add(b"k")
+
     node.settle(newest.epoch, newest.sequence - 1)
     node.loop.turn()
     assert node.journal.segments[0].sequence > first_segment

@@ -20,7 +20,7 @@ def test_id_round_trips(node: str, epoch: int, sequence: int) -> None:
 
 
 def test_the_id_of_a_hint_names_its_node_epoch_and_sequence() -> None:
-    hint = Hint(9, 0x1DEADBEEF, 12, (1, b"k", 5, 0, None), Stamp(5, 0, "n1.eu", 12))
+    hint = Hint(position=9, epoch=0x1DEADBEEF, sequence=12, op=(1, b"k", 5, 0, None), stamp=Stamp(5, 0, "n1.eu", 12))
     assert receipt_id("n1.eu", hint) == "n1.eu.1deadbeef.12"
 
 

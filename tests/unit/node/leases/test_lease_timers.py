@@ -50,15 +50,18 @@ def timers_of(machine: Machine, loop: ManualLoop, due: list[int]) -> LeaseTimers
         due.extend(leases)
         timers.resume()
 
-    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, expire)
+    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), clock_ms=lambda: 0, on_due=expire)
     return timers
 
 
 async def test_timers_start_after_a_restore_has_skipped_ids() -> None:
-    machine, loop, due = new_machine(), ManualLoop(), []
+    machine = new_machine()
+    loop = ManualLoop()
+    due = []
     timers = timers_of(machine, loop, due)
     machine.leases.next_id = 1 << 50
-    apply(machine, grant(1_000), grant(2_000))
+
+    apply(machine, grant(ttl_ms=1_000), grant(ttl_ms=2_000))
     timers.on_granted()
     loop.run_until(3.0)
     assert due == [1 << 50, (1 << 50) + 1]
@@ -66,16 +69,21 @@ async def test_timers_start_after_a_restore_has_skipped_ids() -> None:
 
 
 async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
-    machine, loop, due = new_machine(), ManualLoop(), []
+    machine = new_machine()
+    loop = ManualLoop()
+    due = []
     timers = timers_of(machine, loop, due)
-    apply(machine, grant(2_000), grant(3_000), grant(60_000))
+    apply(machine, grant(ttl_ms=2_000), grant(ttl_ms=3_000), grant(ttl_ms=60_000))
     timers.on_granted()
+
     loop.run_until(2.1)
     assert due == [1]
+
     timers.renew(1, 1.5)  # its expiry was refused, and is tried again
-    loop.now = 7.1
+    loop.now = 7.1  # a stall of 5 s
     loop.run_until(7.8)
     assert due == [1]
+
     loop.run_until(8.2)
     assert due == [1, 2]
     loop.run_until(64.8)
@@ -85,15 +93,19 @@ async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
 
 
 async def test_new_leader_starts_timers_in_slices() -> None:
-    machine, loop, due = new_machine(), ManualLoop(), []
+    machine = new_machine()
+    loop = ManualLoop()
+    due = []
     count = 4 * limits.TURN_ITEMS_MAX
-    apply(machine, *[grant(2_000)] * count)
+    apply(machine, *[grant(ttl_ms=2_000)] * count)
     timers = timers_of(machine, loop, due)
     assert timers.remaining_s(count) == 2.0
+
     timers.renew(count, 2.0)
     while (before := len(timers)) <= count:
         await asyncio.sleep(0)
         assert len(timers) - before <= limits.TURN_ITEMS_MAX
+
     loop.run_until(1.99)
     assert not due
     loop.run_until(2.01)
@@ -102,7 +114,8 @@ async def test_new_leader_starts_timers_in_slices() -> None:
 
 async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     """A keepalive that did not yield would retry forever and starve all other tasks."""
-    loop, machine = asyncio.get_running_loop(), new_machine()
+    loop = asyncio.get_running_loop()
+    machine = new_machine()
     attempts = 0
 
     async def wait(future: Any, _at: float) -> Any:
@@ -126,26 +139,33 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
         deadline_in=lambda seconds: seconds,
         state=SimpleNamespace(machine=machine),
     )
+
     proposal: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: proposal)
     keeper = LeaseKeeper(context, proposals, ExpiryClock(lambda: 0.0, context.state), caught_up)
-    apply(machine, grant(60_000))
+    apply(machine, grant(ttl_ms=60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)
+
     keeper._expire([1])
-    proposal.set_result(([OpResult(APPLIED, 1, 1)], NO_ACKS))  # its callbacks run in a later iteration
+    proposal.set_result(([OpResult(APPLIED, revision=1, version=1)], NO_ACKS))  # its callbacks run in a later iteration
     apply(machine, revoke(1))
+
     assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]
     keeper.close()
 
 
 async def test_no_further_lease_is_due_until_the_last_batch_is_handled() -> None:
-    machine, loop, due = new_machine(), ManualLoop(), []
-    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, due.extend)
-    apply(machine, grant(1_000), grant(2_000))
+    machine = new_machine()
+    loop = ManualLoop()
+    due = []
+    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), clock_ms=lambda: 0, on_due=due.extend)
+    apply(machine, grant(ttl_ms=1_000), grant(ttl_ms=2_000))
     timers.on_granted()
+
     loop.run_until(3.0)
     assert due == [1]
+
     timers.resume()
     loop.run_until(3.0)
     assert due == [1, 2]
@@ -153,12 +173,19 @@ async def test_no_further_lease_is_due_until_the_last_batch_is_handled() -> None
 
 
 async def test_lease_does_not_expire_while_its_renewal_is_in_progress() -> None:
-    machine, loop, due, renewing = new_machine(), ManualLoop(), [], {1}
-    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, due.extend, renewing)
-    apply(machine, grant(1_000))
+    machine = new_machine()
+    loop = ManualLoop()
+    due = []
+    renewing = {1}
+    timers = LeaseTimers(
+        loop, SimpleNamespace(machine=machine), clock_ms=lambda: 0, on_due=due.extend, renewing=renewing
+    )
+    apply(machine, grant(ttl_ms=1_000))
     timers.on_granted()
+
     loop.run_until(3.0)
     assert due == []
+
     renewing.clear()
     loop.run_until(4.0)
     assert due == [1]
@@ -166,10 +193,12 @@ async def test_lease_does_not_expire_while_its_renewal_is_in_progress() -> None:
 
 
 async def test_only_long_leases_need_a_checkpoint_and_renewals_add_no_timers() -> None:
-    machine, loop = new_machine(), ManualLoop()
-    timers = timers_of(machine, loop, [])
+    machine = new_machine()
+    loop = ManualLoop()
+    timers = timers_of(machine, loop, due=[])
     apply(machine, grant(limits.LONG_LEASE_MS), grant(limits.LONG_LEASE_MS + 1))
     timers.on_granted()
+
     for _ in range(3):
         timers.renew(1, limits.LONG_LEASE_MS / 1000 + 1)
     assert (timers.without_checkpoint, len(timers)) == ([2], 2)

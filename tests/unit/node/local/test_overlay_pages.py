@@ -47,17 +47,21 @@ class OverlayCase(NamedTuple):
 
 @st.composite
 def cases(draw: st.DrawFn) -> OverlayCase:
-    machine, overlay = new_machine(), Overlay()
+    machine = new_machine()
+    overlay = Overlay()
     merged: dict[bytes, bytes] = {}
     floors: dict[bytes, int] = {}
+
     for key, value in draw(st.dictionaries(KEY, st.binary(max_size=3))).items():
         apply(machine, put(key, value), at=APPLIED_MS)
-        merged[key], floors[key] = value, APPLIED_MS
+        merged[key] = value
+        floors[key] = APPLIED_MS
     for key in draw(st.lists(KEY, unique=True, max_size=3)):
         if key in merged:
             apply(machine, delete(key), at=APPLIED_MS)
             del merged[key]
             floors[key] = APPLIED_MS
+
     # Of the pending writes, some are older than what was applied.
     writes = st.tuples(KEY, st.none() | st.binary(max_size=3), st.sampled_from([10, 90]))
     for position, (key, value, ms) in enumerate(sorted(draw(st.lists(writes, max_size=8)), key=lambda each: each[2])):
@@ -91,6 +95,7 @@ def test_page_equals_a_plain_merge_of_state_and_overlay(
 ) -> None:
     whole = slice_range(case.merged, start, end, reverse)
     rest = [row for row in whole if after is None or (row[0] < after if reverse else row[0] > after)]
+
     page, count, following = with_overlay(case.machine, case.overlay, start, end, limit, after, reverse)
     assert [(key, record.value) for key, record in page] == rest[:limit]
     assert count == len(whole)
@@ -120,49 +125,54 @@ def test_paging_visits_every_key_once_even_with_byte_limits(
             break
     else:
         pytest.fail("the walk never ended")
+
     assert visited == slice_range(case.merged, start, end, reverse)
 
 
 @given(case=cases())
 def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: OverlayCase) -> None:
-    page, _, _ = with_overlay(case.machine, case.overlay, b"", None, 100, None, False)
+    page, _, _ = with_overlay(case.machine, case.overlay, start=b"", end=None, limit=100, after=None, reverse=False)
     for key, record in page:
-        overrides = case.overlay.visible_entry(case.machine, key)
-        if overrides is None:
+        pending = case.overlay.visible_entry(case.machine, key)
+        if pending is None:
             assert record == case.machine.get(key)
         else:
             assert (record.create_revision, record.mod_revision, record.version) == (0, 0, 0)
-            assert (record.value, record.stamp) == (overrides.value, overrides.stamp)
+            assert (record.value, record.stamp) == (pending.value, pending.stamp)
 
 
 def test_many_pending_deletes_do_not_empty_a_page() -> None:
-    machine, overlay = new_machine(), Overlay()
+    machine = new_machine()
+    overlay = Overlay()
     for number in range(200):
         apply(machine, put(b"%03d" % number, b"v"), at=APPLIED_MS)
     for number in range(150):
         overlay.add(b"%03d" % number, OverlayEntry(number, Stamp(90, number, "n1", number), None))
-    page, count, following = with_overlay(machine, overlay, b"", None, 10, None, False)
+
+    page, count, following = with_overlay(machine, overlay, start=b"", end=None, limit=10, after=None, reverse=False)
     assert [key for key, _ in page] == [b"%03d" % number for number in range(150, 160)]
     assert (count, following) == (50, b"159")
 
 
 @pytest.mark.parametrize("value", [b"v", None])
 def test_page_examines_few_of_many_pending_writes(value):
-    machine, overlay = new_machine(), Overlay()
+    machine = new_machine()
+    overlay = Overlay()
     apply(machine, *(put(b"a%d" % n, b"") for n in range(20)))
     for n in range(1, 2_001):
         overlay.add(b"k%d" % n, OverlayEntry(n, Stamp(n, 0, "n1", n), value))
-    with_overlay(machine, overlay, b"", None, 10, None, False)  # builds the indexes
+    with_overlay(machine, overlay, start=b"", end=None, limit=10, after=None, reverse=False)  # builds the indexes
 
     overlay.add(b"new", OverlayEntry(2_001, Stamp(2_001, 0, "n1", 2_001), b"v"))
     with mock.patch.object(overlay, "visible_entry", wraps=overlay.visible_entry) as examined:
-        page, count, _ = with_overlay(machine, overlay, b"", None, 10, b"a0", False)
+        page, count, _ = with_overlay(machine, overlay, start=b"", end=None, limit=10, after=b"a0", reverse=False)
     assert (len(page), count) == (10, 2_021 if value else 21)
     assert examined.call_count < 30
 
 
 def test_count_examines_only_its_range_and_each_key_once():
-    machine, overlay = new_machine(), Overlay()
+    machine = new_machine()
+    overlay = Overlay()
 
     def add_hints(first, last):
         for n in range(first, last):
@@ -188,7 +198,8 @@ EVENT = st.tuples(st.sampled_from(["hint", "hint", "applied", "drop"]), KEY, st.
 
 @given(st.lists(EVENT, max_size=20))
 def test_cached_count_follows_every_change(events):
-    machine, overlay = new_machine(), Overlay()
+    machine = new_machine()
+    overlay = Overlay()
     for now_ms, (kind, key, is_put, start, end) in enumerate(events, 1):
         if kind == "hint":
             overlay.add(key, OverlayEntry(now_ms, Stamp(now_ms, 0, "n1", now_ms), b"" if is_put else None))
@@ -198,6 +209,6 @@ def test_cached_count_follows_every_change(events):
             overlay.remove(key, now_ms)
 
         with mock.patch("kvstore.node.local.overlay._SCANNED_KEYS_MAX", 0):
-            _, count, _ = with_overlay(machine, overlay, start, end, 0, None, False)
+            _, count, _ = with_overlay(machine, overlay, start, end, limit=0, after=None, reverse=False)
         in_range = [each for each in KEYS if start <= each and (end is None or each < end)]
         assert count == sum(overlay.record(machine, each) is not None for each in in_range)

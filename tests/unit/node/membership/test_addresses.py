@@ -15,24 +15,26 @@ def cluster_id(members: dict[str, str], token: str) -> str:
 
 
 def configuration(**peers: str) -> Configuration:
-    return Configuration(1, tuple(sorted(Member(name, peer, "", True, "") for name, peer in peers.items())))
+    return Configuration(
+        1, tuple(sorted(Member(name, peer, http="", voter=True, identity="") for name, peer in peers.items()))
+    )
 
 
 def test_with_a_token_the_cluster_id_depends_on_token_and_names() -> None:
-    one = cluster_id({"n1": "h:1", "n2": "h:2"}, "t")
-    assert cluster_id({"n2": "h:9", "n1": "h:8"}, "t") == one
-    assert cluster_id({"n1": "h:1", "n3": "h:2"}, "t") != one
-    assert cluster_id({"n1": "h:1", "n2": "h:2"}, "u") != one
+    one = cluster_id({"n1": "h:1", "n2": "h:2"}, token="t")
+    assert cluster_id({"n2": "h:9", "n1": "h:8"}, token="t") == one
+    assert cluster_id({"n1": "h:1", "n3": "h:2"}, token="t") != one
+    assert cluster_id({"n1": "h:1", "n2": "h:2"}, token="u") != one
 
 
 def test_without_a_token_the_cluster_id_depends_on_addresses() -> None:
-    one = cluster_id({"n1": "h:1", "n2": "h:2"}, "")
-    assert cluster_id({"n2": "h:2", "n1": "h:1"}, "") == one
-    assert cluster_id({"n1": "h:1", "n2": "h:9"}, "") != one
+    one = cluster_id({"n1": "h:1", "n2": "h:2"}, token="")
+    assert cluster_id({"n2": "h:2", "n1": "h:1"}, token="") == one
+    assert cluster_id({"n1": "h:1", "n2": "h:9"}, token="") != one
 
 
 def test_single_node_without_a_token_gets_a_unique_cluster_id() -> None:
-    assert cluster_id({"n1": "h:1"}, "") != cluster_id({"n1": "h:1"}, "")
+    assert cluster_id({"n1": "h:1"}, token="") != cluster_id({"n1": "h:1"}, token="")
 
 
 def dialed_addresses(own: dict[str, Address], known: Configuration, *, fixed: bool = False) -> dict[str, list[str]]:
@@ -64,7 +66,7 @@ def test_fixed_address_outlasts_an_old_configuration_without_its_member() -> Non
 
 
 def test_added_member_is_not_dialed_at_its_predecessors_address() -> None:
-    added = Configuration(9, (Member("n2", "new:2", "", False, ""),))
+    added = Configuration(9, (Member("n2", "new:2", http="", voter=False, identity=""),))
     assert dialed_addresses({"n2": parse_address("old:2")}, added) == {"n2": ["new:2"]}
 
 
@@ -76,6 +78,7 @@ def test_added_member_is_not_dialed_at_its_predecessors_address() -> None:
         ("h:2", False, ["h:2"]),
         ("0.0.0.0:2", False, ["h:2"]),
     ],
+    ids=["new", "fixed", "known", "wildcard"],
 )
 def test_reported_address_is_tried_last_if_it_is_usable(reported, fixed, expected):
     dialed = addresses_to_dial({}, configuration(n2="h:2"), "n1", reported={"n2": parse_address(reported)}, fixed=fixed)

@@ -11,7 +11,9 @@ from kvstore.transport.interfaces import Peer
 
 
 def with_identities(index, **identities):
-    members = (Member(name, f"{name}:8481", "", True, identity) for name, identity in identities.items())
+    members = (
+        Member(name, f"{name}:8481", http="", voter=True, identity=identity) for name, identity in identities.items()
+    )
     return Configuration(index, tuple(members))
 
 
@@ -27,7 +29,7 @@ def connections_of_n1(configuration):
 
 
 async def test_peer_is_disconnected_once_its_member_has_another_identity():
-    peers = [Peer(name, "old", 1, "", identity_position=(1, 1)) for name in ("n2", "n3")]
+    peers = [Peer(name, identity="old", incarnation=1, http="", identity_position=(1, 1)) for name in ("n2", "n3")]
     disconnected = []
     transport = Mock(listen=AsyncMock(), start=AsyncMock())
     transport.disconnect_if = lambda is_refused: disconnected.extend(peer.name for peer in peers if is_refused(peer))
@@ -35,6 +37,7 @@ async def test_peer_is_disconnected_once_its_member_has_another_identity():
     connections = connections_of_n1(lambda: configuration)
     await connections.start(transport)
     assert disconnected == []
+
     configuration = with_identities(2, n1="old", n2="old", n3="new")
     connections.follow(configuration)
     assert disconnected == ["n3"]
@@ -46,8 +49,8 @@ async def test_member_that_moved_back_is_still_dialed_when_the_log_reports_its_e
     connections = connections_of_n1(lambda: configuration)
     await connections.start(transport)
 
-    connections.peer_connected(Peer("n2", "second", 2, "", address="elsewhere:8481"))
-    connections.peer_connected(Peer("n2", "second", 3, "", address="n2:8481"))
+    connections.peer_connected(Peer("n2", identity="second", incarnation=2, http="", address="elsewhere:8481"))
+    connections.peer_connected(Peer("n2", identity="second", incarnation=3, http="", address="n2:8481"))
 
     configuration = Configuration(2, with_addresses(configuration, {"n2": "elsewhere:8481"}))
     connections.follow(configuration)

@@ -44,11 +44,9 @@ class _FailingCalls(Calls):
 async def reads() -> Reads:
     """The read service of a follower whose calls to the leader fail."""
     loop = asyncio.get_running_loop()
-    deadlines, engine, fence = (
-        RequestTimeouts(loop, bucket_s=0.001),
-        cast(Engine, _FakeFollower()),
-        Fence("n1", loop, Alarms()),
-    )
+    deadlines = RequestTimeouts(loop, bucket_s=0.001)
+    engine = cast(Engine, _FakeFollower())
+    fence = Fence("n1", loop, Alarms())
     calls = _FailingCalls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
@@ -73,9 +71,11 @@ async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -
     waiting = [AwaitedFreshness(loop) for _ in range(3)]
     for each in waiting:
         reads.wait(each, level, deadline_in(60))
+
     with capture_logs() as logged:
         async with asyncio.timeout(5):
             results = await asyncio.gather(*(each.future for each in waiting), return_exceptions=True)
+
     assert [type(each) for each in results] == [InternalError] * 3
     assert all(isinstance(each, KvError) and each.outcome is None for each in results)
     assert reads.open == 0

@@ -52,7 +52,7 @@ def start(
     scheduled = ScheduledBackups(
         loop=asyncio.get_running_loop(),
         disk=disk or OsDisk(),
-        schedule=Schedule(str(directory), every_s, 3, keep_daily),
+        schedule=Schedule(str(directory), every_s, keep=3, keep_daily=keep_daily),
         cluster_id="c",
         node="n1",
         backups=SimpleNamespace(take=take, next_index=0, next_bytes_min=0, reclaimable_bytes=0),
@@ -68,7 +68,8 @@ def start(
 
 async def attempt_backup(data):
     """Let the schedule copy `data` to a simulated disk, and return that disk and the alarms."""
-    disk, backup = SimDisk(), MemoryBackup(data)
+    disk = SimDisk()
+    backup = MemoryBackup(data)
 
     async def take(_level, _timeout_s):
         return backup
@@ -83,6 +84,7 @@ async def attempt_backup(data):
 async def test_finished_backup_survives_a_power_loss(tmp_path):
     machine = busy_machine()
     disk, alarms = await attempt_backup(Path(write_backup(machine, tmp_path)).read_bytes())
+
     disk = disk.after_crash(lambda _states: 0)  # whatever was not synced is lost
     (name,) = disk.list("backups")
     assert (name.endswith(".kvsnap"), alarms) == (True, [])
@@ -114,7 +116,10 @@ async def test_backups_are_retried_after_a_fault_and_raise_an_alarm(tmp_path, mo
 async def test_a_blocked_directory_raises_the_alarm_and_does_not_block_the_stop(tmp_path, monkeypatch, call):
     monkeypatch.setattr("kvstore.limits.BACKUP_STALLED_S_MAX", 0.01)
     monkeypatch.setattr("kvstore.limits.BACKUP_CLOSE_S_MAX", 0.01)
-    loop, blocked, release, threads = asyncio.get_running_loop(), asyncio.Event(), threading.Event(), []
+    loop = asyncio.get_running_loop()
+    blocked = asyncio.Event()
+    release = threading.Event()
+    threads = []
 
     def block(*_, **__):
         threads.append(threading.current_thread())
@@ -161,7 +166,8 @@ async def test_an_idle_store_waits_a_whole_interval_between_checks(tmp_path, mon
 
 async def test_no_backup_is_taken_until_the_member_has_caught_up(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.limits.HEALTH_CHECK_S", 0.001)
-    reasons, taken = [None, "catching up", "no leader is known"], asyncio.Queue()
+    reasons = [None, "catching up", "no leader is known"]
+    taken = asyncio.Queue()
 
     async def take(_level, _timeout_s):
         taken.put_nowait(list(reasons))
@@ -173,14 +179,15 @@ async def test_no_backup_is_taken_until_the_member_has_caught_up(tmp_path, monke
     await scheduled.close()
 
 
-@pytest.mark.parametrize(("keep_daily", "days"), [(0, []), (7, range(3, 11))])
+@pytest.mark.parametrize(("keep_daily", "days"), [(0, []), (7, range(3, 11))], ids=["no daily backups", "a week"])
 async def test_first_backup_of_each_day_outlives_the_newest(tmp_path, keep_daily, days):
-    scheduled, _ = start(tmp_path, None, keep_daily=keep_daily)
+    scheduled, _ = start(tmp_path, take=None, keep_daily=keep_daily)
     await scheduled.close()
     for day in range(1, 11):
         for hour in range(24):
             (tmp_path / f"c-n1-{24 * day + hour:020d}-202001{day:02}T{hour:02}0000Z.kvsnap").touch()
             scheduled._directory.remove_surplus()
+
     kept = [path.stem[-10:-5] for path in sorted(tmp_path.iterdir())]
     assert kept == [*(f"{day:02}T00" for day in days), "10T21", "10T22", "10T23"]
 
@@ -189,10 +196,12 @@ async def test_restart_continues_from_the_newest_backup_and_removes_only_its_own
     kept = [f"c-n1-{day:020d}-1970010{day}T000000Z.kvsnap" for day in (1, 2, 3)] + ["c-n2-1.kvsnap.partial"]
     for name in (*kept, "c-n1-4.kvsnap.partial"):
         (tmp_path / name).touch()
+
     is_due = asyncio.Event()
-    scheduled, _ = start(tmp_path, None, not_ready=lambda: is_due.set() or "no leader is known")
+    scheduled, _ = start(tmp_path, take=None, not_ready=lambda: is_due.set() or "no leader is known")
     await asyncio.wait_for(is_due.wait(), 60)
     await scheduled.close()
+
     assert scheduled.last_s == 2 * 86_400
     assert sorted(path.name for path in tmp_path.iterdir()) == kept
 
@@ -204,6 +213,7 @@ async def test_new_backups_replace_former_ones_whatever_their_index_and_time(tmp
     written = [tmp_path / f"c-n1-{former_index:020d}-{former_year}010{day}T000000Z.kvsnap" for day in (1, 2, 3)]
     for path in written:
         path.touch()
+
     for day in range(3):
         take = AsyncMock(return_value=MemoryBackup(data))
         scheduled, _ = start(tmp_path, take, now_ms=NOW_MS + day * 86_400_000)
@@ -250,12 +260,14 @@ class SharedDisk(SimDisk):
         (1, 0, [1], "was skipped"),
         (0, 0, [], "was skipped"),
     ],
+    ids=["room for one", "one removed", "two removed", "only backup stays", "no backup"],
 )
 async def test_new_backup_leaves_the_room_that_the_node_needs(tmp_path, days, spare, kept, alarm):
     disk = SharedDisk(tmp_path, days, spare=spare)
     scheduled, alarms = disk.start()
     await eventually(lambda: scheduled.made_total + scheduled.failed_total)
     await scheduled.close()
+
     assert disk.indices() == kept
     assert disk.free_bytes("") >= disk.RESERVED * len(disk.data)
     assert [alarm in each.detail for each in alarms] == ([True] if alarm else [])
@@ -264,13 +276,13 @@ async def test_new_backup_leaves_the_room_that_the_node_needs(tmp_path, days, sp
 @pytest.mark.parametrize(("is_shared", "snapshots"), [(True, 0), (False, 1)], ids=["node's disk", "other disk"])
 async def test_retries_of_a_backup_that_cannot_fit_take_no_snapshots(tmp_path, monkeypatch, is_shared, snapshots):
     monkeypatch.setattr("kvstore.limits.BACKUP_RETRY_S_MAX", 0.001)
-    disk = SharedDisk(tmp_path, 1, spare=0 if is_shared else -SharedDisk.RESERVED)
+    disk = SharedDisk(tmp_path, days=1, spare=0 if is_shared else -SharedDisk.RESERVED)
     scheduled, alarms = disk.start(node_disk=None if is_shared else SimDisk())
     scheduled._backups.next_bytes_min = len(disk.data)
     await eventually(lambda: scheduled.failed_total > 3)
     assert scheduled._backups.take.await_count == snapshots
 
-    disk.leave(1)
+    disk.leave(spare=1)
     await eventually(lambda: scheduled.made_total and not alarms)
     await scheduled.close()
 
@@ -278,7 +290,7 @@ async def test_retries_of_a_backup_that_cannot_fit_take_no_snapshots(tmp_path, m
 @pytest.mark.parametrize("reported_bytes", [0, 1 << 40], ids=["no free space is reported", "quota"])
 async def test_other_disk_that_stays_full_costs_one_snapshot(tmp_path, monkeypatch, reported_bytes):
     monkeypatch.setattr("kvstore.limits.BACKUP_RETRY_S_MAX", 0.001)
-    disk = SharedDisk(tmp_path, 1, spare=-SharedDisk.RESERVED)
+    disk = SharedDisk(tmp_path, days=1, spare=-SharedDisk.RESERVED)
     mount = Mock(wraps=disk, free_bytes=lambda _directory: reported_bytes)
     take = AsyncMock(side_effect=lambda *_: MemoryBackup(disk.data))
     scheduled, alarms = start("backups", take, mount)
@@ -293,10 +305,10 @@ async def test_other_disk_that_stays_full_costs_one_snapshot(tmp_path, monkeypat
 
 
 async def test_backup_is_made_if_its_snapshot_frees_the_room(tmp_path):
-    disk = SharedDisk(tmp_path, 1, spare=0)
+    disk = SharedDisk(tmp_path, days=1, spare=0)
 
     async def take(_level, _timeout_s):
-        disk.leave(1)
+        disk.leave(spare=1)
         return MemoryBackup(disk.data)
 
     scheduled, alarms = disk.start()
@@ -328,10 +340,11 @@ async def test_backup_is_synced_in_steps_except_on_fuse(monkeypatch, is_fuse):
 
 
 async def test_skipped_backup_is_made_once_there_is_room(tmp_path):
-    disk = SharedDisk(tmp_path, 1, spare=0)
+    disk = SharedDisk(tmp_path, days=1, spare=0)
     scheduled, alarms = disk.start(every_s=0.01)
     await eventually(lambda: scheduled.failed_total)
-    disk.leave(1)
+
+    disk.leave(spare=1)
     await eventually(lambda: scheduled.made_total and not alarms)
     await scheduled.close()
 
@@ -339,11 +352,13 @@ async def test_skipped_backup_is_made_once_there_is_room(tmp_path):
 @pytest.mark.parametrize(
     ("missing", "is_newest_damaged", "kept"),
     [(1, False, [2, 3]), (2, False, [3]), (3, False, [1, 2, 3]), (1, True, [2, 3]), (2, True, [1, 2, 3])],
+    ids=["one missing", "two missing", "too much missing", "damaged, one missing", "damaged, two missing"],
 )
 async def test_full_node_removes_backups_only_if_that_frees_enough(tmp_path, missing, is_newest_damaged, kept):
-    disk = SharedDisk(tmp_path, 3, spare=-missing)
+    disk = SharedDisk(tmp_path, days=3, spare=-missing)
     if is_newest_damaged:
         disk.flip(f"backups/{disk.list('backups')[-1]}", 30)
+
     scheduled, alarms = disk.start(not_ready=lambda: "the disk is full")
     await scheduled._make_room()
     await scheduled.close()
@@ -351,9 +366,13 @@ async def test_full_node_removes_backups_only_if_that_frees_enough(tmp_path, mis
     assert alarms.raised.is_set() == (len(kept) < 3)
 
 
-@pytest.mark.parametrize(("free", "kept"), [(6, [1, 2, 3]), (5, [2, 3]), (4, [3]), (3, [1, 2, 3])])
+@pytest.mark.parametrize(
+    ("free", "kept"),
+    [(6, [1, 2, 3]), (5, [2, 3]), (4, [3]), (3, [1, 2, 3])],
+    ids=["enough", "one missing", "two missing", "too much missing"],
+)
 async def test_backups_that_cannot_free_the_reserve_still_make_room_for_writes(tmp_path, free, kept):
-    disk = SharedDisk(tmp_path, 3, spare=free - SharedDisk.RESERVED)
+    disk = SharedDisk(tmp_path, days=3, spare=free - SharedDisk.RESERVED)
     scheduled, _ = disk.start(not_ready=lambda: "the disk is full")
     await scheduled._make_room()
     await scheduled.close()
@@ -361,7 +380,7 @@ async def test_backups_that_cannot_free_the_reserve_still_make_room_for_writes(t
 
 
 async def test_only_spare_backup_makes_room_for_a_segment(tmp_path):
-    disk = SharedDisk(tmp_path, 2, spare=-SharedDisk.RESERVED)
+    disk = SharedDisk(tmp_path, days=2, spare=-SharedDisk.RESERVED)
     scheduled, _ = disk.start(not_ready=lambda: "the disk is full")
     await scheduled._make_room()
     await scheduled.close()
@@ -369,20 +388,20 @@ async def test_only_spare_backup_makes_room_for_a_segment(tmp_path):
 
 
 async def test_skipped_backup_names_the_former_backups_that_take_its_room(tmp_path):
-    disk = SharedDisk(tmp_path, 0, spare=2)
-    machine = with_settings(new_machine(), **{FOUNDED_MS: founded_on(1)})
+    disk = SharedDisk(tmp_path, days=0, spare=2)
+    machine = with_settings(new_machine(), **{FOUNDED_MS: founded_on(day=1)})
     name = f"c-n1-{1:020d}-19700101T120000Z.kvsnap"
     write_file_atomically(disk, "backups", name, [Path(write_backup(machine, tmp_path / "former")).read_bytes()])
-    disk.leave(0)
+    disk.leave(spare=0)
 
-    scheduled, alarms = disk.start(founding=lambda: founded_on(2))
+    scheduled, alarms = disk.start(founding=lambda: founded_on(day=2))
     await eventually(lambda: scheduled.failed_total)
     await scheduled.close()
     assert f"1 backup of a former cluster, up to {name}" in next(iter(alarms)).detail
 
 
 async def test_full_node_keeps_its_backups_on_another_disk(tmp_path):
-    disk = SharedDisk(tmp_path, 2, spare=1_000_000)
+    disk = SharedDisk(tmp_path, days=2, spare=1_000_000)
     scheduled, alarms = disk.start(node_disk=SimDisk(0))
     await eventually(lambda: scheduled.made_total)
     await scheduled.close()
@@ -390,7 +409,7 @@ async def test_full_node_keeps_its_backups_on_another_disk(tmp_path):
 
 
 async def test_lower_keep_frees_space_without_a_new_backup(tmp_path):
-    disk = SharedDisk(tmp_path, 6, spare=0)
+    disk = SharedDisk(tmp_path, days=6, spare=0)
     scheduled, _ = disk.start(not_ready=lambda: "no leader is known")
     await eventually(lambda: scheduled.last_s)
     await scheduled.close()
@@ -399,15 +418,15 @@ async def test_lower_keep_frees_space_without_a_new_backup(tmp_path):
 
 async def test_backup_that_was_damaged_after_it_was_written_does_not_displace_the_last_good_one(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.node.recovery.backup_schedule.ROOM_CHECK_S", 0.001)
-    disk = SharedDisk(tmp_path, 2, spare=5)
+    disk = SharedDisk(tmp_path, days=2, spare=5)
     scheduled, alarms = disk.start()
     await eventually(lambda: scheduled.made_total)
 
     disk.flip(f"backups/{disk.list('backups')[-1]}", 30)
-    disk.leave(-2)
+    disk.leave(spare=-2)
     assert not await scheduled._make_room()
 
-    disk.leave(-1)
+    disk.leave(spare=-1)
     await eventually(alarms.raised.is_set)
     await scheduled.close()
     assert disk.indices() == [2, 7]
@@ -419,7 +438,7 @@ def founded_on(day):
 
 @pytest.mark.parametrize(
     ("founding", "kept"),
-    [(founded_on(4), [1, 2, 3, 6]), (founded_on(1), [3, 4, 5, 6]), (None, [1, 2, 3, 4, 5, 6])],
+    [(founded_on(day=4), [1, 2, 3, 6]), (founded_on(day=1), [3, 4, 5, 6]), (None, [1, 2, 3, 4, 5, 6])],
     ids=["founded again", "back to the first", "not founded yet"],
 )
 @pytest.mark.parametrize("is_disk_tight", [False, True])
@@ -437,8 +456,9 @@ def test_backups_of_another_founding_stay(tmp_path, founding, kept, is_disk_tigh
     missing = max(1, sum(size for day, size in sizes.items() if day not in kept))
     space = SimpleNamespace(free_bytes=lambda: 0, reserved_bytes=lambda: missing, partial_reserves=tuple)
     directory = BackupDirectory(
-        disk, Schedule("backups", 1, 1), "c-n1-", lambda: NOW_MS, NO_KEYS, space, lambda: founding
+        disk, Schedule("backups", every_s=1, keep=1), "c-n1-", lambda: NOW_MS, NO_KEYS, space, lambda: founding
     )
+
     if is_disk_tight:
         disk.fill(0)
         directory.make_room()

@@ -34,7 +34,8 @@ class _FailingSnapshotStore:
 
 
 async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() -> None:
-    loop, snapshots = asyncio.get_running_loop(), _FailingSnapshotStore()
+    loop = asyncio.get_running_loop()
+    snapshots = _FailingSnapshotStore()
     journal: Any = SimpleNamespace(entries=[(b"", 1, 0)], bytes_since=lambda _: 0)
     compaction = Compaction(
         loop=loop,
@@ -50,6 +51,7 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         alarms=Alarms(),
         node="n1",
     )
+
     with pytest.raises(InternalError):
         await compaction.open_current_snapshot(SimpleNamespace(machine=new_machine()), loop.time() + 60)
     assert (snapshots.attempts, compaction.failed_total) == (1, 1)

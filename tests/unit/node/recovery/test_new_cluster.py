@@ -43,10 +43,10 @@ MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
 
 def open_restored(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> DataDirectory:
-    found = open_directory(OsDisk(), str(directory), Bootstrap(name, members, "token"), random.Random(1))
-    found.hints.close()
-    found.journal.close()
-    return found
+    opened = open_directory(OsDisk(), str(directory), Bootstrap(name, members, cluster_token="token"), random.Random(1))
+    opened.hints.close()
+    opened.journal.close()
+    return opened
 
 
 def complete_restore(state: Machine) -> None:
@@ -62,6 +62,7 @@ def restore_into(path: str, target: Path, name: str = "n1", seed: int = 1, token
 def test_backup_describes_its_contents(tmp_path: Path) -> None:
     machine = busy_machine()
     path = write_backup(machine, tmp_path / "snapshots")
+
     backup, state = verify(OsDisk(), path)
     assert inspect(OsDisk(), path) == backup
     assert (backup.revision, backup.keys, backup.leases, backup.compacted) == (machine.revision, len(machine), 1, 12)
@@ -75,10 +76,13 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     machine = busy_machine()
     apply(machine, put(b"long", random.Random(1).randbytes(more)), at=3_004)
     path = Path(write_backup(machine, tmp_path / "snapshots"))
-    plain, backup = inspect(BackupDisk(), str(path)), path.read_bytes()
+    plain = inspect(BackupDisk(), str(path))
+
+    backup = path.read_bytes()
     trailer = BackupTrailer(len(backup))
     trailer.add(backup)
     path.write_bytes(backup + trailer.finish())
+
     assert path.stat().st_size == len(backup) + trailer.size
     assert path.stat().st_size % 512 == 32
     assert path.read_bytes()[-32:] == hashlib.sha256(path.read_bytes()[:-32]).digest()
@@ -99,11 +103,13 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
     machine = busy_machine(level)
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
+
     assert state.digest == machine.digest
     whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
     assert state.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
     assert (state.applied_index, state.applied_term) == (machine.applied_index, 4)
     assert state.last_stamp == machine.last_stamp
+
     complete_restore(state)
     assert state.revision == state.compacted == machine.revision + REVISIONS_SKIPPED
     with pytest.raises(Compacted):
@@ -117,27 +123,30 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     machine = new_machine()
     apply(
         machine,
-        stream(b"s", stream_actions.SetBounds(100, 0, 0, 0)),
-        stream(b"s", stream_actions.CreateGroup(b"g", FIRST_ID, -1, 1)),
+        stream(b"s", stream_actions.SetBounds(events=100, size=0, ms=0, discard=0)),
+        stream(b"s", stream_actions.CreateGroup(b"g", FIRST_ID, read=-1, create_stream=1)),
     )
-    add = stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))
+    add = stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), trim=None, must_exist=0))
     apply(machine, add, add, add, at=5)
-    apply(machine, consume(b"s", stream_actions.ReadNew(b"g", b"a", 2, 1_000, 0)), at=6)
+    apply(machine, consume(b"s", stream_actions.ReadNew(b"g", b"a", count=2, bytes_max=1_000, no_ack=0)), at=6)
     apply(machine, stream(b"s", stream_actions.Ack(b"g", (event_id(5, 0),))))
+
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
     complete_restore(state)
+
     assert state.digest == machine.digest
     restored_stream = state.streams.get(b"s")
     assert restored_stream is not None
-    assert (restored_stream.bounds.events, dict(restored_stream.groups[b"g"].pending)) == (
-        100,
-        {event_id(5, 1): (b"a", 6, 1)},
+    assert restored_stream.bounds.events == 100
+    assert dict(restored_stream.groups[b"g"].pending) == {event_id(5, 1): (b"a", 6, 1)}
+
+    claim = consume(
+        b"s", stream_actions.ClaimIdle(b"g", b"b", idle_ms=0, start=FIRST_ID, count=10, ids_only=0, bytes_max=1_000)
     )
-    claim = consume(b"s", stream_actions.ClaimIdle(b"g", b"b", 0, FIRST_ID, 10, 0, 1_000))
-    following = consume(b"s", stream_actions.ReadNew(b"g", b"b", 10, 1_000, 0))
-    added, left, new = apply(state, add, claim, following, at=7)
-    assert [event.id for event in unpack_delivered(left.detail).events] == [event_id(5, 1)]
+    read_new = consume(b"s", stream_actions.ReadNew(b"g", b"b", count=10, bytes_max=1_000, no_ack=0))
+    added, claimed, new = apply(state, add, claim, read_new, at=7)
+    assert [event.id for event in unpack_delivered(claimed.detail).events] == [event_id(5, 1)]
     assert [event.id for event in unpack_delivered(new.detail).events] == [event_id(5, 2), added.detail]
     assert unpack_delivered(new.detail).events[1].revision > machine.revision + REVISIONS_SKIPPED - 1
 
@@ -147,11 +156,13 @@ def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path, 
     machine = busy_machine(level)
     path = write_backup(machine, tmp_path / "snapshots")
     later = load(machine.snapshot())
-    lease, session = (result.revision for result in apply(later, grant(1_000), open_session()))
+    lease, session = (result.revision for result in apply(later, grant(ttl_ms=1_000), open_session()))
+
     restore_into(path, tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
     complete_restore(state)
-    new_lease, new_session = (result.revision for result in apply(state, grant(1_000), open_session()))
+
+    new_lease, new_session = (result.revision for result in apply(state, grant(ttl_ms=1_000), open_session()))
     assert new_lease > lease + 1_000_000
     assert new_session > session + 1_000_000
 
@@ -168,22 +179,25 @@ def test_members_restored_together_form_the_same_new_cluster(tmp_path: Path) -> 
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     for number, name in enumerate(MEMBERS):
         restore_into(path, tmp_path / name, name, seed=number)
-    found = [open_restored(tmp_path / name, name) for name in MEMBERS]
+
+    restored = [open_restored(tmp_path / name, name) for name in MEMBERS]
     fresh = open_restored(tmp_path / "fresh", "n1")
-    assert len({each.identity.cluster_id for each in found}) == 1
-    assert len({each.identity.identity for each in found}) == 3
-    assert found[0].identity.cluster_id != fresh.identity.cluster_id
-    for each in found:
+    assert len({each.identity.cluster_id for each in restored}) == 1
+    assert len({each.identity.identity for each in restored}) == 3
+    assert restored[0].identity.cluster_id != fresh.identity.cluster_id
+    for each in restored:
         assert each.journal.configuration.voters == ("n1", "n2", "n3")
         assert [member.identity for member in each.journal.configuration.members] == ["", "", ""]
+
     restore_into(path, tmp_path / "other", token="another")
-    assert open_restored(tmp_path / "other", "n1").identity.cluster_id != found[0].identity.cluster_id
+    assert open_restored(tmp_path / "other", "n1").identity.cluster_id != restored[0].identity.cluster_id
 
 
 def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "mine").write_text("precious")
+
     for _ in range(2):
         with pytest.raises(NotEmpty, match="is not empty"):
             restore_into(path, tmp_path / "new")
@@ -196,6 +210,7 @@ def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "empty" / "lost+found").mkdir(parents=True)
     inode = (tmp_path / "empty").stat().st_ino
+
     restore_into(path, tmp_path / "empty")
     assert len(open_restored(tmp_path / "empty", "n1").machine) == len(busy_machine())
     assert (tmp_path / "empty").stat().st_ino == inode, "a volume cannot be put in the place of another"
@@ -217,11 +232,10 @@ class FullDisk(OsDisk):
 
 def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) -> None:
     machine = busy_machine()
-    path, new, bootstrap = (
-        write_backup(machine, tmp_path / "snapshots"),
-        tmp_path / "new",
-        Bootstrap("n1", MEMBERS, "token"),
-    )
+    path = write_backup(machine, tmp_path / "snapshots")
+    new = tmp_path / "new"
+    bootstrap = Bootstrap("n1", MEMBERS, cluster_token="token")
+
     attempts = 0
     while True:
         try:
@@ -232,6 +246,7 @@ def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) ->
         if attempts > 1:
             with pytest.raises(UnfinishedDirectory, match="same command again"):
                 open_restored(new, "n1")
+
     assert attempts == 3, "the mark, the state and the identity are written"
     assert open_restored(new, "n1").machine.digest == machine.digest
 
@@ -251,12 +266,11 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(os, "open", read_only_open)
     assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
     restore_into(path, tmp_path / "new")
-    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
+
+    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, cluster_token="")
     old_files = set((tmp_path / "old").rglob("*"))
-    assert (
-        main.run(["member", "recover", f"{tmp_path}/old", "--name=n1", f"--data-dir={tmp_path}/recovered", "--yes"])
-        == 0
-    )
+    command = ["member", "recover", f"{tmp_path}/old", "--name=n1", f"--data-dir={tmp_path}/recovered", "--yes"]
+    assert main.run(command) == 0
     assert set((tmp_path / "old").rglob("*")) == old_files
     assert {file: file.read_bytes() for file in originals} == originals
     assert open_restored(tmp_path / "recovered", "n1", alone.members).machine.get(b"b").value == b"perhaps"
@@ -270,10 +284,9 @@ def test_damaged_backup_is_refused_and_nothing_is_created(tmp_path: Path, damage
     for offset in range(0, len(data), stride) if damage == "flip" else [len(data) // 2]:
         broken = bytearray(data)
         broken[offset] ^= 0x10
-        cut = {"flip": broken, "cut": data[:offset], "empty": b"", "text": b"not a backup, but long enough " * 9}[
-            damage
-        ]
-        path.write_bytes(cut)
+        contents = {"flip": broken, "cut": data[:offset], "empty": b"", "text": b"not a backup, but long enough " * 9}
+        path.write_bytes(contents[damage])
+
         for read_backup in (inspect, verify):
             with pytest.raises(CorruptData, match="cannot be used"):
                 read_backup(OsDisk(), str(path))
@@ -283,40 +296,47 @@ def test_damaged_backup_is_refused_and_nothing_is_created(tmp_path: Path, damage
 
 
 def write_old_member(directory: Path) -> None:
-    """Writes the directory of one of three voters. Its log has an entry not known to be committed. It has two level ONE
-    writes, of which only the first is applied.
+    """Writes the directory of one of three voters.
+
+    The last entry of its log is not known to be committed. Of its two writes at level ONE, only the first is applied.
     """
-    found = open_directory(OsDisk(), str(directory), Bootstrap("n1", MEMBERS, "token"), random.Random(1))
-    journal = found.journal
+    opened = open_directory(OsDisk(), str(directory), Bootstrap("n1", MEMBERS, cluster_token="token"), random.Random(1))
+    journal = opened.journal
     journal.set_term(3, "n1")
     journal.append(NOOP, 2, 3)
     journal.append(REGULAR_ENTRY + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
-    own = Origin("n1", 5, 0, 1, 1_001)
-    applied = encode_hints([hint_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)
+
+    origin = Origin("n1", epoch=5, previous_epoch=0, first_sequence=1, wall_ms=1_001)
+    applied = encode_hints([hint_put(b"one", b"applied", ms=1_001)], Stamp(1_001, 0, "n1", 0), origin)
     journal.append(REGULAR_ENTRY + applied, 4, 3)
     journal.set_commit(4)
+
     journal.append(REGULAR_ENTRY + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
     journal.sync(force_commit=True)
-    found.hints.append(msgspec.msgpack.encode((5, 1, hint_put(b"one", b"applied", 1_001))), 2, 1)
-    found.hints.append(msgspec.msgpack.encode((5, 2, hint_put(b"two", b"pending", 1_003))), 3, 1)
-    found.hints.sync()
-    found.hints.close()
+
+    opened.hints.append(msgspec.msgpack.encode((5, 1, hint_put(b"one", b"applied", ms=1_001))), 2, 1)
+    opened.hints.append(msgspec.msgpack.encode((5, 2, hint_put(b"two", b"pending", ms=1_003))), 3, 1)
+    opened.hints.sync()
+    opened.hints.close()
     journal.close()
 
 
 def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path: Path) -> None:
     write_old_member(tmp_path / "old")
-    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    left = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000)
-    assert (left.log.chosen.last, left.uncommitted, len(left.pending)) == ((5, 3), 1, 1)
-    assert (left.revision, left.lost_voters) == (3, ["n2", "n3"])
-    recover(OsDisk(), left, str(tmp_path / "new"), alone, random.Random(2))
-    found = open_restored(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
-    assert found.identity.cluster_id != left.log.chosen.identity.cluster_id
-    assert found.identity.incarnation > left.log.chosen.identity.incarnation
-    assert found.journal.configuration.voters == ("n1",)
-    assert found.journal.configuration.members[0].peer == "127.0.0.1:7"
-    state = found.machine
+    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, cluster_token="")
+
+    recovered = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000)
+    assert (recovered.log.chosen.last, recovered.uncommitted, len(recovered.pending)) == ((5, 3), 1, 1)
+    assert (recovered.revision, recovered.lost_voters) == (3, ["n2", "n3"])
+
+    recover(OsDisk(), recovered, str(tmp_path / "new"), alone, random.Random(2))
+    opened = open_restored(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
+    assert opened.identity.cluster_id != recovered.log.chosen.identity.cluster_id
+    assert opened.identity.incarnation > recovered.log.chosen.identity.incarnation
+    assert opened.journal.configuration.voters == ("n1",)
+    assert opened.journal.configuration.members[0].peer == "127.0.0.1:7"
+
+    state = opened.machine
     assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
     assert state.get(b"two").value == b"pending"
     assert state.revision == 4 + REVISIONS_SKIPPED
@@ -358,9 +378,10 @@ def test_recovery_names_entries_that_it_cannot_apply_and_skips_them_on_request(t
     write_old_member(tmp_path / "old")
     with pytest.raises(BadEntry, match=rf"(?s)entry {min(bad)} of term 3: AssertionError.*--skip-bad-entries"):
         recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000)
-    left = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000, skip_bad_entries=True)
-    assert [each.partition(":")[0] for each in left.losses] == [f"log entry {index} of term 3" for index in bad]
-    assert set(left.machine.names(b"", None)) == {b"a", b"b", b"one", b"two"} - set(bad.values())
+
+    recovered = recover_state(OsDisk(), [str(tmp_path / "old")], wall_ms=2_000, skip_bad_entries=True)
+    assert [each.partition(":")[0] for each in recovered.losses] == [f"log entry {index} of term 3" for index in bad]
+    assert set(recovered.machine.names(b"", None)) == {b"a", b"b", b"one", b"two"} - set(bad.values())
 
 
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
@@ -387,16 +408,19 @@ def test_interrupted_restore_can_be_repeated_and_keeps_nothing_of_the_earlier_at
     def fail(*_arguments, **_options):
         raise OSError(errno.ENOSPC, "no space")
 
-    machine, target = busy_machine(), tmp_path / "new"
+    machine = busy_machine()
+    target = tmp_path / "new"
     earlier = write_backup(machine, tmp_path / "earlier")
     apply(machine, put(b"later", b""), at=3_004)
     restore_into(write_backup(machine, tmp_path / "later"), target, "n2")
     (target / UNFINISHED_MARKER_FILE).touch()  # interrupted before its last step
+
     with monkeypatch.context() as patch:
         patch.setattr("kvstore.node.recovery.new_cluster.write_identity", fail)
         with pytest.raises(OSError, match="no space"):
             restore_into(earlier, target)
     assert not has_identity(OsDisk(), str(target))
+
     restore_into(earlier, target)
     restored = open_restored(target, "n1").machine
     assert (len(restored), restored.get(b"later")) == (len(machine) - 1, None)

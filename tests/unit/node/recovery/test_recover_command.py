@@ -92,6 +92,7 @@ def test_read_error_in_unused_space_is_reported_and_passed_over(monkeypatch, cap
 
     write_member("n1", "ab")
     monkeypatch.setattr(os, "pread", failing_pread)
+
     assert recover("n1") == 0
     report = capfd.readouterr().err
     assert f"passed over n1/journal/{1:016d}.seg: Input/output error" in report

@@ -83,7 +83,8 @@ async def test_commit_neither_syncs_nor_reads_the_file_on_the_event_loop():
     await transfer.receive()
 
     transfer.disk.failing["sync"] = errno.EIO
-    transfer.snapshots.read = transfer.snapshots.check = pytest.fail
+    transfer.snapshots.read = pytest.fail
+    transfer.snapshots.check = pytest.fail
     assert transfer.install() == (2, b"2")
 
 

@@ -12,8 +12,8 @@ from kvstore.node.store import Acks, Written
 from kvstore.node.writes.awaited_writes import submit_future, transact, write_answer, write_through_log
 
 DELETE = commands.delete(b"k")
-DONE = OpResult(results.APPLIED, 7, 0)
-ABSENT = OpResult(results.NOT_FOUND, 7, 0)
+DONE = OpResult(results.APPLIED, revision=7, version=0)
+ABSENT = OpResult(results.NOT_FOUND, revision=7, version=0)
 ACKS = Acks(10, required=2, acked=3, leader="n2")
 
 
@@ -26,7 +26,7 @@ async def write(op, result, level=Level.QUORUM):
 
 
 async def test_write_returns_its_own_result_or_raises_its_error():
-    assert await write(DELETE, DONE) == Written(DONE, 2, 3)
+    assert await write(DELETE, DONE) == Written(DONE, required=2, acked=3)
     with pytest.raises(StorageFull):
         await write(DELETE, StorageFull("full"))
 
@@ -43,13 +43,49 @@ async def test_absent_key_is_an_error_only_for_a_delete():
 @pytest.mark.parametrize(
     ("op", "result", "message", "fields"),
     [
-        (DELETE, ABSENT, "absent", {}),
-        (DELETE, OpResult(results.PRECONDITION_FAILED, 7, 1), "mod_revision is 7", {"revision": 7}),
-        (DELETE, OpResult(results.PRECONDITION_FAILED, 0, 0), "absent", {"revision": 0}),
-        (commands.Compact(8), OpResult(results.COMPACTED, 7, 0), "not been reached", {}),
-        (commands.Compact(7), OpResult(results.COMPACTED, 7, 0), "already compacted", {}),
-        (commands.Compact(8), OpResult(results.FULL, 0, 0), "too many", {"retry_after_s": 5.0}),
-        (DELETE, OpResult(results.STREAM_FULL, 0, 0, results.STREAM_BOUNDS.encode()), "its oldest event", {}),
+        pytest.param(DELETE, ABSENT, "absent", {}, id="absent"),
+        pytest.param(
+            DELETE,
+            OpResult(results.PRECONDITION_FAILED, revision=7, version=1),
+            "mod_revision is 7",
+            {"revision": 7},
+            id="other revision",
+        ),
+        pytest.param(
+            DELETE,
+            OpResult(results.PRECONDITION_FAILED, revision=0, version=0),
+            "absent",
+            {"revision": 0},
+            id="condition on an absent key",
+        ),
+        pytest.param(
+            commands.Compact(8),
+            OpResult(results.COMPACTED, revision=7, version=0),
+            "not been reached",
+            {},
+            id="future revision",
+        ),
+        pytest.param(
+            commands.Compact(7),
+            OpResult(results.COMPACTED, revision=7, version=0),
+            "already compacted",
+            {},
+            id="already compacted",
+        ),
+        pytest.param(
+            commands.Compact(8),
+            OpResult(results.FULL, revision=0, version=0),
+            "too many",
+            {"retry_after_s": 5.0},
+            id="full",
+        ),
+        pytest.param(
+            DELETE,
+            OpResult(results.STREAM_FULL, revision=0, version=0, detail=results.STREAM_BOUNDS.encode()),
+            "its oldest event",
+            {},
+            id="stream full",
+        ),
     ],
 )
 async def test_refusal_has_its_reason_level_and_leader(op, result, message, fields):
@@ -62,14 +98,16 @@ async def test_refusal_has_its_reason_level_and_leader(op, result, message, fiel
 
 def test_answer_claims_the_copies_that_its_write_has():
     assert write_answer(DELETE, Level.ONE, "id", ACKS) == WriteAnswer(
-        b"k", None, None, Level.ONE, 1, 1, "pending", "id"
+        b"k", revision=None, version=None, level=Level.ONE, required=1, acked=1, outcome="pending", receipt="id"
     )
     assert write_answer(DELETE, Level.QUORUM, DONE, ACKS) == WriteAnswer(
-        b"k", 7, 0, Level.QUORUM, 2, 3, "committed", None
+        b"k", revision=7, version=0, level=Level.QUORUM, required=2, acked=3, outcome="committed", receipt=None
     )
 
 
-@pytest.mark.parametrize(("result", "error"), [(ABSENT, NotFound), (StorageFull("full"), StorageFull)])
+@pytest.mark.parametrize(
+    ("result", "error"), [(ABSENT, NotFound), (StorageFull("full"), StorageFull)], ids=["absent", "storage full"]
+)
 def test_answer_to_a_failed_write_is_its_error(result, error):
     assert isinstance(write_answer(DELETE, Level.QUORUM, result, ACKS), error)
 

@@ -35,7 +35,7 @@ class Request(Pending):
 
 
 def written(revision, acked=2):
-    return Written(OpResult(APPLIED, revision, 1), 2, acked)
+    return Written(OpResult(APPLIED, revision, version=1), required=2, acked=acked)
 
 
 class Node:
@@ -77,7 +77,9 @@ async def node():
     return Node()
 
 
-@pytest.mark.parametrize("copies", [(2, 2, 2), (2, 3, 3), (3, 2, 3)])
+@pytest.mark.parametrize(
+    "copies", [(2, 2, 2), (2, 3, 3), (3, 2, 3)], ids=["all equal", "first has fewer", "second has fewer"]
+)
 async def test_each_request_gets_its_own_results_and_their_fewest_copies(node, copies):
     node.outcomes = [written(revision, acked) for revision, acked in enumerate(copies)]
     pair = node.submit(PUT, PUT)
@@ -85,7 +87,10 @@ async def test_each_request_gets_its_own_results_and_their_fewest_copies(node, c
     await node.finish()
 
     assert [[result.revision for result in request.results] for request in (pair, single)] == [[0, 1], [2]]
-    assert (pair.acks, single.acks) == (Acks(0, 2, 2, "n2"), Acks(0, 2, copies[-1], "n2"))
+    assert (pair.acks, single.acks) == (
+        Acks(0, required=2, acked=2, leader="n2"),
+        Acks(0, required=2, acked=copies[-1], leader="n2"),
+    )
     assert (pair.acks is single.acks) == (len(set(copies)) == 1)
     assert node.writes.failed_bytes_total == 0
 
@@ -140,7 +145,9 @@ async def test_steady_arrivals_do_not_hold_a_group_back(node):
 
 
 @pytest.mark.parametrize(
-    ("op", "is_plain"), [(PUT, True), (commands.checked(PUT, 1), True), (NAMED_PUT, False), (EXPENSIVE, False)]
+    ("op", "is_plain"),
+    [(PUT, True), (commands.checked(PUT, 1), True), (NAMED_PUT, False), (EXPENSIVE, False)],
+    ids=["put", "checked put", "named put", "expensive"],
 )
 async def test_only_plain_writes_skip_admission(node, op, is_plain):
     node.admit.return_value = StorageFull("full")
@@ -150,7 +157,9 @@ async def test_only_plain_writes_skip_admission(node, op, is_plain):
     assert isinstance(request.results[0], OpResult if is_plain else StorageFull)
 
 
-@pytest.mark.parametrize(("error", "forwarded"), [(None, 1), (DeadlineExceeded("no handoff", read=True), 0)])
+@pytest.mark.parametrize(
+    ("error", "forwarded"), [(None, 1), (DeadlineExceeded("no handoff", read=True), 0)], ids=["handed off", "timeout"]
+)
 async def test_write_waits_for_pending_writes_at_one_to_its_key(node, error, forwarded):
     node.barrier.overlay.newest_position = 9
     node.barrier.overlay.last_position.return_value = 4
@@ -162,7 +171,9 @@ async def test_write_waits_for_pending_writes_at_one_to_its_key(node, error, for
     assert (len(node.groups), len(request.results)) == (forwarded, 1)
 
 
-@pytest.mark.parametrize(("error", "forwarded"), [(NotProposed(), 1), (StorageFull("full"), 0)])
+@pytest.mark.parametrize(
+    ("error", "forwarded"), [(NotProposed(), 1), (StorageFull("full"), 0)], ids=["not proposed", "storage full"]
+)
 async def test_failed_write_of_a_leader_cannot_expire_as_well(node, error, forwarded):
     node.context.engine.leads = True
     request = node.submit(PUT)

@@ -19,7 +19,7 @@ from kvstore.node.writes.repetitions import first_outcome
 from tests.support.store.fake_context import TERM, fake_context, started
 
 PUT = commands.put(b"k", b"v")
-WRITTEN = Written(OpResult(APPLIED, 7, 1), 2, 2)
+WRITTEN = Written(OpResult(APPLIED, revision=7, version=1), required=2, acked=2)
 
 
 class Leader:
@@ -47,7 +47,7 @@ async def leader():
 
 
 async def test_finished_call_holds_neither_room_nor_its_ticket(leader):
-    ticket = peer_api.TicketId(TERM, 7, 1)
+    ticket = peer_api.TicketId(TERM, issuer=7, number=1)
     assert (await leader.write(ticket=ticket)).outcomes == [peer_api.WriteResult.of(WRITTEN)]
     leader.context.engine.send_commit.assert_called_once_with("n2")
 
@@ -80,7 +80,7 @@ async def test_waiting_writes_may_reach_their_limits_but_not_exceed_them(leader,
 
 async def test_single_write_of_the_earliest_releases_fails_as_a_whole_call(leader):
     leader.propose.side_effect = [[WRITTEN], [None], [StorageFull("full")]]
-    expected = peer_api.SingleWriteResponse(peer_api.WriteResult.of(WRITTEN), 50, 0)
+    expected = peer_api.SingleWriteResponse(peer_api.WriteResult.of(WRITTEN), stamp_ms=50, stamp_counter=0)
     assert await leader.write(peer_api.SINGLE_WRITE) == expected
 
     for error in (NoLeader, StorageFull):
@@ -96,6 +96,7 @@ async def test_single_write_of_the_earliest_releases_fails_as_a_whole_call(leade
         (BadRequest("invalid"), None, False),
         (write_failures.error(write_failures.LEVEL_NOT_MET), None, False),
     ],
+    ids=["storage full", "fenced", "bad request", "level not met"],
 )
 async def test_refused_repetition_gets_its_first_result(leader, error, fence, is_replaced):
     leader.propose.return_value = [error]
@@ -105,7 +106,9 @@ async def test_refused_repetition_gets_its_first_result(leader, error, fence, is
     assert (await leader.write()).outcomes == [peer_api.WriteResult.of(WRITTEN) if is_replaced else error.to_problem()]
 
 
-@pytest.mark.parametrize(("named", "missing"), [((), ("n3",)), (("n2",), ("n2",))])
+@pytest.mark.parametrize(
+    ("named", "missing"), [((), ("n3",)), (("n2",), ("n2",))], ids=["error names no voter", "error names a voter"]
+)
 async def test_first_result_proves_only_a_majority(leader, named, missing):
     leader.context.engine.leader = "n2"  # a leader has every committed write
     leader.results.first_result.return_value = WRITTEN.result
@@ -116,15 +119,18 @@ async def test_first_result_proves_only_a_majority(leader, named, missing):
 
 async def test_first_result_replaces_an_expired_one_but_not_a_write_to_attempt_again(leader):
     leader.results.first_result.return_value = WRITTEN.result
-    for attempt, expected in [(Written(OpResult(EXPIRED, 0, 0), 2, 2), WRITTEN), (None, None)]:
+    for attempt, expected in [
+        (Written(OpResult(EXPIRED, revision=0, version=0), required=2, acked=2), WRITTEN),
+        (None, None),
+    ]:
         assert first_outcome(leader.context, leader.results, PUT, Level.QUORUM, attempt) == expected
 
 
 async def test_results_beyond_the_size_of_a_response_are_unknown(leader, monkeypatch):
     monkeypatch.setattr(forwarded_writes, "_RESPONSE_BYTES_MAX", 4)
-    large = Written(OpResult(APPLIED, 7, 1, b"1234"), 2, 2)
+    large = Written(OpResult(APPLIED, revision=7, version=1, detail=b"1234"), required=2, acked=2)
     leader.propose.return_value = [None, large, large]
-    response = await leader.serve(peer_api.WRITES, peer_api.WritesRequest([PUT] * 3, Level.QUORUM, 1_000))
+    response = await leader.serve(peer_api.WRITES, peer_api.WritesRequest([PUT] * 3, Level.QUORUM, timeout_ms=1_000))
 
     undecided, included, omitted = response.outcomes
     assert (undecided, included, omitted["outcome"]) == (None, peer_api.WriteResult.of(large), "unknown")

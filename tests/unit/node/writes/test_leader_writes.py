@@ -17,8 +17,8 @@ from kvstore.node.writes.leader_writes import LeaderWrites, took_effect
 from tests.support.store.fake_context import DEADLINE_S, TERM, fake_context, run_ready_tasks, started
 
 PUT = commands.put(b"k", b"v")
-DONE = OpResult(APPLIED, 7, 1)
-REFUSED = OpResult(PRECONDITION_FAILED, 7, 1)
+DONE = OpResult(APPLIED, revision=7, version=1)
+REFUSED = OpResult(PRECONDITION_FAILED, revision=7, version=1)
 
 
 class Leader:
@@ -65,7 +65,7 @@ async def test_write_at_all_waits_for_every_voter_before_and_after_its_commit(le
     assert not attempt.done()
 
     await leader.end_wait_for_all()
-    assert attempt.result() == [Written(DONE, 3, 3), Written(REFUSED, 2, 2)]
+    assert attempt.result() == [Written(DONE, required=3, acked=3), Written(REFUSED, required=2, acked=2)]
 
 
 async def test_missing_voter_is_reported_only_for_writes_that_took_effect(leader):
@@ -75,19 +75,20 @@ async def test_missing_voter_is_reported_only_for_writes_that_took_effect(leader
 
     error, refused = attempt.result()
     assert (error.outcome, error.required, error.acked, error.missing) == ("committed", 3, 2, ("n3",))
-    assert refused == Written(REFUSED, 2, 2)
+    assert refused == Written(REFUSED, required=2, acked=2)
 
 
 async def test_write_without_effect_does_not_wait_for_all(leader):
     attempt = await leader.propose(1, Level.ALL)
     await leader.commit(REFUSED)
 
-    assert attempt.result() == [Written(REFUSED, 2, 2)]
+    assert attempt.result() == [Written(REFUSED, required=2, acked=2)]
 
 
 @pytest.mark.parametrize(
     ("op", "without_conditions"),
     [(PUT, True), (AtomicBatch((), ()), False), (Txn((), (), ()), False), (Txn((), (), ("a step",)), True)],
+    ids=["put", "batch", "transaction", "transaction with an else branch"],
 )
 def test_effect_depends_on_the_conditions_of_batches_and_transactions(op, without_conditions):
     assert took_effect(op, DONE)
@@ -105,17 +106,17 @@ async def test_expired_write_is_refused_only_while_it_is_queued(leader, is_queue
 
 
 async def test_rest_of_a_partly_refused_call_is_proposed_with_its_ticket(leader):
-    attempt = await leader.propose(2, ticket=TicketId(TERM, 7, 1))
+    attempt = await leader.propose(2, ticket=TicketId(TERM, issuer=7, number=1))
     full = StorageFull("full")
     await leader.fail(PartlyRefused([full, None]))
-    assert leader.proposal.ticket == Ticket(7, 1, first=0, refused=(0,))
+    assert leader.proposal.ticket == Ticket(issuer=7, number=1, first=0, refused=(0,))
 
     await leader.commit(DONE)
-    assert attempt.result() == [full, Written(DONE, 2, 2)]
+    assert attempt.result() == [full, Written(DONE, required=2, acked=2)]
 
 
 async def test_ticket_of_an_earlier_term_is_not_proposed(leader):
-    assert (await leader.propose(1, ticket=TicketId(TERM - 1, 7, 1))).result() == [None]
+    assert (await leader.propose(1, ticket=TicketId(TERM - 1, issuer=7, number=1))).result() == [None]
 
 
 @pytest.mark.parametrize("still_leads", [True, False])

@@ -34,24 +34,29 @@ EVENT_ARGUMENTS = (b"", pack_fields([b"f", b"v"]), None, 0)
             commands.stream(b"b", stream_actions.Add(*EVENT_ARGUMENTS)),
         ),
     ],
+    ids=["leases", "idempotency keys", "streams"],
 )
 def test_refusal_names_the_setting(setting, counted, first, second):
     *_, result = apply(with_settings(new_machine(), **{setting: 1}), first, second)
-    error = refusal(result, Level.QUORUM, None)
+    error = refusal(result, Level.QUORUM, leader=None)
     assert (error.status, error.retry_safe) == (429, True)
     assert error.detail.startswith(f"there are too many {counted}")
     assert (setting in error.detail) == (setting in ALL_SETTING_BOUNDS)
 
 
 def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():
-    assert "leases, sessions" in refusal(OpResult(FULL, 0, 0), Level.QUORUM, None).detail
+    assert "leases, sessions" in refusal(OpResult(FULL, revision=0, version=0), Level.QUORUM, leader=None).detail
 
 
 def test_batch_step_result_keeps_the_format_that_older_members_store():
     machine = with_settings(new_machine(STREAM_STEPS_NAME_BOUND - 1), streams_max=1)
     apply(machine, commands.stream(b"a", stream_actions.Add(*EVENT_ARGUMENTS)))
+
     (result,) = apply(
-        machine, commands.atomic_batch((), [steps.change_stream(b"b", stream_actions.SetBounds(1, 0, 0, 0))])
+        machine,
+        commands.atomic_batch(
+            (), [steps.change_stream(b"b", stream_actions.SetBounds(events=1, size=0, ms=0, discard=0))]
+        ),
     )
     assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
 

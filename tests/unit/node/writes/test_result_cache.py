@@ -11,9 +11,9 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.model.settings import KEPT_ANSWER_BYTES_MAX
 from kvstore.node.writes.large_results import EXPIRED_RESULT, LargeResults
 
-OP = commands.atomic_batch((), (), b"name")
-FIRST = OpResult(APPLIED, 1, 1, b"first")
-LATER = OpResult(APPLIED, 2, 1, b"later")
+OP = commands.atomic_batch((), (), idempotency_token=b"name")
+FIRST = OpResult(APPLIED, revision=1, version=1, detail=b"first")
+LATER = OpResult(APPLIED, revision=2, version=1, detail=b"later")
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_reused_name_replaces_the_result_and_its_timer(cache, context):
 
 
 def test_result_of_another_name_takes_the_room(cache):
-    cache.on_entry([commands.atomic_batch((), (), b"other")], [LATER])
+    cache.on_entry([commands.atomic_batch((), (), idempotency_token=b"other")], [LATER])
     assert cache.first_result(OP) == EXPIRED_RESULT
 
 

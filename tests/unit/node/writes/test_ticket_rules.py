@@ -31,7 +31,7 @@ class Follower:
         self.ticket = self.tickets.issue(1)
 
     def apply_its_entry(self):
-        self.tickets.on_entry([PUT, Ticket(ISSUER, self.ticket.id.number, 0, ())], ["result", None])
+        self.tickets.on_entry([PUT, Ticket(ISSUER, self.ticket.id.number, first=0, refused=())], ["result", None])
 
     def apply_next_term(self, index):
         self.context.engine.applied_index = index
@@ -59,7 +59,11 @@ async def test_tickets_need_their_feature_level(follower, level):
 async def test_call_gets_exactly_its_own_results(follower):
     ticket = follower.tickets.issue(4)
     follower.tickets.release(follower.ticket)
-    logged = [Ticket(ISSUER + 1, 2, 0, ()), Ticket(ISSUER, 2, 2, (0, 2)), Ticket(ISSUER, 1, 4, ())]
+    logged = [
+        Ticket(ISSUER + 1, number=2, first=0, refused=()),
+        Ticket(ISSUER, number=2, first=2, refused=(0, 2)),
+        Ticket(ISSUER, number=1, first=4, refused=()),
+    ]
     follower.tickets.on_entry([PUT] * 6 + logged, "abcdef---")
 
     assert ticket.results == [None, "c", None, "d"]
@@ -180,11 +184,11 @@ async def test_closing_a_ticket_refuses_the_earlier_calls_of_its_issuer_only(lea
 
 
 async def test_running_call_is_not_accepted_again(leader):
-    assert [leader.accepts(TicketId(TERM, ISSUER, 1)) for _ in range(2)] == [True, False]
+    assert [leader.accepts(TicketId(TERM, ISSUER, number=1)) for _ in range(2)] == [True, False]
 
 
 async def test_ticket_is_closed_when_its_call_has_finished(leader):
-    ticket = TicketId(TERM, ISSUER, 1)
+    ticket = TicketId(TERM, ISSUER, number=1)
     leader.tickets.accept(ticket)
     closing = await leader.start_closing(ticket)
     assert not closing.done()
@@ -196,7 +200,7 @@ async def test_ticket_is_closed_when_its_call_has_finished(leader):
 
 @pytest.mark.parametrize("change", [{"leads": False}, {"term": TERM + 2}], ids=["deposed", "elected again"])
 async def test_former_leader_does_not_report_the_end_of_its_log(leader, change):
-    ticket = TicketId(TERM, ISSUER, 1)
+    ticket = TicketId(TERM, ISSUER, number=1)
     leader.tickets.accept(ticket)
     asked_before = await leader.start_closing(ticket)
 

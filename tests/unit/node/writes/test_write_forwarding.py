@@ -22,7 +22,7 @@ from kvstore.transport.messages import STAMPED_WRITES_CALLS
 from tests.support.store.fake_context import DEADLINE_S, fake_context, run_ready_tasks, started
 
 PUT = commands.put(b"k", b"v")
-DONE = OpResult(APPLIED, 7, 1)
+DONE = OpResult(APPLIED, revision=7, version=1)
 UNKNOWN = write_failures.error(write_failures.NOT_IN_TIME)
 
 
@@ -116,7 +116,11 @@ async def test_log_decides_only_the_lost_writes(follower):
     follower.ticket.results = [None, DONE, None]
     reported, applied, left_out = (await follower.forward([PUT] * 3)).outcomes
 
-    assert (type(reported), applied, left_out.outcome) == (StorageFull, Written(DONE, 2, 2), "not_applied")
+    assert (type(reported), applied, left_out.outcome) == (
+        StorageFull,
+        Written(DONE, required=2, acked=2),
+        "not_applied",
+    )
 
 
 @pytest.mark.parametrize("has_ticket", [True, False])
@@ -156,7 +160,7 @@ async def test_bytes_in_flight_are_bounded(monkeypatch, is_expensive, calls_max)
     assert all(attempt.result() for attempt in attempts)
 
 
-@pytest.mark.parametrize("attempt", [None, Written(DONE, 2, 2)])
+@pytest.mark.parametrize("attempt", [None, Written(DONE, required=2, acked=2)], ids=["undecided", "written"])
 async def test_answered_write_waits_for_no_election(follower, attempt):
     follower.respond_with(attempt)
 

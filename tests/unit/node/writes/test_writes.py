@@ -53,7 +53,7 @@ class _StalledEngine:
     leads = True
     leader = "n1"
     term = 1
-    configuration = Configuration(1, (Member("n1", "", "", True, ""),))
+    configuration = Configuration(1, (Member("n1", peer="", http="", voter=True, identity=""),))
 
     def notify_proposals(self) -> None:
         """Does nothing."""
@@ -71,7 +71,8 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     fence = Fence("n1", loop, Alarms())
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
-    proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
+
+    proposals = Proposals(loop, engine, next_stamp=lambda: ZERO_STAMP, wall_ms=lambda: 0)
     feature_level = FeatureLevel(context, Announcements(context, None), proposals, lambda: None)
     writes = Writes(
         context,
@@ -95,9 +96,12 @@ async def submit_and_wait(
 
 def follow(writes, response):
     """Make the node a follower whose leader answers each call with `response`. Returns the list of its calls."""
-    engine, calls, sent = writes._engine, writes._context.calls, []
-    engine.leads, engine.leader = False, "n2"
-    engine.peer = {"n2": Peer("n2", "", 1, "", features=3)}.get
+    engine = writes._engine
+    calls = writes._context.calls
+    sent = []
+    engine.leads = False
+    engine.leader = "n2"
+    engine.peer = {"n2": Peer("n2", identity="", incarnation=1, http="", features=3)}.get
     writes._context.state.machine = new_machine(level=3)
 
     def send(peer, call):
@@ -126,6 +130,7 @@ async def test_abandoned_writes_do_not_stay_queued() -> None:
 async def test_abandoned_batches_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
+
     results = await asyncio.gather(*(submit_and_wait(writes, ops, deadline_in(0.005)) for _ in range(3)))
     assert {(type(each), each.outcome) for part in results for each in part if isinstance(each, KvError)} == {
         (Overloaded, "not_applied")
@@ -139,9 +144,11 @@ async def test_write_is_not_forwarded_after_its_deadline() -> None:
     """A paused leader wakes up as a follower, with a queued write whose client has moved on."""
     writes, proposals = stalled_writes()
     waiting = submit_future(writes, [commands.put(b"k", b"old")], Level.QUORUM, deadline_in(-10))
+
     sent = follow(writes, [])
     proposals.leadership_lost()
     (refused,), _ = await waiting
+
     assert (type(refused), refused.outcome, sent) == (Overloaded, "not_applied", [])
     assert writes.waiting_count_and_bytes == (0, 0)
 
@@ -150,7 +157,9 @@ async def test_abandoned_hints_do_not_stay_queued() -> None:
     """While the disks are full, each member resends up to a megabyte of hints every few seconds."""
     writes, proposals = stalled_writes()
     for _ in range(20):
-        batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
+        batch = proposals.add_hints(
+            [commands.put(b"k", b"v")], Origin("n2", epoch=1, previous_epoch=0, first_sequence=1)
+        )
         with pytest.raises(Expired):
             await writes._context.deadlines.wait(batch, deadline_in(0.001))
     assert len(proposals._batches) <= 1
@@ -160,6 +169,7 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
     writes, _ = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
     rounds = limits.PROPOSALS_PENDING_MAX // 1_000 + 2
+
     results = await asyncio.gather(*(submit_and_wait(writes, ops, deadline_in(0.05)) for _ in range(rounds)))
     refused = [part for part in results if "waiting already" in str(part[0])]
     assert len(refused) == 2
@@ -169,31 +179,41 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        [],
-        [[], "quorum", 1],
-        [[list(wire.as_tuples(commands.put(b"k", b"v")))], "one", 1],
-        [[list(wire.as_tuples(commands.put(b"k", b"v")))], "quorum", 0],
-        [[list(wire.as_tuples(commands.put(b"k", b"v"))), 7], "quorum", 1],
-        [[list(wire.as_tuples(commands.put(b"", b"v")))], "quorum", 1],
-        [[list(wire.as_tuples(commands.put(b"k", b"v")))] * (limits.BATCH_PART_OPS_MAX + 1), "quorum", 1],
-        [[[9, b"k"]], "quorum", 1],
+        pytest.param([], id="empty"),
+        pytest.param([[], "quorum", 1], id="no operations"),
+        pytest.param([[list(wire.as_tuples(commands.put(b"k", b"v")))], "one", 1], id="level one"),
+        pytest.param([[list(wire.as_tuples(commands.put(b"k", b"v")))], "quorum", 0], id="timeout of 0"),
+        pytest.param([[list(wire.as_tuples(commands.put(b"k", b"v"))), 7], "quorum", 1], id="number as operation"),
+        pytest.param([[list(wire.as_tuples(commands.put(b"", b"v")))], "quorum", 1], id="empty key"),
+        pytest.param(
+            [[list(wire.as_tuples(commands.put(b"k", b"v")))] * (limits.BATCH_PART_OPS_MAX + 1), "quorum", 1],
+            id="too many operations",
+        ),
+        pytest.param([[[9, b"k"]], "quorum", 1], id="invalid operation"),
     ],
 )
 async def test_a_forwarded_batch_that_is_malformed_is_refused(body: list[Any]) -> None:
     writes, _ = stalled_writes()
-    calls, returned = writes._context.calls, asyncio.Future()
+    calls = writes._context.calls
+    returned = asyncio.Future()
     calls._send = lambda _peer, message: returned.set_result(message)
+
     calls.on_message("n2", Call(1, "writes", body))
     refusal = from_problem((await returned).error)
     assert (type(refusal), refusal.outcome) == (BadRequest, "not_applied")
     assert writes.waiting_count_and_bytes == (0, 0)
 
 
-@pytest.mark.parametrize("response", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
+@pytest.mark.parametrize(
+    "response",
+    [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]],
+    ids=["empty", "no outcomes", "text as stamp", "short outcome", "number as outcome"],
+)
 async def test_unparsable_leader_reply_gives_unknown_outcome(response: list[Any]) -> None:
     writes, _ = stalled_writes()
     sent = follow(writes, response)
     (failure,) = await submit_and_wait(writes, [commands.put(b"k", b"v")], deadline_in(5))
+
     assert len(sent) == 1
     assert "unknown format" in failure.detail
     assert isinstance(failure, DeadlineExceeded)
@@ -204,14 +224,15 @@ async def test_one_malformed_outcome_does_not_hide_the_others() -> None:
     writes, _ = stalled_writes()
     follow(writes, [[7, [0, 1, 1, b"", 2, 2]], 1, 1])
     malformed, written = await submit_and_wait(writes, [commands.put(b"k", b"v")] * 2, deadline_in(5))
-    assert (malformed.outcome, written) == ("unknown", OpResult(0, 1, 1))
+    assert (malformed.outcome, written) == ("unknown", OpResult(status=0, revision=1, version=1))
 
 
 async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     writes, _ = stalled_writes()
     size = limits.VALUE_BYTES_MAX
-    request = SingleWriteRequest([commands.put(b"key", bytes(size))], Level.QUORUM, 1)
+    request = SingleWriteRequest([commands.put(b"key", bytes(size))], Level.QUORUM, timeout_ms=1)
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
+
     results = await asyncio.gather(
         *(writes._forwarded._serve_single_write_call("n2", request) for _ in range(2 * room)), return_exceptions=True
     )
@@ -219,6 +240,7 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     waited = [result for result in results if isinstance(result, Overloaded) and "did not take it" in result.detail]
     assert 0 < len(waited) <= room
     assert writes.waiting_count_and_bytes == (0, 0)
+
     # A peer's refusal reaches the client with a retry delay, although peers do not send one.
     refused = next(result for result in results if isinstance(result, Overloaded))
     assert from_problem(refused.to_problem()).retry_after_s == 1.0
@@ -226,12 +248,14 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
 
 async def test_batch_refuses_only_operations_that_an_old_member_does_not_support() -> None:
     writes, _ = stalled_writes()
-    old = Peer("n2", "", 1, "", features=3)
-    members = (*_StalledEngine.configuration.members, Member("n2", "", "", True, ""))
+    old = Peer("n2", identity="", incarnation=1, http="", features=3)
+    members = (*_StalledEngine.configuration.members, Member("n2", peer="", http="", voter=True, identity=""))
     engine = cast(Any, writes._engine)
-    engine.configuration, engine.peer = Configuration(1, members), {"n2": old}.get
+    engine.configuration = Configuration(1, members)
+    engine.peer = {"n2": old}.get
     engine.status = lambda: SimpleNamespace(term=0)
     writes._context.state.machine = new_machine(level=3)
+
     ops = [commands.put(b"a", b"v", ttl_ms=1_000), commands.put(b"b", b"v")]
     new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)
@@ -240,18 +264,20 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
     sent = follow(writes, [[[0, 1, 1, b"", 2, 2]], 1, 1])
     new, plain = await submit_and_wait(writes, ops, deadline_in(5))
     assert isinstance(new, UpgradeIncomplete)
-    assert plain == OpResult(0, 1, 1)
+    assert plain == OpResult(status=0, revision=1, version=1)
     assert [call.body[0] for call in sent] == [[(commands.OP_PUT, b"b", b"v", None)]]
 
 
 async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes, _ = stalled_writes()
     writes._leader_writes._drains = cast(Drains, SimpleNamespace(drain_all_voters=_raise_error))
+
     with capture_logs() as logged:
         async with asyncio.timeout(5):
             results = await submit_and_wait(
                 writes, [commands.put(b"a", b""), commands.put(b"b", b"")], deadline_in(60), Level.ALL
             )
+
     assert [(type(each), each.outcome, each.retry_safe) for each in results] == [(InternalError, "unknown", False)] * 2
     assert writes.waiting_count_and_bytes == (0, 0)
     assert [each["event"] for each in logged] == ["write_failed"]
@@ -280,9 +306,12 @@ async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kic
     most.
     """
     engine = _KickCountingEngine()
-    proposals = Proposals(asyncio.get_running_loop(), cast(Engine, engine), lambda: ZERO_STAMP, lambda: 0)
+    proposals = Proposals(
+        asyncio.get_running_loop(), cast(Engine, engine), next_stamp=lambda: ZERO_STAMP, wall_ms=lambda: 0
+    )
     proposals.add(commands.put(b"first", b"v"))
     assert engine.kicks == 1
+
     ((_, done),) = proposals.take(full=False)
     proposals.add(commands.put(b"second", b"v"))
     turns = 0
@@ -292,15 +321,17 @@ async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kic
         if turns <= arrivals:
             proposals.add(commands.put(b"%d" % turns, b"v"))
     assert turns == kicked_after
-    done([OpResult(0, 1, 1)], 1, None)
-    proposals.take(full=False)[0][1]([OpResult(0, 1, 1)] * len(proposals), 2, None)
+
+    done([OpResult(status=0, revision=1, version=1)], 1, None)
+    _, second_done = proposals.take(full=False)[0]
+    second_done([OpResult(status=0, revision=1, version=1)] * len(proposals), 2, None)
     proposals.add(commands.put(b"alone", b"v"))
     assert engine.kicks == 3
 
 
 async def test_hints_are_refused_while_the_disks_are_full() -> None:
     _, proposals = stalled_writes()
-    batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
+    batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", epoch=1, previous_epoch=0, first_sequence=1))
     assert proposals.take(full=True) == []
     assert isinstance(batch.exception(), StorageFull)
 
@@ -313,12 +344,18 @@ async def test_leader_queues_a_supported_write_at_once(op) -> None:
     await result
 
 
-@pytest.mark.parametrize(("arrivals", "forwarded"), [([1, 1], [1, 1]), ([2, 1], [3])])
+@pytest.mark.parametrize(
+    ("arrivals", "forwarded"), [([1, 1], [1, 1]), ([2, 1], [3])], ids=["one alone", "two together"]
+)
 async def test_follower_waits_for_further_writes_unless_one_is_alone(arrivals, forwarded) -> None:
     writes, _ = stalled_writes()
-    sent, results, deadline = follow(writes, []), [], deadline_in(60)
+    sent = follow(writes, [])
+
+    results = []
+    deadline = deadline_in(60)
     for count in arrivals:
         results += [submit_future(writes, [commands.put(b"k", b"v")], Level.QUORUM, deadline) for _ in range(count)]
         await asyncio.sleep(0)
     await asyncio.gather(*results)
+
     assert [len(call.body[0]) for call in sent] == forwarded
