@@ -130,42 +130,56 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (
+        pytest.param(
             ndjson([{"key": b64(key), "value": b64(value)} for key, value in KEYS.items()]),
             "1: all keys and values are base64. To decode them, use --format etcd",
+            id="all base64",
         ),
-        (
+        pytest.param(
             ndjson(
                 [{"key": "web/", "value": ""}, *({"key": row["key"], "value": row["value"]} for row in CONSUL_EXPORT)]
             ),
             "1: all values are base64. To decode them, use --format consul",
+            id="values in base64",
         ),
-        ('{"a": {"b": 1}}', "1: 'a': its value is an object"),
-        ('{"a": null}', "1: 'a': its value is null"),
-        (
+        pytest.param('{"a": {"b": 1}}', "1: 'a': its value is an object", id="nested object"),
+        pytest.param('{"a": null}', "1: 'a': its value is null", id="null"),
+        pytest.param(
             '{"id": 1, "name": "x"}\n{"id": 2, "name": "y"}',
             '1: expected "key" and "value", found id, name',
+            id="lines with other fields",
         ),
-        ('[{"id": 1, "name": "x"}]', '1: expected "key" and "value", found id, name'),
-        ('["a", "b"]', "1: text where an object"),
-        ('[{"key": "a", "value": "1"},\n{"key"', "2: not JSON"),
-        ('[{"key": "a", "value": "1"}', "1: the list is not closed"),
-        (json.dumps(etcd_export(more=True)), "1: this is only one page of a longer list"),
-        (json.dumps(RECORDS | {"cursor": "x"}), "1: this is only one page of a longer list"),
-        ('{"key": "a", "flags": 0, "value": "green"}', '1: "value" is not base64, as consul exports require'),
-        (
+        pytest.param(
+            '[{"id": 1, "name": "x"}]', '1: expected "key" and "value", found id, name', id="list with other fields"
+        ),
+        pytest.param('["a", "b"]', "1: text where an object", id="list of text"),
+        pytest.param('[{"key": "a", "value": "1"},\n{"key"', "2: not JSON", id="cut off"),
+        pytest.param('[{"key": "a", "value": "1"}', "1: the list is not closed", id="unclosed list"),
+        pytest.param(
+            json.dumps(etcd_export(more=True)), "1: this is only one page of a longer list", id="page of etcd"
+        ),
+        pytest.param(
+            json.dumps(RECORDS | {"cursor": "x"}), "1: this is only one page of a longer list", id="page of kv get"
+        ),
+        pytest.param(
+            '{"key": "a", "flags": 0, "value": "green"}',
+            '1: "value" is not base64, as consul exports require',
+            id="consul without base64",
+        ),
+        pytest.param(
             "{\u201ckey\u201d: 1}",
             "1: not JSON: Expecting property name enclosed in double quotes; these are typographic quotes",
+            id="typographic quotes",
         ),
-        ("key,value\na,1\n", "1: expected NAME=VALUE"),
-        ("host;a=b\n", "1: expected NAME=VALUE"),
-        ('"{""key"":""a"",""value"":""1""}"\n', "1: expected NAME=VALUE"),
-        ("A='1\n", "1: the quote is not closed"),
-        ("A='1'2\n", "1: unexpected text after the closing quote"),
-        ("A=K\u00e4the\n".encode("cp1252"), "1: is not UTF-8"),
-        (b"A=1\n" * 20_000 + b"B=\xff\n", "20001: is not UTF-8"),
-        (b"\x1f\x8b\x08\x00", "1: is compressed"),
-        (b"kvsnap\r\n\x00\x00", "1: is a backup"),
+        pytest.param("key,value\na,1\n", "1: expected NAME=VALUE", id="csv"),
+        pytest.param("host;a=b\n", "1: expected NAME=VALUE", id="semicolons"),
+        pytest.param('"{""key"":""a"",""value"":""1""}"\n', "1: expected NAME=VALUE", id="json in csv"),
+        pytest.param("A='1\n", "1: the quote is not closed", id="unclosed quote"),
+        pytest.param("A='1'2\n", "1: unexpected text after the closing quote", id="text after a quote"),
+        pytest.param("A=K\u00e4the\n".encode("cp1252"), "1: is not UTF-8", id="cp1252"),
+        pytest.param(b"A=1\n" * 20_000 + b"B=\xff\n", "20001: is not UTF-8", id="late invalid byte"),
+        pytest.param(b"\x1f\x8b\x08\x00", "1: is compressed", id="gzip"),
+        pytest.param(b"kvsnap\r\n\x00\x00", "1: is a backup", id="backup"),
     ],
 )
 async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str, message: str) -> None:
@@ -184,6 +198,7 @@ async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str
         ["1500", "findings"],
         [b64(b"a b"), "plain"],
     ],
+    ids=",".join,
 )
 async def test_text_that_only_looks_encoded_stays_text(values: list[str]) -> None:
     rows = [{"key": f"k{number}", "value": value} for number, value in enumerate(values)]
@@ -216,7 +231,9 @@ async def test_etcd_keys_without_values_need_an_explicit_format(data: str) -> No
     assert (await read(data, "etcd"))[0] == {b"empty": b""}
 
 
-@pytest.mark.parametrize(("empty", "expected"), [(99, KEYS | {b"empty": b""}), (100, {})])
+@pytest.mark.parametrize(
+    ("empty", "expected"), [(99, KEYS | {b"empty": b""}), (100, {})], ids=["within the limit", "beyond the limit"]
+)
 async def test_one_etcd_value_shows_that_the_others_are_empty(
     empty: int, expected: dict[bytes, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +250,7 @@ async def test_one_etcd_value_shows_that_the_others_are_empty(
         {"error": "no leader", "code": 14, "message": "no leader"},
         {"code": 14, "message": "no leader"},
     ],
+    ids=["kvstore", "etcd with an error field", "etcd without one"],
 )
 async def test_error_response_is_not_imported(error: dict[str, Any], before: str) -> None:
     keys, (problem,) = await read(before + json.dumps(error))
@@ -245,7 +263,7 @@ async def test_data_that_resembles_an_error_response_is_imported() -> None:
     assert await read('{"code": 1, "message": "b"}', "json") == ({b"code": b"1", b"message": b"b"}, [])
 
 
-@pytest.mark.parametrize("page", [etcd_export(more=True), RECORDS | {"cursor": "x"}])
+@pytest.mark.parametrize("page", [etcd_export(more=True), RECORDS | {"cursor": "x"}], ids=["etcd", "kv get"])
 async def test_refusal_of_one_page_says_how_to_import_it(page: dict[str, Any]) -> None:
     _, (problem,) = await read(json.dumps(page))
     (member,) = re.findall(r"'jq \.(\w+)'", problem)
@@ -275,7 +293,7 @@ async def test_every_kind_of_damaged_source_is_reported(name: str, damage: str) 
 
 async def test_randomly_damaged_source_yields_keys_or_problems() -> None:
     rng = random.Random(7)
-    pieces_of = [
+    insertions = [
         b'"',
         b"'",
         b"{",
@@ -291,11 +309,12 @@ async def test_randomly_damaged_source_yields_keys_or_problems() -> None:
         b"NaN",
         b"[" * 5_000,
     ]
+
     for _ in range(1_000):
         data = bytearray(rng.choice(list(SOURCES.values())).encode())
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(len(data) + 1)
-            data[at : at + rng.choice((0, 0, 20))] = rng.choice(pieces_of)
+            data[at : at + rng.choice((0, 0, 20))] = rng.choice(insertions)
         keys, problems = await read(bytes(data), rng.choice((None, None, "json", "env", "etcd", "consul")))
         assert keys or problems, data
 
@@ -314,8 +333,10 @@ async def test_keys_are_renamed() -> None:
 async def test_leased_keys_are_marked_or_skipped() -> None:
     leased = {"key": "YQ==", "value": "MQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 7}
     data = json.dumps({"header": {}, "kvs": [leased, leased | {"key": "Yg==", "lease": 0}], "count": 2}).encode()
+
     found = [item async for item in from_file(io.BytesIO(data), "f")]
     assert [(item.key, item.leased) for item in found if isinstance(item, Item)] == [(b"a", True), (b"b", False)]
+
     skipped, item = [item async for item in from_file(io.BytesIO(data), "f", skip_leased=True)]
     assert isinstance(skipped, Problem)
     assert skipped.by_rule
@@ -323,9 +344,9 @@ async def test_leased_keys_are_marked_or_skipped() -> None:
 
 
 async def test_values_above_the_limit_are_named_or_skipped() -> None:
-    row = [{"key": "a", "value": "x" * (limits.VALUE_BYTES_MAX + 1)}]
+    rows = [{"key": "a", "value": "x" * (limits.VALUE_BYTES_MAX + 1)}]
     for allowed in (False, True):
-        found = [item async for item in from_file(io.BytesIO(ndjson(row).encode()), "f", skip_too_large=allowed)]
+        found = [item async for item in from_file(io.BytesIO(ndjson(rows).encode()), "f", skip_too_large=allowed)]
         assert [item.by_rule for item in found if isinstance(item, Problem)] == [allowed]
 
 
@@ -384,9 +405,12 @@ async def test_line_ends_of_other_systems_are_not_part_of_a_value(end: str) -> N
     [("http://$HOST/x", "not expanded"), ("`date`", "not expanded"), ("\u201c1\u201d", "typographic quotes")],
 )
 async def test_import_and_config_keep_an_ambiguous_value_and_warn(value, warning, capfd) -> None:
-    text, warnings = f"a.b=1\nURL={value}\n", []
+    text = f"a.b=1\nURL={value}\n"
+    warnings = []
+
     assert await read(text) == ({b"a.b": b"1", b"URL": value.encode()}, [])
     assert env_files.parse(text, "f", warnings.append) == {"a.b": "1", "URL": value}
+
     for message in (capfd.readouterr().err, *warnings):
         assert "2: " in message
         assert warning in message
@@ -409,12 +433,15 @@ class TestNdjson:
 
     @pytest.mark.parametrize("value", [b"", b"aGVsbG8gd29ybGQ=", b"\xff", b"\x01" * limits.VALUE_BYTES_MAX], ids=len)
     async def test_every_record_of_kv_get_can_be_imported(self, value: bytes) -> None:
-        record = record_json(b"k", Record(value, 1, 1, 1, 0, ZERO_STAMP))
+        record = record_json(
+            b"k", Record(value, create_revision=1, mod_revision=1, version=1, lease=0, stamp=ZERO_STAMP)
+        )
         assert record.get("value") == (None if value == b"\xff" else value.decode())
         assert await read(json.dumps(RECORDS | {"count": 1, "records": [record]}).encode()) == ({b"k": value}, [])
 
     async def test_base64_only_export_is_not_mistaken_for_etcd(self) -> None:
-        key, value = b64(b"shop/host").encode(), b64(b"db1").encode()
+        key = b64(b"shop/host").encode()
+        value = b64(b"db1").encode()
         assert await read(encode_line(key, value)) == ({key: value}, [])
         assert await read(encode_line(b"a", value) + encode_line(b"b", value)) == ({b"a": value, b"b": value}, [])
 
@@ -486,7 +513,8 @@ class TestTree:
         (tmp_path / "a" / "x.py").write_bytes(b"\x00x")
         (tmp_path / "y.txt").write_bytes(b"")
         Path(os.fsdecode(os.fsencode(tmp_path) + b"/\xff")).write_bytes(b"z")
-        values, problems = await self.items(Tree(str(tmp_path), (), False))
+
+        values, problems = await self.items(Tree(str(tmp_path), include=(), skip_too_large=False))
         assert values == {b"p/a/x.py": b"\x00x", b"p/y.txt": b"", b"p/\xff": b"z"}
         assert problems == []
 
@@ -494,8 +522,15 @@ class TestTree:
         (tmp_path / "a").mkdir()
         for name in ("a/x.py", "a/y.txt", "z.py"):
             (tmp_path / name).write_bytes(b"")
-        assert set((await self.items(Tree(str(tmp_path), ("*.py",), False)))[0]) == {b"p/a/x.py", b"p/z.py"}
-        assert set((await self.items(Tree(str(tmp_path), ("a/*",), False)))[0]) == {b"p/a/x.py", b"p/a/y.txt"}
+
+        assert set((await self.items(Tree(str(tmp_path), include=("*.py",), skip_too_large=False)))[0]) == {
+            b"p/a/x.py",
+            b"p/z.py",
+        }
+        assert set((await self.items(Tree(str(tmp_path), include=("a/*",), skip_too_large=False)))[0]) == {
+            b"p/a/x.py",
+            b"p/a/y.txt",
+        }
 
     async def test_a_mounted_config_map_gives_its_files(self, tmp_path: Path) -> None:
         """Kubernetes mounts files and folders as links into a folder that it replaces at each change."""
@@ -507,7 +542,8 @@ class TestTree:
         (tmp_path / "app.conf").symlink_to("..data/app.conf")
         (tmp_path / "sub").symlink_to("..data/sub")
         (tmp_path / "own").symlink_to("/etc/passwd")
-        values, problems = await self.items(Tree(str(tmp_path), (), False))
+
+        values, problems = await self.items(Tree(str(tmp_path), include=(), skip_too_large=False))
         assert values == {b"p/app.conf": b"level=info", b"p/sub/b": b"2"}
         assert [(Path(p.where).name, p.by_rule) for p in problems] == [("own", True)]
 
@@ -515,7 +551,8 @@ class TestTree:
         (tmp_path / "a").mkdir()
         for name in ("a/x", "y"):
             (tmp_path / name).write_bytes(b"1")
-        found = [item async for item in Tree(str(tmp_path), (), False).items(b"p/", b"a/")]
+
+        found = [item async for item in Tree(str(tmp_path), include=(), skip_too_large=False).items(b"p/", b"a/")]
         assert [item.key for item in found if isinstance(item, Item)] == [b"p/x"]
 
     async def test_links_are_skipped_and_reported(self, tmp_path: Path) -> None:
@@ -523,7 +560,8 @@ class TestTree:
         (tmp_path / "link").symlink_to("real")
         (tmp_path / "loop").symlink_to(tmp_path)
         os.mkfifo(tmp_path / "pipe")
-        values, problems = await self.items(Tree(str(tmp_path), (), False))
+
+        values, problems = await self.items(Tree(str(tmp_path), include=(), skip_too_large=False))
         assert values == {b"p/real": b"1"}
         assert [(Path(p.where).name, p.by_rule) for p in problems] == [("link", True), ("loop", True), ("pipe", True)]
 
@@ -532,6 +570,6 @@ class TestTree:
         self, tmp_path: Path, allowed: bool
     ) -> None:
         (tmp_path / "big").write_bytes(bytes(limits.VALUE_BYTES_MAX + 1))
-        values, problems = await self.items(Tree(str(tmp_path), (), allowed))
+        values, problems = await self.items(Tree(str(tmp_path), include=(), skip_too_large=allowed))
         assert values == {}
         assert [problem.by_rule for problem in problems] == [allowed]

@@ -38,34 +38,40 @@ def write(lab: Lab, count: int, command: bytes = PUT) -> list[list[object]]:
 
 def test_follower_with_a_full_disk_lags_and_catches_up_when_space_returns(lab: Lab) -> None:
     leader = lab.elect()
-    full = other_nodes(lab, leader)[0]
-    fill_disk(full)
+    full_follower = other_nodes(lab, leader)[0]
+    fill_disk(full_follower)
+
     outcomes = write(lab, 60)
     assert all(outcome == [PUT] for outcome in outcomes)
     assert not leader.member.storage_full()
-    assert len(full.log) < 60
-    assert full.error is None
-    full.disk.capacity_bytes = 1 << 40
+    assert len(full_follower.log) < 60
+    assert full_follower.error is None
+
+    full_follower.disk.capacity_bytes = 1 << 40
     lab.advance(1.0)
-    assert full.log == leader.log
+    assert full_follower.log == leader.log
 
 
 def test_majority_with_full_disks_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     for node in other_nodes(lab, leader):
         fill_disk(node)
+
     outcomes = write(lab, 60)
     (leader,) = lab.leaders()
     assert leader.member.storage_full()
     assert outcomes[0] == [PUT]
     assert outcomes[-1] == []
+
     deletes = write(lab, 5, b"delete")
     assert deletes == [[b"delete"]] * 5
+
     for node in lab.nodes.values():
         assert node.error is None
         node.disk.capacity_bytes = 1 << 40
     lab.advance(1.0)
     assert not lab.elect().member.storage_full()
+
     lab.elect().propose(b"after")
     lab.advance(0.5)
     assert all(outcome == [PUT] for outcome in outcomes), "what had waited goes through, nothing is lost"
@@ -89,11 +95,13 @@ def test_single_node_without_reserve_serves_only_reads_until_space_returns() -> 
     alone = Lab("n1", segment_bytes=SEGMENT_BYTES)
     node = alone.elect()
     fill_disk(node)
+
     outcomes = write(alone, 60, DELETE)
     assert outcomes[0] == [DELETE]
     assert is_storage_full(outcomes[-1])
     assert confirmed_reads(alone) == 1
     assert node.error is None
+
     node.disk.capacity_bytes = 1 << 40
     alone.advance(0.5)
     assert write(alone, 1) == [[PUT]]
@@ -112,6 +120,7 @@ def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pyte
     monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", 900)  # small deletes use their whole share of the reserve
     lab = Lab("n1", "n2", "n3", segment_bytes=SEGMENT_BYTES)
     exhaust_disks(lab, b"delete" + bytes(800))
+
     terms = set()
     for _ in range(10):
         leader = lab.elect()
@@ -121,6 +130,7 @@ def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pyte
         assert is_storage_full(write(lab, 1, DELETE)[0])
         terms.add(lab.elect().member.term)
     assert len(terms) == 10
+
     for node in lab.nodes.values():
         assert node.error is None
         node.disk.capacity_bytes = 1 << 40
@@ -133,6 +143,7 @@ def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pyte
 
 def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> None:
     exhaust_disks(lab)
+
     stalled = False
     for _ in range(200):
         leader = next(iter(lab.leaders()), None)
@@ -141,6 +152,7 @@ def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> N
         if stalled:
             break
     assert stalled, "the test shows nothing"
+
     for node in lab.nodes.values():
         assert node.error is None
         node.disk.capacity_bytes = 1 << 40
@@ -152,6 +164,7 @@ def test_follower_with_an_exhausted_reserve_does_not_block_deletes(lab: Lab) -> 
     leader = lab.elect()
     for node in other_nodes(lab, leader):
         fill_disk(node)
+
     outcomes = write(lab, 80, DELETE)
     assert outcomes[0] == [DELETE]
     assert is_storage_full(outcomes[-1])
@@ -166,6 +179,7 @@ def test_record_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> N
     fill_disk(node)
     assert node.journal.has_room(1_000)
     assert not node.journal.has_room(size)
+
     node.disk.capacity_bytes = 1 << 40
     assert node.journal.has_room(size)
     node.journal.append(b"\x00" + bytes(size), node.journal.entries[-1][1] + 1, node.member.term)
@@ -178,6 +192,7 @@ def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: py
         monkeypatch.setattr(node.journal, "fits_current_segment", lambda _size: False)
         monkeypatch.setattr(node.journal, "has_room", lambda _size: False)
         monkeypatch.setattr(node.journal, "fits_with_reserve", lambda _size, kept=False: False)
+
     leader.propose(PUT)
     sent = 0
     for _ in range(50):
@@ -186,10 +201,13 @@ def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: py
             sent += sum(isinstance(message, wire.Append) and bool(message.entries) for message in wires)
         if not lab.deliver():
             break
+
     assert leader.member.storage_full()
     assert sent <= 2, "once to each of them, and no time has passed"
+
     lab.advance(0.2)
     assert other_nodes(lab, leader)[0].journal.entries[-1][1] < leader.journal.entries[-1][1]
+
     monkeypatch.undo()
     lab.advance(0.2)
     assert len(leader.log) == 1
@@ -200,12 +218,24 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
     write(lab, 1)
     follower = other_nodes(lab, leader)[0]
     fill_disk(follower)
-    term, index = leader.member.term, leader.journal.entries[-1][1]
-    chunk = wire.SnapshotChunk(term, 501, 50, term, 0, 1 << 30, bytes(100))
-    heartbeat = wire.Append(term, 502, index, term, index, False, False, [])
+
+    term = leader.member.term
+    index = leader.journal.entries[-1][1]
+    chunk = wire.SnapshotChunk(term, seq=501, index=50, index_term=term, offset=0, size=1 << 30, data=bytes(100))
+    heartbeat = wire.Append(
+        term,
+        seq=502,
+        prev_index=index,
+        prev_term=term,
+        commit_index=index,
+        sync_commit=False,
+        reserve=False,
+        entries=[],
+    )
     follower.member.peer_message(leader.name, chunk)
     follower.member.peer_message(leader.name, heartbeat)
     follower.run()
+
     snapshot, append = lab.wires[follower.name, leader.name]
     assert isinstance(snapshot, wire.SnapshotReply)
     assert (snapshot.seq, snapshot.room, snapshot.done) == (501, False, False)
@@ -220,8 +250,12 @@ def test_follower_gives_no_snapshot_the_space_of_its_reserve(lab: Lab) -> None:
     follower.disk.fill(100)
     follower.receive_snapshot = lambda incoming: Mock(is_loaded=False, received_bytes=100, cancel=incoming.abort)
     write(lab, 25)
+
     term = leader.member.term
-    follower.member.peer_message(leader.name, wire.SnapshotChunk(term, 501, 50, term, 0, 40_000, bytes(100)))
+    follower.member.peer_message(
+        leader.name,
+        wire.SnapshotChunk(term, seq=501, index=50, index_term=term, offset=0, size=40_000, data=bytes(100)),
+    )
     follower.run()
     assert follower.journal.fits_with_reserve(30_000)
 
@@ -237,7 +271,9 @@ def test_follower_far_behind_keeps_its_reserve_until_deletes_need_it(lab: Lab, m
     fill_disk(first)
     write(lab, 25)
     last_index = first.journal.last_index
-    second.journal.fits_current_segment = second.journal.has_room = lambda _size: False
+
+    second.journal.fits_current_segment = lambda _size: False
+    second.journal.has_room = lambda _size: False
     lab.advance(0.2)
     assert leader.member.storage_full()
 
@@ -257,12 +293,15 @@ def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(
     lab.elect()
     for node in lab.nodes.values():
         fill_disk(node)
+
     outcomes = write(lab, 40)
     assert outcomes[0] == [PUT]
     assert outcomes[-1] == []
+
     leader = lab.elect()
     term = leader.member.term
     assert term <= 3, "handing over to another full node does not help"
+
     lab.advance(5.0, step=0.05)
     assert lab.leaders() == [leader]
     assert leader.member.term == term
@@ -273,15 +312,18 @@ def test_puts_in_flight_beyond_the_reserve_cause_no_stall(lab: Lab) -> None:
     leader = lab.elect()
     for node in other_nodes(lab, leader):
         fill_disk(node)
+
     for _ in range(45):
         leader.propose(PUT)  # all are proposed before the first result
     lab.advance(2.0)
     assert lab.leaders() == [leader]
+
     read: list[int] = []
     leader.member.read_index(lambda index, _error: read.append(index))
     lab.advance(0.2)
     assert len(read) == 1, "reads go on"
     assert write(lab, 5, b"delete") == [[b"delete"]] * 5, "no delete waits behind the puts"
+
     for node in lab.nodes.values():
         node.disk.capacity_bytes = 1 << 40
     lab.advance(2.0)

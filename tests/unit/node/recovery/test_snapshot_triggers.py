@@ -36,6 +36,7 @@ async def test_rotation_reuses_a_snapshot_that_covers_the_old_key(compaction, sn
         compaction=compaction,
         state=state_at(9),
     )
+
     await rotation._replace_old_files()
     assert compaction.open_current_snapshot.await_count == requested
 
@@ -44,10 +45,12 @@ async def test_rotation_reuses_a_snapshot_that_covers_the_old_key(compaction, sn
 def test_full_disk_causes_one_snapshot_for_each_applied_index(compaction, applied_index, requested):
     loop = SimLoop(VirtualTime())
     recovery = DiskRecovery(loop, Mock(full=True, leads=False), Mock(), Mock(), compaction, state_at(applied_index))
+
     recovery.start()
     loop.run_until_complete(asyncio.sleep(3.5 * limits.DISK_RECOVERY_CHECK_S))
     recovery.close()
     loop.run_until_complete(asyncio.sleep(0.1))
+
     assert compaction.open_current_snapshot.await_count == requested
 
 
@@ -61,15 +64,18 @@ def test_snapshot_delays_writes_only_beyond_the_allowed_lag(excess_bytes, delays
 
 @on_virtual_time
 async def test_full_followers_get_one_interval_before_the_history_is_dropped(compaction):
-    engine, proposals = Mock(full=False, storage_full=lambda: True), AsyncMock()
+    engine = Mock(full=False, storage_full=lambda: True)
+    proposals = AsyncMock()
     snapshots = Mock(latest=lambda: None, free_bytes=lambda: 100)
     machine = Mock(
         history_bytes=limits.DISK_RECOVERY_HISTORY_BYTES_MIN, data_bytes=1, revision=9, auth=Mock(revision=1)
     )
     recovery = DiskRecovery(asyncio.get_running_loop(), engine, proposals, snapshots, compaction, Mock(machine=machine))
+
     recovery.start()
     await asyncio.sleep(1.5 * limits.DISK_RECOVERY_CHECK_S)
     proposals.add.assert_not_awaited()
+
     await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
     recovery.close()
     proposals.add.assert_awaited_once()
