@@ -26,8 +26,8 @@ REAL_METHODS = {
 
 def restart_process() -> None:
     """Simulate a new process: remove the buffering, which loses all unsynced data."""
-    for (owner, name), plain in REAL_METHODS.items():
-        setattr(owner, name, plain)
+    for (owner, name), method in REAL_METHODS.items():
+        setattr(owner, name, method)
 
 
 @pytest.fixture
@@ -59,10 +59,13 @@ def visible_files(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
 def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
     """After each random operation both disks show the same files, and keep the same ones in a crash."""
     rng = random.Random(seed)
-    disk, model = OsDisk(), SimDisk()
-    real, simulated = str(tmp_path), "data"
+    disk = OsDisk()
+    model = SimDisk()
+    real = str(tmp_path)
+    simulated = "data"
     model.mkdir(simulated)
     model.sync_dir("")
+
     for _ in range(80):
         apply_random_operation(rng, disk, real, model, simulated)
         assert visible_files(disk, real) == visible_files(model, simulated)
@@ -73,9 +76,13 @@ def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: S
     """Apply one random operation to both disks."""
     sides = [(disk, real), (model, simulated)]
     existing = disk.list(real)
-    name, other = rng.choice(NAMES), rng.choice(NAMES)
+    name = rng.choice(NAMES)
+    other = rng.choice(NAMES)
     kind = rng.choice(("create", "write", "write", "write", "resize", "sync", "sync", "rename", "remove", "sync_dir"))
-    data, offset, size = rng.randbytes(rng.randint(1, 700)), rng.randint(0, 900), rng.randint(0, 1_500)
+    data = rng.randbytes(rng.randint(1, 700))
+    offset = rng.randint(0, 900)
+    size = rng.randint(0, 1_500)
+
     for side, directory in sides:
         path = os.path.join(directory, name)
         if kind == "sync_dir":
@@ -104,17 +111,21 @@ def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: S
 def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(OsDisk(), str(tmp_path / "journal"))
     journal.set_term(1, "n1")
-    first = journal.entries[-1][1] + 1
-    journal.append(b"synced", first, 1)
+    first_index = journal.entries[-1][1] + 1
+    journal.append(b"synced", first_index, 1)
     journal.sync()
-    journal.append(b"not synced", first + 1, 1)
+
+    journal.append(b"not synced", first_index + 1, 1)
     with monkeypatch.context() as skipping:
         skipping.setattr(OsFile, "sync", lambda file: None)  # as the server with the bug `no-fsync` does
         journal.sync()
+
     write_file_atomically(OsDisk(), str(tmp_path), "whole", [b"in place"])
     OsDisk().open(str(tmp_path / "new"), create=True).close()
+
     restart_process()
     held_disk.install()
+
     assert OsDisk().list(str(tmp_path)) == ["journal", "whole"]
-    found = Journal.open(OsDisk(), str(tmp_path / "journal"))
-    assert [command for command, _, _ in found.entries[1:]] == [b"synced"]
+    reopened = Journal.open(OsDisk(), str(tmp_path / "journal"))
+    assert [command for command, _, _ in reopened.entries[1:]] == [b"synced"]

@@ -69,18 +69,14 @@ class TestRecorder:
             recorder.ok(get, value=5, revision=8, version=2, node="n3")
 
         found = read(tmp_path, recorded_bytes(fill))
+
         write, get = found.operations
-        assert (write.i, write.t_ns, write.process, write.f, write.key, write.value) == (
-            0,
-            1_000,
-            1,
-            "cas",
-            "x",
-            [4, 5],
-        )
+        assert (write.i, write.t_ns, write.process) == (0, 1_000, 1)
+        assert (write.f, write.key, write.value) == ("cas", "x", [4, 5])
         assert (write.client, write.node, write.level, write.asked_revision) == ("c1", "n1", "all", 3)
         assert (write.outcome, write.revision, write.version, write.ended, write.ended_ns) == ("ok", 8, 2, 3, 4_000)
         assert (get.shown, get.node, get.level, get.max_staleness_ms) == (5, "n3", "one", 50)
+
         assert [(fault.i, fault.f, fault.node, fault.value) for fault in found.faults] == [
             (1, "kill", "n2", {"signal": 9})
         ]
@@ -92,6 +88,7 @@ class TestRecorder:
         assert b'"key_base64":"/wBh"' in data
         assert b'"key":' not in data
         assert read(tmp_path, data).operations[0].key == key
+
         again = [encode(msgspec.json.decode(raw, type=Line)) for raw in data.splitlines()]
         assert b"".join(again) == data
 
@@ -151,7 +148,7 @@ class TestPairing:
 
     def test_level_one_write_without_its_receipt_has_an_unknown_outcome(self, tmp_path: Path) -> None:
         data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "write", value=1, level="one")))
-        assert (read(tmp_path, data).operations[0].outcome) == "info"
+        assert read(tmp_path, data).operations[0].outcome == "info"
 
     def test_final_reads_are_the_successful_reads_of_the_final_client(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
@@ -215,11 +212,12 @@ class TestBadFiles:
         with pytest.raises(BadHistory, match="directory"):
             read_history(tmp_path)
 
-    @pytest.mark.parametrize("compress", [gzip.compress, lz4.frame.compress])
+    @pytest.mark.parametrize("compress", [gzip.compress, lz4.frame.compress], ids=["gzip", "lz4"])
     def test_compressed_files_are_read(self, tmp_path: Path, compress: Any) -> None:
         data = b"".join(line(i=2 * i) + line(i=2 * i + 1, type="ok", value=i) for i in range(5_000))
         whole = compress(data)
         assert len(read(tmp_path, whole).operations) == 5_000
+
         for damaged in (whole[: len(whole) // 2], whole[:-1], whole[:100] + b"\x00" * 50 + whole[150:]):
             with pytest.raises(BadHistory):
                 read(tmp_path, damaged)

@@ -25,8 +25,10 @@ def final_read(a: int, b: int) -> Operation:
 
 
 def test_transfers_preserve_the_total_and_explain_the_balances() -> None:
-    known, unknown = transfer(3, (2, 3)), transfer(2, (4, None))
+    known = transfer(3, (2, 3))
+    unknown = transfer(2, (4, None))
     refused = transfer(5, (6, 7), fail="precondition_failed")
+
     for shown in (final_read(7, 13), final_read(5, 15)):
         result = bank.check(history(CREATE_ACCOUNTS, known, unknown, refused, shown))
         assert (result.verdict, result.acknowledged, result.unknown, result.refused) == (Verdict.VALID, 1, 1, 1)
@@ -48,12 +50,13 @@ def test_read_shows_all_accounts_once_they_are_created() -> None:
 
 
 def test_negative_balance_is_found() -> None:
-    assert finding_kinds(CREATE_ACCOUNTS, transfer(12, (2, 3)), op("read", {"a": -2, "b": 22}, (4, 5))) == {
-        "below zero"
-    }
+    overdrawn = op("read", {"a": -2, "b": 22}, (4, 5))
+    assert finding_kinds(CREATE_ACCOUNTS, transfer(12, (2, 3)), overdrawn) == {"below zero"}
 
 
-@pytest.mark.parametrize("shown", [final_read(10, 10), final_read(4, 16), final_read(8, 12)])
+@pytest.mark.parametrize(
+    "shown", [final_read(10, 10), final_read(4, 16), final_read(8, 12)], ids=["lost", "duplicated", "partial"]
+)
 def test_lost_duplicated_or_partial_transfer_gives_wrong_balance(shown: Operation) -> None:
     assert finding_kinds(CREATE_ACCOUNTS, transfer(3, (2, 3)), shown) == {"wrong balance"}
 
@@ -68,7 +71,7 @@ UNKNOWN_CREATION = op("create", ACCOUNTS, (0, None))
 NO_ACCOUNTS = op("read", {}, (90, 91), client=FINAL, level="quorum")
 
 
-@pytest.mark.parametrize("creation", [REFUSED_CREATION, UNKNOWN_CREATION])
+@pytest.mark.parametrize("creation", [REFUSED_CREATION, UNKNOWN_CREATION], ids=["refused", "unknown"])
 def test_accounts_that_were_never_created_are_not_lost_money(creation: Operation) -> None:
     assert bank.check(history(creation, NO_ACCOUNTS)).verdict is Verdict.UNKNOWN
 
@@ -83,6 +86,7 @@ def test_repeated_creation_is_checked_like_a_first_one() -> None:
 @pytest.mark.parametrize(
     "proof",
     [op("create", ACCOUNTS, (2, 3), fail=UNMET), transfer(3, (2, 3)), op("read", ACCOUNTS, (2, 3), level="one")],
+    ids=["second creation", "transfer", "read"],
 )
 def test_accounts_of_a_creation_with_unknown_outcome_must_stay_once_they_were_seen(proof: Operation) -> None:
     assert finding_kinds(UNKNOWN_CREATION, proof, NO_ACCOUNTS) == {"missing"}
@@ -98,6 +102,5 @@ def test_accounts_from_before_the_history_are_not_judged() -> None:
 
 
 def test_final_balances_that_cannot_be_searched_are_not_decided() -> None:
-    assert (
-        bank.check(history(CREATE_ACCOUNTS, transfer(1 << 21, (2, None)), final_read(9, 11))).verdict is Verdict.UNKNOWN
-    )
+    huge_unknown = transfer(1 << 21, (2, None))
+    assert bank.check(history(CREATE_ACCOUNTS, huge_unknown, final_read(9, 11))).verdict is Verdict.UNKNOWN

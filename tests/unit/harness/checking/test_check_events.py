@@ -14,6 +14,7 @@ REFUSED_ACKNOWLEDGEMENT = op("acknowledge", ["5-0"], (12, 13), fail="overloaded"
 
 
 def take_op(began: int, *shown: tuple[str, int, int], client: str = "a") -> Operation:
+    """A take by the group. Each of `shown` is an event's id, its value, and how often it was delivered."""
     return op("take", None, (began, began + 1), shown=[list(each) for each in shown], client=client)
 
 
@@ -46,19 +47,29 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
         take_op(80, client=FINAL),
         READ_OF_BOTH_EVENTS,
     )
+
     found = events.check(history(*operations))
+
     assert (found.verdict, found.published, found.given, found.again, found.acknowledged) == (Verdict.VALID, 2, 2, 1, 2)
 
 
 @pytest.mark.parametrize(
     ("kind", "operations"),
     [
-        ("lost", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 1)))),
-        ("unexpected", (FIRST_PUBLISH, READ_OF_BOTH_EVENTS)),
-        ("unexpected", (FIRST_PUBLISH, op("publish", 2, (2, 3), fail="overloaded"), READ_OF_BOTH_EVENTS)),
-        ("order", (FIRST_PUBLISH, op("publish", 2, (2, 3), shown="4-9"))),
-        ("order", (FIRST_PUBLISH, SECOND_PUBLISH, take_op(10, ("5-1", 2, 1)), take_op(12, ("5-0", 1, 1)))),
-        (
+        pytest.param("lost", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 1))), id="missing from the read"),
+        pytest.param("unexpected", (FIRST_PUBLISH, READ_OF_BOTH_EVENTS), id="never published"),
+        pytest.param(
+            "unexpected",
+            (FIRST_PUBLISH, op("publish", 2, (2, 3), fail="overloaded"), READ_OF_BOTH_EVENTS),
+            id="refused publish is read",
+        ),
+        pytest.param("order", (FIRST_PUBLISH, op("publish", 2, (2, 3), shown="4-9")), id="ids go back"),
+        pytest.param(
+            "order",
+            (FIRST_PUBLISH, SECOND_PUBLISH, take_op(10, ("5-1", 2, 1)), take_op(12, ("5-0", 1, 1))),
+            id="taken out of order",
+        ),
+        pytest.param(
             "never given",
             (
                 FIRST_PUBLISH,
@@ -67,26 +78,58 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
                 acknowledge(12, "5-0"),
                 take_op(80, client=FINAL),
             ),
+            id="never taken",
         ),
-        ("forgotten", (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), take_op(80, client=FINAL))),
-        ("forgotten", (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), REFUSED_ACKNOWLEDGEMENT, take_op(80, client=FINAL))),
-        (
+        pytest.param(
+            "forgotten", (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), take_op(80, client=FINAL)), id="never acknowledged"
+        ),
+        pytest.param(
+            "forgotten",
+            (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), REFUSED_ACKNOWLEDGEMENT, take_op(80, client=FINAL)),
+            id="acknowledgement refused",
+        ),
+        pytest.param(
             "given again",
             (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), acknowledge(12, "5-0"), take_op(14, ("5-0", 1, 2))),
+            id="taken after its acknowledgement",
         ),
-        ("disorder", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-1", 2), ("5-0", 1)))),
-        ("disorder", (op("publish", 1, (0, None)), UNANSWERED_PUBLISH, read(("5-0", 1), ("5-0", 2)))),
-        ("order", (FIRST_PUBLISH, UNANSWERED_PUBLISH, read(("4-0", 2), ("5-0", 1)))),
-        ("another id", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 2), ("5-1", 1)))),
-        ("another id", (UNANSWERED_PUBLISH, take_op(10, ("5-0", 2, 1)), read(("5-1", 2)))),
-        ("another id", (UNANSWERED_PUBLISH, receive_op(("5-0", 2)), read(("5-1", 2)))),
-        ("another id", (FIRST_PUBLISH, take_op(10, ("5-7", 1, 1)))),
-        ("unexpected", (take_op(10, ("5-0", 1, 1)),)),
-        ("never sent", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2)))),
-        ("disorder", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2), ("5-0", 1)))),
-        ("another id", (FIRST_PUBLISH, receive_op(("5-0", 1), ("5-7", 1)))),
-        ("another id", (op("publish", 1, (0, None)), receive_op(("5-0", 1), ("5-7", 1)))),
-        ("unexpected", (FIRST_PUBLISH, receive_op(("5-0", 1), ("5-1", 2)))),
+        pytest.param("disorder", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-1", 2), ("5-0", 1))), id="read out of order"),
+        pytest.param(
+            "disorder",
+            (op("publish", 1, (0, None)), UNANSWERED_PUBLISH, read(("5-0", 1), ("5-0", 2))),
+            id="one id for two events",
+        ),
+        pytest.param(
+            "order",
+            (FIRST_PUBLISH, UNANSWERED_PUBLISH, read(("4-0", 2), ("5-0", 1))),
+            id="unanswered publish has an earlier id",
+        ),
+        pytest.param("another id", (FIRST_PUBLISH, SECOND_PUBLISH, read(("5-0", 2), ("5-1", 1))), id="ids swapped"),
+        pytest.param(
+            "another id",
+            (UNANSWERED_PUBLISH, take_op(10, ("5-0", 2, 1)), read(("5-1", 2))),
+            id="taken and read ids differ",
+        ),
+        pytest.param(
+            "another id",
+            (UNANSWERED_PUBLISH, receive_op(("5-0", 2)), read(("5-1", 2))),
+            id="received and read ids differ",
+        ),
+        pytest.param("another id", (FIRST_PUBLISH, take_op(10, ("5-7", 1, 1))), id="published and taken ids differ"),
+        pytest.param("unexpected", (take_op(10, ("5-0", 1, 1)),), id="taken but never published"),
+        pytest.param("never sent", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2))), id="never received"),
+        pytest.param(
+            "disorder", (FIRST_PUBLISH, SECOND_PUBLISH, receive_op(("5-1", 2), ("5-0", 1))), id="received out of order"
+        ),
+        pytest.param("another id", (FIRST_PUBLISH, receive_op(("5-0", 1), ("5-7", 1))), id="received under two ids"),
+        pytest.param(
+            "another id",
+            (op("publish", 1, (0, None)), receive_op(("5-0", 1), ("5-7", 1))),
+            id="unanswered publish received under two ids",
+        ),
+        pytest.param(
+            "unexpected", (FIRST_PUBLISH, receive_op(("5-0", 1), ("5-1", 2))), id="received but never published"
+        ),
     ],
 )
 def test_each_violation_is_reported(kind: str, operations: tuple[Operation, ...]) -> None:
@@ -100,24 +143,51 @@ def test_event_that_is_stored_twice_is_reported() -> None:
 @pytest.mark.parametrize(
     "operations",
     [
-        (op("publish", 1, (0, None)), read()),  # the outcome of the publish is unknown
-        (op("publish", 1, (0, None)), read(("5-0", 1))),
-        (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")),  # concurrent publishes
-        (UNANSWERED_PUBLISH, op("publish", 3, (8, 9), shown="5-9"), read(("5-9", 3), ("5-10", 2))),  # it arrived late
-        (FIRST_PUBLISH, take_op(10)),  # an empty take before the final phase proves nothing
-        (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take_op(14, ("5-0", 1, 2))),
-        (FIRST_PUBLISH, take_op(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take_op(80, client=FINAL)),
-        (
-            FIRST_PUBLISH,
-            SECOND_PUBLISH,
-            take_op(10, ("5-1", 2, 1)),
-            take_op(12, ("5-0", 1, 2)),
-        ),  # the first response was lost
-        (
-            FIRST_PUBLISH,
-            SECOND_PUBLISH,
-            receive_op(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2)),
-        ),  # another agent starts from the beginning
+        pytest.param((op("publish", 1, (0, None)), read()), id="unanswered publish is absent"),
+        pytest.param((op("publish", 1, (0, None)), read(("5-0", 1))), id="unanswered publish is present"),
+        pytest.param(
+            (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")), id="concurrent publishes"
+        ),
+        pytest.param(
+            (UNANSWERED_PUBLISH, op("publish", 3, (8, 9), shown="5-9"), read(("5-9", 3), ("5-10", 2))),
+            id="publish arrives late",
+        ),
+        pytest.param((FIRST_PUBLISH, take_op(10)), id="empty take before the final phase"),
+        pytest.param(
+            (
+                FIRST_PUBLISH,
+                take_op(10, ("5-0", 1, 1)),
+                op("acknowledge", ["5-0"], (12, None)),
+                take_op(14, ("5-0", 1, 2)),
+            ),
+            id="unanswered acknowledgement had no effect",
+        ),
+        pytest.param(
+            (
+                FIRST_PUBLISH,
+                take_op(10, ("5-0", 1, 1)),
+                op("acknowledge", ["5-0"], (12, None)),
+                take_op(80, client=FINAL),
+            ),
+            id="unanswered acknowledgement took effect",
+        ),
+        pytest.param(
+            (
+                FIRST_PUBLISH,
+                SECOND_PUBLISH,
+                take_op(10, ("5-1", 2, 1)),
+                take_op(12, ("5-0", 1, 2)),
+            ),
+            id="response to the first take was lost",
+        ),
+        pytest.param(
+            (
+                FIRST_PUBLISH,
+                SECOND_PUBLISH,
+                receive_op(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2)),
+            ),
+            id="another agent starts from the beginning",
+        ),
     ],
 )
 def test_permitted_histories_have_no_findings(operations: tuple[Operation, ...]) -> None:

@@ -20,7 +20,9 @@ from kvjepsen.checking.verdict import FINDINGS_MAX, Findings, Result, Verdict, f
 from kvjepsen.records import Observation, Operation
 from tests.support.harness.histories import history, op
 
-VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
+VALID = Verdict.VALID
+INVALID = Verdict.INVALID
+UNKNOWN = Verdict.UNKNOWN
 
 
 def finding_kinds(result: Result) -> list[str]:
@@ -37,18 +39,19 @@ class TestDurability:
     @pytest.mark.parametrize(
         ("read", "kind"),
         [
-            (final_read(1, (6, 7), revision=5), None),
-            (final_read(3, (6, 7), revision=8), None),
-            (final_read(None, (6, 7)), "lost"),
-            (final_read(2, (6, 7), revision=4), "stale"),
-            (final_read(9, (6, 7), revision=8), "altered"),
-            (final_read(3, (6, 7), revision=5), "altered"),
-            (final_read(1, (6, 7), revision=5, key="stranger"), "invented"),
+            pytest.param(final_read(1, (6, 7), revision=5), None, id="newest write"),
+            pytest.param(final_read(3, (6, 7), revision=8), None, id="unanswered write"),
+            pytest.param(final_read(None, (6, 7)), "lost", id="absent"),
+            pytest.param(final_read(2, (6, 7), revision=4), "stale", id="older write"),
+            pytest.param(final_read(9, (6, 7), revision=8), "altered", id="unwritten value"),
+            pytest.param(final_read(3, (6, 7), revision=5), "altered", id="wrong value at the revision"),
+            pytest.param(final_read(1, (6, 7), revision=5, key="stranger"), "invented", id="unwritten key"),
         ],
     )
     def test_final_read_is_compared_with_newest_write(self, read: Operation, kind: str | None) -> None:
         """Of concurrent writes, the highest revision wins, regardless of the order of the responses."""
         result = durability.check(history(*self.WRITES, read))
+
         assert finding_kinds(result) == ([] if kind is None else [kind])
         assert result.verdict is (VALID if kind is None else INVALID)
         assert (result.acknowledged, result.unknown, result.judged) == (2, 1, 1)
@@ -63,11 +66,12 @@ class TestDurability:
     def test_delete_and_cas_count_as_writes(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("cas", [1, 2], (2, 3), revision=6))
         assert durability.check(history(*writes, final_read(2, (6, 7), revision=6))).verdict is VALID
+
         deletion = op("delete", None, (4, 5), revision=7)
         assert durability.check(history(*writes, deletion, final_read(None, (6, 7)))).verdict is VALID
-        assert finding_kinds(durability.check(history(*writes, deletion, final_read(2, (6, 7), revision=6)))) == [
-            "stale"
-        ]
+
+        undeleted = history(*writes, deletion, final_read(2, (6, 7), revision=6))
+        assert finding_kinds(durability.check(undeleted)) == ["stale"]
 
     def test_duplicate_write_revision_is_found_without_a_read(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("write", 1, (2, 3), key="y", revision=5))
@@ -86,8 +90,10 @@ class TestSessions:
         return finding_kinds(sessions.check(history(*self.WRITES, *operations)))
 
     def test_monotonic_reads(self) -> None:
-        new, old = op("read", 2, (4, 5), revision=6, client="b"), op("read", 1, (6, 7), revision=5, client="b")
+        new = op("read", 2, (4, 5), revision=6, client="b")
+        old = op("read", 1, (6, 7), revision=5, client="b")
         assert self.check(new, old) == ["monotonic reads"]
+
         old.client = "c"
         assert self.check(new, old) == []
 
@@ -120,10 +126,9 @@ class TestSessions:
         assert self.check(old(6)) == ["minimal revision"]
 
     def test_overlapping_operations_of_a_session_are_unordered(self) -> None:
-        assert (
-            self.check(op("read", 2, (4, 7), revision=6, client="b"), op("read", 1, (5, 6), revision=5, client="b"))
-            == []
-        )
+        new = op("read", 2, (4, 7), revision=6, client="b")
+        old = op("read", 1, (5, 6), revision=5, client="b")
+        assert self.check(new, old) == []
 
     def test_unknown_delete_may_explain_an_absent_key(self) -> None:
         assert self.check(op("delete", None, (4, None)), op("read", None, (5, 6), client="a")) == []
@@ -155,6 +160,7 @@ class TestLevels:
         accepted = op("write", 1, (0, 9), revision=5, level="one", answered=1)
         missed = op("read", None, (2, 3), level="all")
         assert finding_kinds(levels.check(history(accepted, missed))) == ["one then all"]
+
         shown = op("read", 1, (2, 3), revision=5, level="all")
         result = levels.check(history(accepted, shown))
         assert (result.verdict, result.all_after_one) == (VALID, 1)
@@ -199,6 +205,7 @@ class TestStaleness:
         assert self.check(absent).worst_ms == 39.0
         assert self.check(absent, writes=(*self.WRITES, op("delete", None, (20, 21), revision=8))).worst_ms == 0
         assert self.check(absent, writes=(*self.WRITES, op("delete", None, (20, None)))).worst_ms == 0
+
         newer = (*self.WRITES, op("delete", None, (20, 21), revision=8), op("write", 4, (22, 23), revision=9))
         assert self.check(absent, writes=newer).worst_ms == 17.0
 
@@ -213,17 +220,18 @@ class TestStaleness:
 
 class TestReplicas:
     def check(self, *reads: tuple[str, Any, int | None]) -> replicas.Replicas:
-        made = [
+        """Check final reads at level ONE, each given as a node, a value and a revision."""
+        final_reads = [
             final_read(value, (2 * at, 2 * at + 1), node=node, revision=revision, level="one")
             for at, (node, value, revision) in enumerate(reads)
         ]
-        return replicas.check(history(*made))
+        return replicas.check(history(*final_reads))
 
     def test_equal_replicas_are_valid(self) -> None:
         result = self.check(("n1", 5, 7), ("n2", 5, 7), ("n3", 5, 7))
         assert (result.verdict, result.keys, result.nodes, result.missing) == (VALID, 1, 3, 0)
 
-    @pytest.mark.parametrize("other", [(6, 7), (5, 8), (None, None)])
+    @pytest.mark.parametrize("other", [(6, 7), (5, 8), (None, None)], ids=["value", "revision", "absent"])
     def test_differing_replica_is_a_divergence(self, other: tuple[Any, int | None]) -> None:
         result = self.check(("n1", 5, 7), ("n2", *other), ("n3", 5, 7))
         assert (finding_kinds(result), result.witness) == (["divergence"], (0, 2))
@@ -234,6 +242,7 @@ class TestReplicas:
 
     def test_verdict_is_unknown_with_one_node_or_partly_read_keys(self) -> None:
         assert self.check(("n1", 5, 7)).verdict is UNKNOWN
+
         lonely = final_read(1, (20, 21), node="n1", revision=1, level="one", key="lonely")
         both = [final_read(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="one") for n in range(2)]
         result = replicas.check(history(*both, lonely))
@@ -276,6 +285,7 @@ class TestSetFull:
     def test_level_one_read_may_be_stale_but_a_final_read_may_not(self) -> None:
         behind = op("read", [2], (12, 13), level="one")
         assert self.check(op("read", [1, 2], (10, 11)), behind).verdict is VALID
+
         behind.client = "final"
         assert finding_kinds(self.check(op("read", [1, 2], (10, 11)), behind)) == ["lost"]
 
@@ -322,16 +332,19 @@ class TestCounter:
             assert (finding_kinds(counter.check(history(*adds, final_read(shown, (6, 7))))) == []) is right
 
     @pytest.mark.parametrize(
-        ("stands", "wrong"), [(0, ["too low"]), (2, ["too low"]), (3, []), (8, []), (9, ["too high"]), (None, [])]
+        ("stands", "wrong"),
+        [(0, ["too low"]), (2, ["too low"]), (3, []), (8, []), (9, ["too high"]), (None, [])],
+        ids=str,
     )
     def test_increment_result_includes_the_increment_itself(self, stands: int | None, wrong: list[str]) -> None:
-        increments = op("increment", 2, (3, 4), shown={"stands": stands})
-        adds = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), increments)
+        increment = op("increment", 2, (3, 4), shown={"stands": stands})
+        adds = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), increment)
         assert finding_kinds(counter.check(history(*adds))) == wrong
 
     def test_two_increments_cannot_return_the_same_value(self) -> None:
         increments = [op("increment", 1, at, shown={"stands": 2}) for at in ((0, 5), (1, 6))]
         assert finding_kinds(counter.check(history(*increments))) == ["told twice"]
+
         # Allowed if the counter also decreases, or if the protocol may repeat increments.
         fallen = [*increments, op("increment", -1, (2, 7))]
         assert finding_kinds(counter.check(history(*fallen))) == []
@@ -372,14 +385,14 @@ class TestWritten:
             ("z", ["never asked for"]),
             ("late", ["never asked for"]),
         ],
+        ids=str,
     )
     def test_value_must_come_from_an_earlier_unrefused_write(self, shown: str | None, wrong: list[str]) -> None:
         assert finding_kinds(written.check(history(*self.WRITES, op("read", shown, (7, 8), level="one")))) == wrong
 
     def test_value_written_to_another_key_is_invalid(self) -> None:
-        assert finding_kinds(written.check(history(*self.WRITES, op("read", "a", (7, 8), key="y", level="one")))) == [
-            "never asked for"
-        ]
+        read = op("read", "a", (7, 8), key="y", level="one")
+        assert finding_kinds(written.check(history(*self.WRITES, read))) == ["never asked for"]
 
     def test_other_levels_are_ignored(self) -> None:
         result = written.check(history(*self.WRITES, op("read", "z", (7, 8), level="quorum")))
@@ -411,6 +424,7 @@ class TestAppends:
             (["a", "b", "c", "x"], "unexpected"),
             (["b", "a", "c"], "order"),
         ],
+        ids=str,
     )
     def test_single_read_reveals_each_anomaly(self, shown: list[str] | None, kind: str) -> None:
         assert kind in self.check(op("read", shown, (9, 10)))
@@ -454,6 +468,7 @@ class TestAgreement:
                 self.observation(3, "n1", term=1, role="leader"),
             ]
         )
+
         assert (result.verdict, result.observations, result.leaders, result.compared) == (VALID, 4, 2, 1)
 
     def test_two_leaders_in_one_term_are_invalid(self) -> None:
@@ -474,10 +489,9 @@ class TestAgreement:
             self.observation(1, "n2", term=2),
             self.observation(2, "n1", wiped=True),
         ]
-        assert (
-            agreement.check([*views, self.observation(3, "n1", term=0), self.observation(4, "n1", term=2)]).verdict
-            is VALID
-        )
+
+        restarted_terms = [self.observation(3, "n1", term=0), self.observation(4, "n1", term=2)]
+        assert agreement.check([*views, *restarted_terms]).verdict is VALID
         assert finding_kinds(agreement.check([*views, self.observation(3, "n2", term=0)])) == ["term went back"]
 
     @pytest.mark.parametrize("other", ["n1", "n2"])
@@ -488,7 +502,11 @@ class TestAgreement:
         ]
         assert finding_kinds(agreement.check(views)) == ["divergence"]
 
-    @pytest.mark.parametrize("view", [None, {"role": None}, {"role": "follower", "term": 3}])
+    @pytest.mark.parametrize(
+        "view",
+        [None, {"role": None}, {"role": "follower", "term": 3}],
+        ids=["no observations", "all down", "only followers"],
+    )
     def test_verdict_is_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:
         views = [] if view is None else [self.observation(at, f"n{at}", **view) for at in range(3)]
         assert agreement.check(views).verdict is UNKNOWN

@@ -19,15 +19,22 @@ def check_tokens(events):
     """
     sink = io.BytesIO()
     recorder = Recorder(sink)
+
     for process, event in enumerate(events.split()):
         if event == "!":
             recorder.fault("kill")
         elif event[0] in "+?-":
             line = recorder.invoke(process, "enqueue", key="jobs/queue", value=int(event[1:]))
-            recorder.ok(line) if event[0] == "+" else (recorder.info if event[0] == "?" else recorder.fail)(line, "x")
+            if event[0] == "+":
+                recorder.ok(line)
+            elif event[0] == "?":
+                recorder.info(line, "x")
+            else:
+                recorder.fail(line, "x")
         else:
             line = recorder.invoke(process, "take", key="jobs/queue", client=FINAL if event == "." else "worker")
             recorder.ok(line, value=None if event == "." else int(event))
+
     return jobs.check(parse_history(sink))
 
 
@@ -40,6 +47,7 @@ def check_tokens(events):
         ("+1 1 1 ! .", ["repeated"]),
         ("-1 1 2 .", ["unexpected", "unexpected"]),
     ],
+    ids=str,
 )
 def test_lost_repeated_and_unexpected_jobs_are_found(events, finding_kinds):
     result = check_tokens(events)
@@ -52,8 +60,8 @@ def test_verdict_is_unknown_unless_queue_was_drained():
 
 
 def test_repeated_job_needs_a_fault_while_in_flight():
-    events = [Event(10, "sent", 1, 0), Event(11, "ran", 1, 0), Event(40, "ran", 1, 0)]
+    events = [Event(10, "sent", job=1, pid=0), Event(11, "ran", job=1, pid=0), Event(40, "ran", job=1, pid=0)]
     assert unexplained_repetitions(events[:2], []) == []
     assert unexplained_repetitions(events, [Fault("kill", 12, 15)]) == []
     assert unexplained_repetitions(events, [Fault("kill", 1, 9), Fault("cut", 20, 30)]) == [1]
-    assert unexplained_repetitions([*events, Event(70, "ran", 1, 0)], [Fault("kill", 12, 15)]) == [1]
+    assert unexplained_repetitions([*events, Event(70, "ran", job=1, pid=0)], [Fault("kill", 12, 15)]) == [1]

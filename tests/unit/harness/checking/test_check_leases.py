@@ -23,6 +23,7 @@ def finding_kinds(*operations: Operation) -> set[str]:
 def test_key_that_lives_then_expires_is_valid() -> None:
     gone = op("read", None, (90, 91), client=FINAL, level="quorum")
     result = leases.check(history(ATTACH_OP, read(1, 2, 3), KEEP_ALIVE_OP, read(1, 40, 41), gone))
+
     assert (result.verdict, result.keys, result.keepalives) == (Verdict.VALID, 1, 1)
     assert (result.judged, result.expired) == (3, 1)  # the keepalive itself is judged, too
 
@@ -41,12 +42,14 @@ def test_keepalive_rejected_before_the_deadline_is_found() -> None:
 @pytest.mark.parametrize(
     "operations",
     [
-        (ATTACH_OP, read(None, 29, 30)),  # the TTL had run out when the response arrived
-        (ATTACH_OP, KEEP_ALIVE_OP, read(None, 21, 31)),  # it began before the keepalive was answered
-        (ATTACH_OP, op("keep", 50_000_000, (20, None)), read(None, 32, 33)),  # the keepalive's outcome is unknown
-        (ATTACH_OP, op("keep", 50_000_000, (20, 22), fail="no_leader"), read(None, 32, 33)),
-        (ATTACH_OP, read(None, 2, 3, "one")),  # another node may be behind
-        (op("attach", 30_000_000, (0, None)), read(None, 2, 3)),
+        pytest.param((ATTACH_OP, read(None, 29, 30)), id="TTL runs out before the response"),
+        pytest.param((ATTACH_OP, KEEP_ALIVE_OP, read(None, 21, 31)), id="read begins before the keepalive ends"),
+        pytest.param((ATTACH_OP, op("keep", 50_000_000, (20, None)), read(None, 32, 33)), id="unanswered keepalive"),
+        pytest.param(
+            (ATTACH_OP, op("keep", 50_000_000, (20, 22), fail="no_leader"), read(None, 32, 33)), id="refused keepalive"
+        ),
+        pytest.param((ATTACH_OP, read(None, 2, 3, "one")), id="node may be behind at level one"),
+        pytest.param((op("attach", 30_000_000, (0, None)), read(None, 2, 3)), id="unanswered attach"),
     ],
 )
 def test_permitted_histories_have_no_findings(operations: tuple[Operation, ...]) -> None:
@@ -69,21 +72,29 @@ def background_writes(until_ms: int, outage: range = range(0)) -> list[Operation
     return [op("attach", 1 << 60, (at, at + 1), key=f"other{at}") for at in times]
 
 
-@pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(500, 2_000), set())])
+@pytest.mark.parametrize(
+    ("outage", "found"), [(range(0), {"too late"}), (range(500, 2_000), set())], ids=["no outage", "outage"]
+)
 def test_key_expiry_counts_as_late_only_while_writes_are_served(outage: range, found: set[str]) -> None:
     result = leases.check_deadlines(history(ATTACH_OP, *background_writes(3_000, outage), read(1, 3_010, 3_011)))
     assert {finding.kind for finding in result.findings} == found
 
 
-@pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())])
+@pytest.mark.parametrize(
+    ("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())], ids=["no outage", "outage"]
+)
 def test_lease_expiry_counts_as_late_only_without_an_outage(outage: range, found: set[str]) -> None:
     assert finding_kinds(ATTACH_OP, KEEP_ALIVE_OP, *background_writes(12_000, outage), read(1, 11_910, 11_911)) == found
 
 
-@pytest.mark.parametrize(("fault", "found"), [("clock-set", {"too late"}), ("transfer", set()), ("reboot", set())])
+@pytest.mark.parametrize(
+    ("fault", "found"),
+    [("clock-set", {"too late"}), ("transfer", set()), ("reboot", set())],
+    ids=["clock-set", "transfer", "reboot"],
+)
 def test_wall_clock_fault_does_not_excuse_a_late_lease(fault: str, found: set[str]) -> None:
     recorded = history(ATTACH_OP, KEEP_ALIVE_OP, *background_writes(12_000), read(1, 11_910, 11_911))
-    recorded.faults.append(FaultEvent(10_000, 10 * 10**9, fault, "n1", None))
+    recorded.faults.append(FaultEvent(i=10_000, t_ns=10 * 10**9, f=fault, node="n1", value=None))
     assert {finding.kind for finding in leases.check(recorded).findings} == found
 
 
@@ -95,4 +106,5 @@ def test_only_repeated_leader_changes_excuse_a_late_lease(elected_s: tuple[int, 
     for second in range(12):
         term = 1 + sum(at <= second for at in elected_s)
         recorded.observations.append(Observation(1_000 * second, second * 10**9, "n1", {"term": term}))
+
     assert {finding.kind for finding in leases.check(recorded).findings} == found

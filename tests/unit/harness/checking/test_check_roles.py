@@ -21,7 +21,8 @@ from kvjepsen.records import Recorder
     ],
 )
 def test_only_a_request_served_after_revocation_is_a_violation(steps: str, verdict: str, tmp_path: Path) -> None:
-    recorder = Recorder(sink := io.BytesIO())
+    sink = io.BytesIO()
+    recorder = Recorder(sink)
     for process, step in enumerate(steps.split()):
         if step in ("served", "forbidden"):
             recorder.ok(recorder.invoke(process, "use", key="roles/0", value="get"), value=step == "served")
@@ -29,5 +30,6 @@ def test_only_a_request_served_after_revocation_is_a_violation(steps: str, verdi
             recorder.info(recorder.invoke(process, step[:-1], key="roles/0"), "timeout")
         else:
             recorder.ok(recorder.invoke(process, step, key="roles/0"))
+
     (tmp_path / "history").write_bytes(sink.getvalue())
     assert roles.check(read_history(tmp_path / "history")).verdict == verdict

@@ -30,8 +30,8 @@ def test_changes_delivered_once_and_in_order_are_valid() -> None:
             FIRST_CHANGE,
             SECOND_CHANGE,
             watch_op(ALL_EVENTS[:1]),
-            watch_op(ALL_EVENTS[1:], 60),
-            watch_op(ALL_EVENTS, 70, "v"),
+            watch_op(ALL_EVENTS[1:], moment=60),
+            watch_op(ALL_EVENTS, moment=70, client="v"),
         )
     )
     assert (result.verdict, result.changes, result.watchers, result.events) == (Verdict.VALID, 2, 2, 8)
@@ -40,16 +40,16 @@ def test_changes_delivered_once_and_in_order_are_valid() -> None:
 @pytest.mark.parametrize(
     ("events", "kind"),
     [
-        (ALL_EVENTS[1:], "not told"),
-        (ALL_EVENTS[:1], "not told"),
-        ([*ALL_EVENTS[1:], ALL_EVENTS[0]], "order"),
-        ([*ALL_EVENTS, ALL_EVENTS[-1]], "order"),
-        ([ALL_EVENTS[0], ALL_EVENTS[2], ALL_EVENTS[1], ALL_EVENTS[3]], "order"),
-        ([*ALL_EVENTS, [7, "a", 2]], "twice"),
-        ([*ALL_EVENTS, [7, "a", 9]], "wrong"),
-        (ALL_EVENTS[:2], "wrong"),
-        ([*ALL_EVENTS, [6, "e", None]], "wrong"),
-        ([ALL_EVENTS[0], [6, "a", 2], [6, "b", 1]], "mixed"),
+        pytest.param(ALL_EVENTS[1:], "not told", id="first change missing"),
+        pytest.param(ALL_EVENTS[:1], "not told", id="second change missing"),
+        pytest.param([*ALL_EVENTS[1:], ALL_EVENTS[0]], "order", id="changes swapped"),
+        pytest.param([*ALL_EVENTS, ALL_EVENTS[-1]], "order", id="event repeated"),
+        pytest.param([ALL_EVENTS[0], ALL_EVENTS[2], ALL_EVENTS[1], ALL_EVENTS[3]], "order", id="keys swapped"),
+        pytest.param([*ALL_EVENTS, [7, "a", 2]], "twice", id="change at two revisions"),
+        pytest.param([*ALL_EVENTS, [7, "a", 9]], "wrong", id="invented change"),
+        pytest.param(ALL_EVENTS[:2], "wrong", id="half a change"),
+        pytest.param([*ALL_EVENTS, [6, "e", None]], "wrong", id="invented delete"),
+        pytest.param([ALL_EVENTS[0], [6, "a", 2], [6, "b", 1]], "mixed", id="two changes at one revision"),
     ],
 )
 def test_missing_reordered_or_wrong_events_are_found(events: Events, kind: str) -> None:
@@ -63,37 +63,33 @@ def test_event_for_a_refused_change_is_found() -> None:
 
 def test_change_of_unknown_outcome_is_delivered_whole_or_never() -> None:
     unknown = op("change", {"n": 3, "put": ["a", "b"], "delete": []}, (4, None))
-    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op(ALL_EVENTS)) == set()
-    assert (
-        finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op([*ALL_EVENTS, [7, "a", 3], [7, "b", 3]])) == set()
-    )
-    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op([*ALL_EVENTS, [7, "a", 3]])) == {"wrong"}
+    changes = (FIRST_CHANGE, SECOND_CHANGE, unknown)
+
+    assert finding_kinds(*changes, watch_op(ALL_EVENTS)) == set()
+    assert finding_kinds(*changes, watch_op([*ALL_EVENTS, [7, "a", 3], [7, "b", 3]])) == set()
+    assert finding_kinds(*changes, watch_op([*ALL_EVENTS, [7, "a", 3]])) == {"wrong"}
 
 
 def test_watchers_that_disagree_are_found() -> None:
-    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), watch_op(ALL_EVENTS[:3], 60, "v")) == {
-        "differ"
-    }
+    saw_fewer = watch_op(ALL_EVENTS[:3], moment=60, client="v")
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), saw_fewer) == {"differ"}
+
     unknown = op("change", {"n": 3, "put": ["a"], "delete": []}, (4, None))
-    assert finding_kinds(
-        FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op(ALL_EVENTS), watch_op([*ALL_EVENTS, [7, "a", 3]], 60, "v")
-    ) == {"differ"}
+    saw_more = watch_op([*ALL_EVENTS, [7, "a", 3]], moment=60, client="v")
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op(ALL_EVENTS), saw_more) == {"differ"}
 
 
 def test_reported_compaction_excuses_only_its_own_gap() -> None:
-    assert (
-        finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op([1, 5], 48, f="compacted"), watch_op(ALL_EVENTS[1:]))
-        == set()
-    )
-    assert finding_kinds(
-        FIRST_CHANGE, SECOND_CHANGE, watch_op([1, 4], 48, f="compacted"), watch_op(ALL_EVENTS[1:])
-    ) == {"not told"}
+    covers_gap = watch_op([1, 5], moment=48, f="compacted")
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, covers_gap, watch_op(ALL_EVENTS[1:])) == set()
+
+    ends_before_gap = watch_op([1, 4], moment=48, f="compacted")
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, ends_before_gap, watch_op(ALL_EVENTS[1:])) == {"not told"}
 
 
 def test_failed_watcher_is_reported() -> None:
-    assert finding_kinds(
-        FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), op("watched", None, (60, 61), client="w", fail="no_leader")
-    ) == {"ended"}
+    failed = op("watched", None, (60, 61), client="w", fail="no_leader")
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), failed) == {"ended"}
 
 
 def test_final_read_must_match_last_event() -> None:

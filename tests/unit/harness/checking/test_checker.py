@@ -12,7 +12,9 @@ from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import Operation
 from tests.support.harness.histories import history, op
 
-VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
+VALID = Verdict.VALID
+INVALID = Verdict.INVALID
+UNKNOWN = Verdict.UNKNOWN
 
 
 def verdict(*operations: Operation) -> Verdict:
@@ -87,8 +89,10 @@ class TestUnknownOutcomes:
         assert verdict(lost, op("read", None, (1, 2))) is VALID
 
     def test_write_may_take_effect_late_but_only_once(self) -> None:
-        lost, other = op("write", 1, (0, None)), op("write", 2, (1, 2))
+        lost = op("write", 1, (0, None))
+        other = op("write", 2, (1, 2))
         assert verdict(lost, other, op("read", 2, (3, 4)), op("read", 1, (5, 6))) is VALID
+
         again = (op("write", 3, (7, 8)), op("read", 1, (9, 10)))
         assert verdict(lost, other, op("read", 1, (3, 4)), *again) is INVALID
 
@@ -101,7 +105,8 @@ class TestUnknownOutcomes:
         assert verdict(chain[0], chain[2], op("read", 3, (3, 4))) is INVALID
 
     def test_failed_cas_may_be_the_only_evidence_of_a_write(self) -> None:
-        write, failed = op("write", 1, (0, 1)), op("cas", [1, 5], (3, 4), fail="precondition_failed")
+        write = op("write", 1, (0, 1))
+        failed = op("cas", [1, 5], (3, 4), fail="precondition_failed")
         assert verdict(write, op("write", 9, (2, None)), failed) is VALID
 
     def test_read_without_response_is_ignored(self) -> None:
@@ -121,7 +126,8 @@ class TestRevisions:
         assert verdict(op("write", 1, (0, 3), revision=5), op("write", 2, (1, 2), revision=5)) is INVALID
 
     def test_read_reveals_revision_of_unknown_write(self) -> None:
-        lost, read = op("write", 1, (0, None)), op("read", 1, (1, 2), revision=7)
+        lost = op("write", 1, (0, None))
+        read = op("read", 1, (1, 2), revision=7)
         assert verdict(lost, read, op("write", 2, (3, 4), revision=8)) is VALID
         assert verdict(lost, read, op("write", 2, (3, 4), revision=6)) is INVALID
 
@@ -133,8 +139,10 @@ class TestRevisions:
         first = op("write", 1, (0, 1), revision=5, version=1)
         assert verdict(first, op("write", 2, (2, 3), revision=6, version=2)) is VALID
         assert verdict(first, op("write", 2, (2, 3), revision=6, version=3)) is INVALID
+
         unseen = op("write", 9, (4, None))
         assert verdict(first, unseen, op("write", 2, (5, 6), revision=7, version=3)) is VALID
+
         recreated = (op("delete", None, (2, 3), revision=6), op("write", 2, (4, 5), revision=7, version=1))
         assert verdict(first, *recreated) is VALID
 
@@ -143,6 +151,7 @@ class TestRevisions:
         assert verdict(first, op("write", 2, (2, 3), revision=6, asked_revision=5)) is VALID
         assert verdict(first, op("write", 2, (2, 3), revision=6, asked_revision=4)) is INVALID
         assert verdict(first, op("write", 2, (2, 3), revision=6, asked_revision=0)) is INVALID
+
         failed = op("write", 2, (2, 3), fail="precondition_failed", asked_revision=5)
         assert verdict(first, failed) is INVALID
         assert verdict(first, op("write", 3, (4, None)), op("read", 1, (5, 6), revision=5)) is VALID
@@ -152,12 +161,11 @@ class TestRevisions:
         failed = op("write", 2, (1, 2), fail="precondition_failed", asked_revision=7)
         assert verdict(lost, failed, op("read", 1, (3, 4), revision=8)) is VALID
         assert verdict(lost, failed, op("read", 1, (3, 4), revision=7)) is VALID  # the write took effect in between
+
         seen = op("read", 1, (1, 2))
-        assert verdict(lost, seen, op("write", 2, (3, 4), fail="precondition_failed", asked_revision=7)) is VALID
-        later = op("read", 1, (5, 6), revision=7)
-        assert (
-            verdict(lost, seen, op("write", 2, (3, 4), fail="precondition_failed", asked_revision=7), later) is INVALID
-        )
+        failed_after = op("write", 2, (3, 4), fail="precondition_failed", asked_revision=7)
+        assert verdict(lost, seen, failed_after) is VALID
+        assert verdict(lost, seen, failed_after, op("read", 1, (5, 6), revision=7)) is INVALID
 
     def test_write_resolved_later_took_effect_before_its_resolution(self) -> None:
         resolved = op("write", 1, (0, 5), level="one", revision=5, answered=1)
@@ -234,10 +242,11 @@ class TestBounds:
 
     def test_revisions_decide_when_the_search_cannot(self) -> None:
         writes = [op("write", value, (value, 100 + value), revision=value) for value in range(1, 20)]
-        none = Bounds(ops_max=0)
-        assert check(history(*writes), bounds=none).verdict is VALID
+        no_search = Bounds(ops_max=0)
+        assert check(history(*writes), bounds=no_search).verdict is VALID
+
         stale = op("read", 3, (200, 201), revision=3)
-        result = check(history(*writes, stale), bounds=none)
+        result = check(history(*writes, stale), bounds=no_search)
         assert (result.verdict, result.failed) == (INVALID, ("x",))
         assert result.witness is not None
         assert 200 in result.witness.ops
@@ -293,9 +302,11 @@ class TestWitness:
             op("read", 3, (10, 13)),
             op("read", 2, (14, 15)),
         ]
+
         calls = to_calls(operations, MODELS["kv"])
         outcome = search(calls)
         assert outcome.verdict is INVALID
+
         needed = {call.i for call in find_witness(calls, outcome.reached)}
         for left_out in [None, *needed]:
             kept = needed - {left_out}

@@ -47,20 +47,23 @@ def test_verdict_does_not_depend_on_failed_cas_observations(name: str) -> None:
 def test_witness_alone_is_not_linearizable(name: str) -> None:
     """The witness still fails when the outcome of every other write is made unknown."""
     history, model = load(name)
-    found = check(history, model).witness
-    if found is None:
+    witness = check(history, model).witness
+    if witness is None:
         assert VERDICTS[name] == "linearizable"
         return
-    alone = history.select(lambda op: op.key == found.key and (op.i in found.ops or op.f != "read"))
+
+    alone = history.select(lambda op: op.key == witness.key and (op.i in witness.ops or op.f != "read"))
     for op in alone.operations:
-        if op.i not in found.ops and op.outcome != "fail":
-            op.outcome, op.ended = "info", 1 << 62
-        elif op.i not in found.ops:
+        if op.i not in witness.ops and op.outcome != "fail":
+            op.outcome = "info"
+            op.ended = 1 << 62
+        elif op.i not in witness.ops:
             op.error = None
+
     result = check(alone, model)
     assert VERDICT_WORDS[result.verdict] == "not-linearizable"
     assert result.witness is not None
-    assert len(result.witness.ops) <= len(found.ops)
+    assert len(result.witness.ops) <= len(witness.ops)
 
 
 @pytest.mark.parametrize(

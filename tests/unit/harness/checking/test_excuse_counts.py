@@ -18,11 +18,11 @@ def excuses_of(check, recorded):
 
 def under(fault, *operations):
     recorded = history(*operations)
-    recorded.faults.append(FaultEvent(0, 0, fault, "n1", None))
+    recorded.faults.append(FaultEvent(i=0, t_ns=0, f=fault, node="n1", value=None))
     return recorded
 
 
-@pytest.mark.parametrize(("shown", "used"), [(1, {}), (None, {"full_disks": 1})])
+@pytest.mark.parametrize(("shown", "used"), [(1, {}), (None, {"full_disks": 1})], ids=["in order", "overtaken"])
 def test_overtaken_write(shown, used):
     recorded = under("disk-full", op("write", 1, (1, 2), level="one"), op("read", shown, (3, 4), level="quorum"))
     assert excuses_of(order.check, recorded) == used
@@ -47,15 +47,17 @@ def test_fault_excuses_a_lost_lease_but_not_excess_memory():
     recorded.faults.append(FaultEvent(1, 1, stability.OVERLOAD, "n1", {"detail": "a large range"}))
     recorded.observations.append(Observation(2, 2, "n1", {stability.LOST_LEASE: True}))
     assert excuses_of(stability.check, recorded) == {"fault_under_load": 1}
+
     recorded.observations.append(Observation(3, 3, "n1", {stability.EXCESS_MEMORY: 9_000}))
     assert [finding.kind for finding in stability.check(recorded).findings] == ["memory"]
 
 
-@pytest.mark.parametrize(("value", "used"), [("new", {}), ("old", {"unchanged_key": 1})])
+@pytest.mark.parametrize(("value", "used"), [("new", {}), ("old", {"unchanged_key": 1})], ids=["changed", "unchanged"])
 def test_aborted_exec(value, used):
     replies = {"HSET h f old g 1": 2, "WATCH h": "OK", f"HSET h f {value}": 0, "MULTI": "OK", "EXEC": None}
     exchanges = [
         redis_history.Exchange(0, tuple(command.split()), reply, 2 * at, 2 * at + 1)
         for at, (command, reply) in enumerate(replies.items())
     ]
+
     assert excuses_of(redis_history.check, exchanges) == used

@@ -10,6 +10,7 @@ from tests.support.harness.histories import history, op
 
 
 def verdict(second, *faults, **first):
+    """The verdict on a write at level ONE with the fields `first`, followed by `second`, after `faults` of n1."""
     recorded = history(op("write", 1, (10, 11), level="one", **first), second)
     recorded.faults = [FaultEvent(i, i, name, "n1", None) for i, name in enumerate(faults)]
     return order.check(recorded).verdict
@@ -22,9 +23,9 @@ def at_quorum(f, value=None, ended=13, **fields):
 @pytest.mark.parametrize(
     ("in_order", "overtaking"),
     [
-        (at_quorum("read", 1), at_quorum("read")),
-        (at_quorum("delete"), at_quorum("delete", fail=ABSENT)),
-        (at_quorum("cas", [None, 2], fail=UNMET), at_quorum("cas", [None, 2])),
+        pytest.param(at_quorum("read", 1), at_quorum("read"), id="read"),
+        pytest.param(at_quorum("delete"), at_quorum("delete", fail=ABSENT), id="delete"),
+        pytest.param(at_quorum("cas", [None, 2], fail=UNMET), at_quorum("cas", [None, 2]), id="cas"),
     ],
 )
 def test_request_must_see_the_write_at_level_one(in_order, overtaking):
@@ -48,6 +49,7 @@ def test_only_a_slow_request_of_a_moving_client_may_have_given_up():
         (["kill", "kill ends"], "n1", 4_000, Verdict.INVALID),
         (["kill", "kill ends", "kill"], "n1", 4_000, Verdict.UNKNOWN),
     ],
+    ids=str,
 )
 def test_giving_up_needs_a_recent_fault_of_the_holder(faults_of_n1, holder, began_ms, expected):
     slow_read = op("read", None, (began_ms, began_ms + 500), level="quorum", node=ANY_NODE)
@@ -89,11 +91,13 @@ def verdict_of_three(fault, leaders, *operations):
         ("n1|n3", ["n2", None], True),
         ("n2|n3", ["n2", None], False),
     ],
+    ids=str,
 )
 def test_partition_must_cut_the_holder_off_from_a_leader_or_the_majority(groups, leaders, is_excused):
     links = cut_pairs([group.split() for group in groups.split("|")])
     partition = FaultEvent(3, 3, "bridge", "n1", {"cut_links": links})
     write = op("write", 1, (10, 11), level="one", node="n1")
+
     found = verdict_of_three(partition, leaders, write, at_quorum("read", ended=500, node=ANY_NODE))
     assert found is (Verdict.UNKNOWN if is_excused else Verdict.INVALID)
 

@@ -15,14 +15,16 @@ def history(*steps):
 
     A pipeline has its own connection, unless it begins with a number.
     """
-    exchanges, now = [], 0
+    exchanges = []
+    now = 0
     for step in steps:
         answered = now + 100
         for pipeline in step if isinstance(step, list) else [step]:
             numbered = isinstance(pipeline[0], int)
             connection, words = (pipeline[0], pipeline[1:]) if numbered else (1_000 + now, pipeline)
             for command, reply in zip(words[::2], words[1::2], strict=True):
-                now, answered = now + 1, answered + 1
+                now += 1
+                answered += 1
                 exchanges.append(Exchange(connection, tuple(command.split()), reply, now, answered))
         now = answered
     return exchanges
@@ -32,9 +34,11 @@ def transaction(reply, *commands):
     return ("MULTI", "OK", *(word for command in commands for word in (command, "QUEUED")), "EXEC", reply)
 
 
-SET_A, SET_B = ("SET a 1", "OK"), ("SET b 1", "OK")
+SET_A = ("SET a 1", "OK")
+SET_B = ("SET b 1", "OK")
 WATCH_A = (1, "WATCH a", "OK")
-COMMITS, ABORTS = (1, *transaction(["OK"], "SET b 2")), (1, *transaction(None, "SET b 2"))
+COMMITS = (1, *transaction(["OK"], "SET b 2"))
+ABORTS = (1, *transaction(None, "SET b 2"))
 INVALIDATE = "EVAL invalidate 0 [ab]"
 
 VALID = {

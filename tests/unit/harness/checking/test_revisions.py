@@ -7,7 +7,9 @@ from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Operation
 from tests.support.harness.histories import history, op
 
-VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
+VALID = Verdict.VALID
+INVALID = Verdict.INVALID
+UNKNOWN = Verdict.UNKNOWN
 
 FIRST_WRITE = op("write", 1, (0, 1), revision=5, version=1)
 
@@ -16,6 +18,11 @@ def check_operations(*operations: Operation) -> tuple[Verdict, str, tuple[int, .
     key_result = check_key(sorted(operations, key=lambda made: made.i))
     finding = key_result.finding
     return key_result.verdict, finding.problem if finding else "", finding.ops if finding else ()
+
+
+def verdict_of(*operations: Operation) -> Verdict:
+    verdict, _, _ = check_operations(*operations)
+    return verdict
 
 
 def test_consistent_revisions_are_valid() -> None:
@@ -32,39 +39,91 @@ def test_consistent_revisions_are_valid() -> None:
 
 def test_unobserved_delete_may_precede_a_write_without_a_version() -> None:
     writes = [op("write", 2, (4, 5), revision=7), op("write", 3, (6, 7), revision=8, version=2)]
-    assert check_operations(FIRST_WRITE, op("delete", None, (2, None)), *writes)[0] is UNKNOWN
-    assert check_operations(FIRST_WRITE, *writes)[0] is INVALID
+    assert verdict_of(FIRST_WRITE, op("delete", None, (2, None)), *writes) is UNKNOWN
+    assert verdict_of(FIRST_WRITE, *writes) is INVALID
 
 
 @pytest.mark.parametrize(
     ("others", "problem", "ops"),
     [
-        ([op("write", 2, (2, 3), revision=5)], "two writes were given revision 5", (0, 2)),
-        ([op("read", 2, (2, 3), revision=5)], "revision 5 shows 2, not what was written at it", (0, 2)),
-        ([op("read", 1, (2, 3), revision=5, version=2)], "revision 5 has two versions", (0, 2)),
-        ([op("read", 1, (2, 3), revision=6)], "a read shows 1 at revision 6; it was written at 5", (0, 2)),
-        ([op("read", 9, (2, 3), revision=6)], "no write can have produced it", (2,)),
-        (
+        pytest.param(
+            [op("write", 2, (2, 3), revision=5)], "two writes were given revision 5", (0, 2), id="one revision twice"
+        ),
+        pytest.param(
+            [op("read", 2, (2, 3), revision=5)],
+            "revision 5 shows 2, not what was written at it",
+            (0, 2),
+            id="wrong value",
+        ),
+        pytest.param(
+            [op("read", 1, (2, 3), revision=5, version=2)], "revision 5 has two versions", (0, 2), id="two versions"
+        ),
+        pytest.param(
+            [op("read", 1, (2, 3), revision=6)],
+            "a read shows 1 at revision 6; it was written at 5",
+            (0, 2),
+            id="wrong revision",
+        ),
+        pytest.param([op("read", 9, (2, 3), revision=6)], "no write can have produced it", (2,), id="unwritten value"),
+        pytest.param(
             [op("write", 9, (2, 3), fail="no_quorum"), op("read", 9, (4, 5), revision=6)],
             "a write that was refused (no_quorum)",
             (2, 4),
+            id="refused write is read",
         ),
-        ([op("cas", [7, 8], (2, 3), revision=6, version=2)], "a cas from 7 found 1 at revision 5", (0, 2)),
-        ([op("write", 2, (2, 3), revision=6, asked_revision=4)], "on condition of revision 4 found 1", (0, 2)),
-        ([op("write", 2, (2, 3), revision=6, version=4)], "version 4 at revision 6, it should be 2", (0, 2)),
-        ([op("write", 2, (2, 3), revision=4, version=0)], "version 0 at revision 4, it should be 1", (2,)),
-        (
+        pytest.param(
+            [op("cas", [7, 8], (2, 3), revision=6, version=2)],
+            "a cas from 7 found 1 at revision 5",
+            (0, 2),
+            id="cas from another value",
+        ),
+        pytest.param(
+            [op("write", 2, (2, 3), revision=6, asked_revision=4)],
+            "on condition of revision 4 found 1",
+            (0, 2),
+            id="unmet condition",
+        ),
+        pytest.param(
+            [op("write", 2, (2, 3), revision=6, version=4)],
+            "version 4 at revision 6, it should be 2",
+            (0, 2),
+            id="version jumps",
+        ),
+        pytest.param(
+            [op("write", 2, (2, 3), revision=4, version=0)],
+            "version 0 at revision 4, it should be 1",
+            (2,),
+            id="version zero",
+        ),
+        pytest.param(
             [op("write", 2, (2, 9), revision=6), op("read", 2, (3, 4), revision=6), op("read", 1, (5, 6), revision=5)],
             "revision 6 before a lower one was there",
             (3, 5),
+            id="reads go back",
         ),
-        ([op("read", None, (2, 3))], "a read shows no value when 1 at revision 5 was there", (0, 2)),
-        ([op("delete", None, (2, 3), fail="key_not_found")], "a delete failed (key_not_found) when 1", (0, 2)),
-        ([op("cas", [1, 2], (2, 3), fail="precondition_failed")], "a cas failed (precondition_failed) when 1", (0, 2)),
-        (
+        pytest.param(
+            [op("read", None, (2, 3))],
+            "a read shows no value when 1 at revision 5 was there",
+            (0, 2),
+            id="key is missing",
+        ),
+        pytest.param(
+            [op("delete", None, (2, 3), fail="key_not_found")],
+            "a delete failed (key_not_found) when 1",
+            (0, 2),
+            id="delete fails wrongly",
+        ),
+        pytest.param(
+            [op("cas", [1, 2], (2, 3), fail="precondition_failed")],
+            "a cas failed (precondition_failed) when 1",
+            (0, 2),
+            id="cas fails wrongly",
+        ),
+        pytest.param(
             [op("write", 2, (2, 3), fail="precondition_failed", asked_revision=5)],
             "a write failed (precondition_failed) when 1",
             (0, 2),
+            id="condition fails wrongly",
         ),
     ],
 )
@@ -83,33 +142,30 @@ def test_revision_order_against_real_time_is_invalid() -> None:
 
 
 def test_a_write_of_unknown_outcome_accounts_for_a_revision_once() -> None:
-    lost, seen = op("write", 9, (2, None)), op("read", 9, (3, 4), revision=6)
-    assert check_operations(FIRST_WRITE, lost, seen)[0] is VALID
-    assert (
-        check_operations(
-            FIRST_WRITE, lost, seen, op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8)
-        )[0]
-        is INVALID
-    )
-    assert check_operations(FIRST_WRITE, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
+    lost = op("write", 9, (2, None))
+    seen = op("read", 9, (3, 4), revision=6)
+    assert verdict_of(FIRST_WRITE, lost, seen) is VALID
+
+    seen_again = (op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8))
+    assert verdict_of(FIRST_WRITE, lost, seen, *seen_again) is INVALID
+    assert verdict_of(FIRST_WRITE, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None))) is INVALID
 
 
 def test_unobserved_write_may_explain_a_version_jump() -> None:
     jump = op("write", 2, (4, 5), revision=7, version=3)
-    assert check_operations(FIRST_WRITE, jump)[0] is INVALID
-    assert check_operations(FIRST_WRITE, op("write", 9, (2, None)), jump)[0] is VALID
-    assert check_operations(FIRST_WRITE, op("write", 9, (6, None)), jump)[0] is UNKNOWN
-    assert (
-        check_operations(FIRST_WRITE, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0]
-        is VALID
-    )
+    assert verdict_of(FIRST_WRITE, jump) is INVALID
+    assert verdict_of(FIRST_WRITE, op("write", 9, (2, None)), jump) is VALID
+    assert verdict_of(FIRST_WRITE, op("write", 9, (6, None)), jump) is UNKNOWN
+
+    recreated = op("write", 2, (4, 5), revision=7, version=1)
+    assert verdict_of(FIRST_WRITE, op("delete", None, (2, None)), recreated) is VALID
 
 
 def test_possible_unobserved_write_falls_back_to_the_linearizability_search() -> None:
     lost = op("write", 9, (2, None))
-    assert check_operations(FIRST_WRITE, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
-    assert check_operations(FIRST_WRITE, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
-    assert check_operations(FIRST_WRITE, op("read", None, (4, 5)), op("delete", None, (6, None)))[0] is INVALID
+    assert verdict_of(FIRST_WRITE, lost, op("cas", [9, 2], (4, 5), revision=7)) is UNKNOWN
+    assert verdict_of(FIRST_WRITE, op("delete", None, (2, None)), op("read", None, (4, 5))) is UNKNOWN
+    assert verdict_of(FIRST_WRITE, op("read", None, (4, 5)), op("delete", None, (6, None))) is INVALID
 
 
 @pytest.mark.parametrize(
@@ -118,7 +174,7 @@ def test_possible_unobserved_write_falls_back_to_the_linearizability_search() ->
     ids=["write", "read", "append"],
 )
 def test_verdict_is_unknown_without_revisions(untold: Operation) -> None:
-    assert check_operations(FIRST_WRITE, untold)[0] is UNKNOWN
+    assert verdict_of(FIRST_WRITE, untold) is UNKNOWN
 
 
 def test_reads_between_the_same_writes_keep_real_time_order() -> None:
@@ -127,13 +183,17 @@ def test_reads_between_the_same_writes_keep_real_time_order() -> None:
         op("delete", None, (2, 11), revision=6),
         op("write", 2, (3, 12), revision=7),
     )
-    absent, failed = op("read", None, (4, 5)), op("cas", [2, 3], (6, 7), fail="precondition_failed")
-    assert check_operations(*around, absent, failed)[0] is VALID
+
+    absent = op("read", None, (4, 5))
+    failed = op("cas", [2, 3], (6, 7), fail="precondition_failed")
+    assert verdict_of(*around, absent, failed) is VALID
+
     present = op("cas", [1, 3], (8, 9), fail="precondition_failed")
-    assert check_operations(*around, absent, present)[0] is VALID
+    assert verdict_of(*around, absent, present) is VALID
+
     only_first = op("write", 5, (6, 7), fail="precondition_failed", asked_revision=0)
-    assert check_operations(*around, only_first)[0] is VALID
-    assert check_operations(*around, absent, only_first, op("read", 1, (8, 9), revision=5))[0] is INVALID
+    assert verdict_of(*around, only_first) is VALID
+    assert verdict_of(*around, absent, only_first, op("read", 1, (8, 9), revision=5)) is INVALID
 
 
 class TestWholeStore:
@@ -144,7 +204,8 @@ class TestWholeStore:
         assert [(finding.kind, finding.ops) for finding in result.findings] == [("revision went back", (0, 2))]
 
     def test_revision_seen_by_a_read_bounds_later_writes(self) -> None:
-        lost, seen = op("write", 1, (0, None), key="a"), op("read", 1, (1, 2), key="a", revision=7)
+        lost = op("write", 1, (0, None), key="a")
+        seen = op("read", 1, (1, 2), key="a", revision=7)
         result = check(history(lost, seen, op("write", 1, (3, 4), key="b", revision=7)))
         assert result.findings[0].kind == "revision went back"
 
@@ -159,15 +220,19 @@ class TestWholeStore:
         b = op("write", 1, (1, 2), key="b", revision=6)
         hidden = op("read", None, (3, 4), key="a")
         assert check_key([a, hidden]).verdict is VALID
+
         result = check(history(a, b, hidden))
         assert [(finding.kind, finding.ops) for finding in result.findings] == [("stale read", (0, 1, 3))]
+
         deleted = op("delete", None, (5, None), key="a")
         assert check(history(a, b, op("read", None, (6, 7), key="a"), deleted)).verdict is VALID
 
     def test_a_key_that_fails_is_among_the_findings(self) -> None:
         old = op("read", 1, (4, 5), revision=5, level="one")
-        newer, stale = op("write", 2, (2, 3), revision=6), op("read", 1, (6, 7), revision=5)
+        newer = op("write", 2, (2, 3), revision=6)
+        stale = op("read", 1, (6, 7), revision=5)
         assert check(history(FIRST_WRITE, newer, old)).verdict is VALID
+
         result = check(history(FIRST_WRITE, newer, old, stale))
         assert [(finding.kind, finding.ops) for finding in result.findings] == [
             ("not linearizable", (2, 6)),

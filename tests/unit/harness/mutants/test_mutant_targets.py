@@ -30,8 +30,10 @@ def test_guard_ignored_lets_a_former_lock_holder_write():
     holds_lock = txn_steps.Comparison(transactions.TARGET_CREATE_REVISION, b"lock", transactions.EQUAL, 7)
     op = transactions.transaction([holds_lock], [txn_steps.Put(b"k", b"v", NO_LEASE)], [])
     machine = small_machine()
+
     apply(machine, op)
     assert machine.get(b"k") is None
+
     with servers.guard_ignored():
         apply(machine, op)
     assert machine.get(b"k").value == b"v"

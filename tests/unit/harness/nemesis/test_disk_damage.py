@@ -43,7 +43,9 @@ def test_torn_record_group_is_truncated_and_earlier_entries_survive(tmp_path: Pa
     with segment.path.open("r+b") as file:
         file.seek(segment.end)
         file.write(torn)
+
     entries = recovered_entries(directory, keys)
+
     assert len(entries) == ENTRY_COUNT + 1
     assert entries[-1] == (b"x" * 10 * ENTRY_COUNT, entries[0][1] + ENTRY_COUNT, 3)
     assert segment.path.read_bytes()[segment.end : segment.end + len(torn)] != torn
@@ -54,7 +56,9 @@ def test_torn_record_group_is_truncated_and_earlier_entries_survive(tmp_path: Pa
 def test_flipped_bit_in_journal_is_always_detected(tmp_path: Path, seed: int, keys: Vault) -> None:
     directory = write_unclosed_journal(tmp_path, keys)
     mark = newest_segment(directory, keys).mark
+
     _, offset = flip_random_bit(tmp_path, random.Random(seed), keys)
+
     assert offset < mark
     with pytest.raises(CorruptData, match="offset"):
         Journal.open(OsDisk(), str(directory), vault=keys)

@@ -46,11 +46,11 @@ def reachable_from(context: StubContext, pairs: set[tuple[str, str]], name: str)
 @pytest.mark.parametrize("nodes", [3, 4, 5, 7])
 class TestPartitions:
     async def test_halves_partition_makes_a_majority_and_a_minority(self, nodes: int, seed: int) -> None:
-        context, few, pairs = await partition(Halves(), nodes, seed)
-        assert 0 < len(few) <= (nodes - 1) // 2
-        many = set(context.names) - set(few)
-        assert all(reachable_from(context, pairs, name) == set(few) for name in few)
-        assert all(reachable_from(context, pairs, name) == many for name in many)
+        context, minority, pairs = await partition(Halves(), nodes, seed)
+        assert 0 < len(minority) <= (nodes - 1) // 2
+        majority = set(context.names) - set(minority)
+        assert all(reachable_from(context, pairs, name) == set(minority) for name in minority)
+        assert all(reachable_from(context, pairs, name) == majority for name in majority)
 
     async def test_only_the_bridge_node_reaches_both_halves(self, nodes: int, seed: int) -> None:
         context, (bridge,), pairs = await partition(Bridge(), nodes, seed)
@@ -63,6 +63,7 @@ class TestPartitions:
         context, (target,), pairs = await partition(Isolate(), nodes, seed)
         assert reachable_from(context, pairs, target) == {target}
         assert (await partition(IsolateLeader(), nodes, seed))[1] == ["n2"]
+
         pairs = set(Isolate().links_to_cut(context, context.names[:2])[0])
         assert [reachable_from(context, pairs, name) for name in context.names[:2]] == [{"n1"}, {"n2"}]
 
@@ -108,12 +109,12 @@ def cluster_state(**changed: Any) -> _ClusterState:
 @pytest.mark.parametrize(
     ("changed", "effect"),
     [
-        ({"term": 4}, "election: term 3 to 4"),
-        ({"leader": "n2"}, "n2 leads instead of n1"),
-        ({"pids": {"n1": 10, "n2": 12}}, "restarted: n2"),
-        ({"resets": 8}, "3 connections reset"),
-        ({"held_bytes": 1_300}, "1,200 bytes delayed"),
-        ({"failed_operations": 9}, "2 operations refused or unanswered"),
+        pytest.param({"term": 4}, "election: term 3 to 4", id="term"),
+        pytest.param({"leader": "n2"}, "n2 leads instead of n1", id="leader"),
+        pytest.param({"pids": {"n1": 10, "n2": 12}}, "restarted: n2", id="pids"),
+        pytest.param({"resets": 8}, "3 connections reset", id="resets"),
+        pytest.param({"held_bytes": 1_300}, "1,200 bytes delayed", id="held bytes"),
+        pytest.param({"failed_operations": 9}, "2 operations refused or unanswered", id="failed operations"),
     ],
 )
 def test_each_state_change_counts_as_an_effect_of_the_fault(changed: dict, effect: str) -> None:
@@ -131,6 +132,7 @@ async def test_metrics_request_to_a_busy_node_is_retried(monkeypatch: pytest.Mon
     monkeypatch.setattr("kvcluster.probe.metric", lambda node, sample: answers.pop(0))
     cluster = SimpleNamespace(topology=SimpleNamespace(node=lambda name: name))
     context = FaultContext(cluster, random.Random(1))  # type: ignore[arg-type]
+
     assert [await context.metric("n1", "x"), await context.metric("n1", "x")] == [0.0, 7.0]
 
 
@@ -140,16 +142,13 @@ def test_missing_capability_gives_its_reason() -> None:
         Capability(Requirement.LINKS, False, "a cluster of one has no links"),
     ]
     assert capabilities.why_unavailable(available, frozenset({Requirement.PROCESSES})) == ""
-    assert (
-        capabilities.why_unavailable(available, frozenset({Requirement.PROCESSES, Requirement.LINKS}))
-        == "a cluster of one has no links"
-    )
+
+    both = frozenset({Requirement.PROCESSES, Requirement.LINKS})
+    assert capabilities.why_unavailable(available, both) == "a cluster of one has no links"
 
 
 def test_external_cluster_allows_no_faults() -> None:
-    """Even `transfer` is refused, although it needs only HTTP, because a fault's effect is detected by inspecting the
-    processes.
-    """
+    """Even `transfer`, which needs only HTTP, is refused: detecting a fault's effect needs the processes."""
     available = capabilities.probe(None)
     assert [name for name, fault in FAULTS.items() if not capabilities.why_unavailable(available, fault.needs)] == []
 
@@ -166,14 +165,16 @@ class Topology:
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
 def test_two_faults_at_once_hit_no_more_than_a_minority(nodes: int, seed: int) -> None:
     context: Any = FaultContext(Topology(nodes), random.Random(seed))  # type: ignore[arg-type]
+
     first = context.random_minority()
     context.affected_nodes.update(first)
     second = context.random_minority()
-    few = max(1, (nodes - 1) // 2)
+
+    minority_size = max(1, (nodes - 1) // 2)
     assert first
     assert second
-    assert len({*first, *second}) <= few
-    assert len({*first, context.random_node()}) <= few
+    assert len({*first, *second}) <= minority_size
+    assert len({*first, context.random_node()}) <= minority_size
 
 
 def test_only_a_node_fault_and_a_network_fault_overlap() -> None:

@@ -18,7 +18,10 @@ from kvjepsen.nemesis.fault import EffectScope, Injection
 class _DelayFault:
     """A fault that delays traffic while it is active."""
 
-    name, title, effect_scope, duration_s = "delay", "it takes longer", EffectScope.LINKS, (0.2, 0.2)
+    name = "delay"
+    title = "it takes longer"
+    effect_scope = EffectScope.LINKS
+    duration_s = (0.2, 0.2)
 
     def __init__(self) -> None:
         self.lasted_s = 0.0
@@ -35,7 +38,9 @@ async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: 
     monkeypatch.setattr(driver, "FAULTS", {"delay": fault})
 
     async def _cluster_state(self: Nemesis) -> driver._ClusterState:
-        return driver._ClusterState(1, "n1", {"n1": 1}, 0, int(fault.lasted_s * 1_000), 0)
+        return driver._ClusterState(
+            term=1, leader="n1", pids={"n1": 1}, resets=0, held_bytes=int(fault.lasted_s * 1_000), failed_operations=0
+        )
 
     monkeypatch.setattr(Nemesis, "_cluster_state", _cluster_state)
 
@@ -45,6 +50,8 @@ async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: 
     )
     stop = asyncio.Event()
     stop.set()
+
     (record,) = await Nemesis(context).inject("delay", stop)
+
     assert fault.lasted_s >= 0.2
     assert record.effects

@@ -69,6 +69,7 @@ class TestSurvival:
         exact = Fraction(p)
         majority_fails = probability_of(lambda up: 2 * up.count(False) > n, n, exact)
         majority_lives = probability_of(lambda up: 2 * up.count(True) > n, n, exact)
+
         assert documented_survival(n, p) == close_to(1 - majority_fails)
         assert documented_failure(n, p) == close_to(majority_fails)
         assert raft_survival(n, p) == close_to(majority_lives)
@@ -117,16 +118,21 @@ class TestSurvival:
     def test_arrays_give_arrays_of_their_shape(self) -> None:
         p = np.array([[0, 0.1, 0.5], [0.9, 1, 1e-9]])
         for function in (documented_survival, raft_survival, documented_failure, raft_failure, overstatement):
-            several = function(4, p)
-            assert several.shape == p.shape
-            assert several.ravel() == within_rounding([function(4, float(each)) for each in p.flat])
-        for client in Client:
-            several = level_availability("quorum", 5, p, client)
-            assert several.shape == p.shape
-            expected = [level_availability("quorum", 5, float(each), client) for each in p.flat]
-            assert several.ravel() == within_rounding(expected)
+            results = function(4, p)
+            assert results.shape == p.shape
+            assert results.ravel() == within_rounding([function(4, float(each)) for each in p.flat])
 
-    @pytest.mark.parametrize("p", [-0.1, 1.1, math.nan, math.inf, np.array([0.5, math.nan])])
+        for client in Client:
+            results = level_availability("quorum", 5, p, client)
+            assert results.shape == p.shape
+            expected = [level_availability("quorum", 5, float(each), client) for each in p.flat]
+            assert results.ravel() == within_rounding(expected)
+
+    @pytest.mark.parametrize(
+        "p",
+        [-0.1, 1.1, math.nan, math.inf, np.array([0.5, math.nan])],
+        ids=["negative", "above one", "nan", "infinite", "nan in an array"],
+    )
     def test_invalid_probability_is_rejected(self, p: float) -> None:
         for client in Client:
             with pytest.raises(ValueError, match="probability"):
@@ -169,9 +175,12 @@ class TestTime:
 
         Each adds the failure rates of the nodes whose failure would cause an outage.
         """
-        mttf, mttr = Fraction(50), Fraction(3)
+        mttf = Fraction(50)
+        mttr = Fraction(3)
         served = is_served(level, client is Client.PINNED)
-        per_second, down = Fraction(0), Fraction(0)
+
+        per_second = Fraction(0)
+        down = Fraction(0)
         for up, chance in subsets(n, mttr / (mttf + mttr)):
             if not served(up):
                 down += chance
@@ -179,16 +188,18 @@ class TestTime:
             for i in range(n):
                 if up[i] and not served((*up[:i], False, *up[i + 1 :])):
                     per_second += chance / mttf
-        found = outages(level, n, 50.0, 3.0, client)
+
+        found = outages(level, n=n, mttf_s=50.0, mttr_s=3.0, client=client)
+
         assert found.unavailability == close_to(down)
         assert found.per_second == close_to(per_second)
         assert found.mean_s == close_to(down / per_second)
 
     def test_outages_that_cannot_be_computed_are_refused(self) -> None:
         with pytest.raises(ValueError, match="too rare"):
-            outages("one", 99, 1e9, 1.0)
+            outages("one", n=99, mttf_s=1e9, mttr_s=1.0)
         with pytest.raises(ValueError, match="MTTR"):
-            outages("one", 3, 1e9, 0)
+            outages("one", n=3, mttf_s=1e9, mttr_s=0)
 
 
 class TestPercentiles:
@@ -241,10 +252,10 @@ class TestIntervals:
     @pytest.mark.parametrize(
         ("successes", "trials", "exact", "score"),
         [
-            (81, 263, ("0.2527", "0.3676"), ("0.2553", "0.3662")),
-            (15, 148, ("0.0578", "0.1617"), ("0.0624", "0.1605")),
-            (0, 20, ("0.0000", "0.1684"), ("0.0000", "0.1611")),
-            (1, 29, ("0.0009", "0.1776"), ("0.0061", "0.1718")),
+            pytest.param(81, 263, ("0.2527", "0.3676"), ("0.2553", "0.3662"), id="81 of 263"),
+            pytest.param(15, 148, ("0.0578", "0.1617"), ("0.0624", "0.1605"), id="15 of 148"),
+            pytest.param(0, 20, ("0.0000", "0.1684"), ("0.0000", "0.1611"), id="0 of 20"),
+            pytest.param(1, 29, ("0.0009", "0.1776"), ("0.0061", "0.1718"), id="1 of 29"),
         ],
     )
     def test_intervals_match_published_values(
@@ -259,16 +270,16 @@ class TestIntervals:
         """At each bound, the exact binomial tail is (1 - confidence) / 2."""
         low, high = clopper_pearson(successes, trials, confidence)
         tail = (1 - confidence) / 2
+
         if successes:
-            assert float(sum(failure_count_distribution(trials, Fraction(low))[successes:])) == pytest.approx(
-                tail, rel=1e-7
-            )
+            at_least_as_many = sum(failure_count_distribution(trials, Fraction(low))[successes:])
+            assert float(at_least_as_many) == pytest.approx(tail, rel=1e-7)
         else:
             assert low == 0
+
         if successes < trials:
-            assert float(sum(failure_count_distribution(trials, Fraction(high))[: successes + 1])) == pytest.approx(
-                tail, rel=1e-7
-            )
+            at_most_as_many = sum(failure_count_distribution(trials, Fraction(high))[: successes + 1])
+            assert float(at_most_as_many) == pytest.approx(tail, rel=1e-7)
         else:
             assert high == 1
 
@@ -302,8 +313,11 @@ class TestIntervals:
     def test_p_values_are_the_doubled_smaller_tail(self, trials: int, p: float) -> None:
         chances = failure_count_distribution(trials, Fraction(p))
         for successes in range(trials + 1):
-            most, least = sum(chances[: successes + 1]), sum(chances[successes:])
-            assert binomial_p_value(successes, trials, p) == close_to(min(Fraction(1), 2 * min(most, least)), rel=1e-11)
+            lower_tail = sum(chances[: successes + 1])
+            upper_tail = sum(chances[successes:])
+            assert binomial_p_value(successes, trials, p) == close_to(
+                min(Fraction(1), 2 * min(lower_tail, upper_tail)), rel=1e-11
+            )
 
     def test_the_documented_formula_is_rejected_by_few_trials(self) -> None:
         """With four nodes and p = 0.1, 200 trials that succeed at Raft's rate are enough to reject the formula."""
@@ -323,14 +337,16 @@ class TestIntervals:
     def test_trial_count_for_a_width_is_minimal(self, width: float, p: float, confidence: float) -> None:
         """The width of Wilson's interval is the distance between the roots x of (p - x)^2 = z^2 x (1 - x) / n."""
 
-        def wide(n: int) -> float:
+        def width_after(n: int) -> float:
             z2 = _normal_quantile(confidence) ** 2
-            a, b, c = 1 + z2 / n, -(2 * p + z2 / n), p * p
+            a = 1 + z2 / n
+            b = -(2 * p + z2 / n)
+            c = p * p
             return math.sqrt(b * b - 4 * a * c) / a
 
         n = trials_for_width(width, confidence, p)
-        assert wide(n) <= width * (1 + 1e-12)
-        assert n == 1 or wide(n - 1) > width
+        assert width_after(n) <= width * (1 + 1e-12)
+        assert n == 1 or width_after(n - 1) > width
 
     def test_trial_count_for_a_width_matches_textbook_values(self) -> None:
         assert trials_for_width(0.1) == 381
@@ -341,15 +357,16 @@ class TestIntervals:
 
 class TestStrata:
     def test_single_stratum_gives_its_own_success_rate(self) -> None:
-        found = post_stratified([1.0], [30], [40])
+        found = post_stratified(weights=[1.0], successes=[30], trials=[40])
         assert (found.estimate, found.unreached) == (0.75, 0)
         assert found.standard_error == pytest.approx(math.sqrt(0.75 * 0.25 / 40))
         assert found.interval == pytest.approx(clopper_pearson(30, 40))
 
     def test_strata_are_weighted_not_pooled(self) -> None:
-        found = post_stratified([0.9, 0.1], [10, 50], [20, 100])
+        found = post_stratified(weights=[0.9, 0.1], successes=[10, 50], trials=[20, 100])
         assert found.estimate == pytest.approx(0.9 * 0.5 + 0.1 * 0.5)
-        found = post_stratified([0.75, 0.25], [9, 10], [10, 100])
+
+        found = post_stratified(weights=[0.75, 0.25], successes=[9, 10], trials=[10, 100])
         assert found.estimate == pytest.approx(0.75 * 0.9 + 0.25 * 0.1)
         assert found.standard_error == pytest.approx(math.sqrt(0.75**2 * 0.09 / 10 + 0.25**2 * 0.09 / 100))
         lows, highs = zip(*(clopper_pearson(*cell, 0.975) for cell in ((9, 10), (10, 100))), strict=True)
@@ -361,34 +378,39 @@ class TestStrata:
         """Trials are stratified by the number of failed nodes, which alone decides whether there is a quorum."""
         trials = [math.comb(4, k) for k in range(5)]
         successes = [count if k < 2 else 0 for k, count in enumerate(trials)]
+
         for p in (0.1, 0.3, 0.5):
-            found = post_stratified(
-                [float(each) for each in failure_count_distribution(4, Fraction(p))], successes, trials
-            )
+            weights = [float(chance) for chance in failure_count_distribution(4, Fraction(p))]
+            found = post_stratified(weights, successes, trials)
             assert found.estimate == pytest.approx(raft_survival(4, p), rel=1e-12)
             assert found.standard_error == 0
             assert found.interval.low < raft_survival(4, p) < found.interval.high
 
     def test_unsampled_stratum_widens_the_interval(self) -> None:
-        found = post_stratified([0.5, 0.3, 0.2], [100_000, 0, 0], [100_000, 100_000, 0])
+        found = post_stratified(weights=[0.5, 0.3, 0.2], successes=[100_000, 0, 0], trials=[100_000, 100_000, 0])
         assert found.estimate == pytest.approx(0.5 / 0.8)
         assert found.unreached == 0.2
         assert found.interval == pytest.approx((0.5, 0.7), abs=1e-4)
+
         with pytest.raises(ValueError, match="no stratum"):
-            post_stratified([1.0, 0.0], [0, 5], [0, 5])
+            post_stratified(weights=[1.0, 0.0], successes=[0, 5], trials=[0, 5])
 
     def test_invalid_strata_are_rejected(self) -> None:
         for weights, trials in (([], []), ([1.0], [1, 1]), ([0.5, 0.4], [1, 1]), ([1.5, -0.5], [1, 1])):
             with pytest.raises(ValueError, match="weights"):
-                post_stratified(weights, [0] * len(trials), trials)
+                post_stratified(weights=weights, successes=[0] * len(trials), trials=trials)
         with pytest.raises(ValueError, match="successes of"):
-            post_stratified([1.0], [2], [1])
+            post_stratified(weights=[1.0], successes=[2], trials=[1])
 
 
 def _normal_quantile(confidence: float) -> float:
     """The quantile of the normal distribution, by bisection on the error function."""
-    low, high = 0.0, 10.0
+    low = 0.0
+    high = 10.0
     for _ in range(200):
         middle = (low + high) / 2
-        low, high = (middle, high) if math.erf(middle / math.sqrt(2)) < confidence else (low, middle)
+        if math.erf(middle / math.sqrt(2)) < confidence:
+            low = middle
+        else:
+            high = middle
     return low

@@ -30,4 +30,5 @@ def test_refusal_is_no_failure_only_under_a_memory_limit(monkeypatch, error, has
     monkeypatch.setattr("os.nice", lambda _: 0)
     monkeypatch.setattr(program, "raise_limit", lambda _: None)
     monkeypatch.setattr(program, "_run", fail)
+
     assert program.main() == exit_code

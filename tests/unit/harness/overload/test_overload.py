@@ -75,9 +75,9 @@ def test_every_etcd_method_with_a_count_or_range_has_an_overload_operation():
 
 def test_every_redis_command_has_an_overload_operation_or_is_known_to_be_cheap():
     light = set(LIGHT_COMMANDS.split())
-    assert {
-        EQUIVALENT_COMMANDS.get(command.name, command.name) for command in COMMANDS
-    } - COVERED_CALLS - light == set()
+    names = {EQUIVALENT_COMMANDS.get(command.name, command.name) for command in COMMANDS}
+    assert names - COVERED_CALLS - light == set()
+
     for command in COMMANDS:
         function = command.pure or command.served or command.local
         if command.name in light and command.keys[0] and inspect.isfunction(function):
@@ -87,22 +87,25 @@ def test_every_redis_command_has_an_overload_operation_or_is_known_to_be_cheap()
 
 def test_overload_operations_name_only_existing_routes_and_commands():
     routes = {f"{route.method} {route.path}" for route in ROUTES}
-    assert (
-        routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED_CALLS
-    )
+    commands = {command.name for command in COMMANDS}
+    methods = {method.short for method in METHODS.values()}
+    assert routes | commands | methods >= COVERED_CALLS
 
 
 def check_events(*events):
     """Run the stability checker on `events`. Each is a pair: a time in seconds, and a fault's name or a node's view."""
-    sink, pairing = io.BytesIO(), Pairing()
+    sink = io.BytesIO()
+    pairing = Pairing()
     times = iter([0, *(round(second * 1e9) for second, _ in events)])
     recorder = Recorder(sink, lambda: next(times))
+
     recorder.observe("n1", {"term": 1, "role": "leader"})
     for _, event in events:
         if isinstance(event, str):
             recorder.fault(event, {"detail": "n1, redis-hash 200,000"})
         else:
             recorder.observe("n2", event)
+
     for line in sink.getvalue().splitlines():
         pairing.add(msgspec.json.decode(line, type=Line))
     return stability.check(pairing.history)
@@ -116,11 +119,11 @@ def test_load_that_causes_no_instability_is_valid():
 @pytest.mark.parametrize(
     ("view", "kind"),
     [
-        ({"term": 2}, "election"),
-        ({"lost_lease": 7}, "lost lease"),
-        ({"role": None, "exited": True}, "exit"),
-        ({"failed_operation": "429"}, "failed operation"),
-        ({"starved": "the probe took 4.0 s"}, "bystander"),
+        pytest.param({"term": 2}, "election", id="election"),
+        pytest.param({"lost_lease": 7}, "lost lease", id="lost lease"),
+        pytest.param({"role": None, "exited": True}, "exit", id="exit"),
+        pytest.param({"failed_operation": "429"}, "failed operation", id="failed operation"),
+        pytest.param({"starved": "the probe took 4.0 s"}, "bystander", id="starved"),
     ],
 )
 def test_instability_is_found_during_and_after_the_load(view, kind):
@@ -139,18 +142,19 @@ def test_fault_explains_elections_only_until_the_cluster_has_settled():
 @pytest.mark.parametrize(
     ("wait_s_max", "during", "after", "buffered", "problem"),
     [
-        (60, None, None, 0, None),
-        (60, Overloaded("busy"), None, 0, None),
-        (60, ConnectionResetError(), None, 0, "ConnectionResetError"),
-        (-1, None, None, 0, "probe took"),
-        (60, None, Overloaded("busy"), 0, "after the load"),
-        (60, None, None, 1 << 30, "buffers hold"),
+        pytest.param(60, None, None, 0, None, id="served"),
+        pytest.param(60, Overloaded("busy"), None, 0, None, id="refused under load"),
+        pytest.param(60, ConnectionResetError(), None, 0, "ConnectionResetError", id="reset"),
+        pytest.param(-1, None, None, 0, "probe took", id="slow"),
+        pytest.param(60, None, Overloaded("busy"), 0, "after the load", id="refused after the load"),
+        pytest.param(60, None, None, 1 << 30, "buffers hold", id="buffers stay full"),
     ],
 )
 async def test_bystander_accepts_only_timely_answers_and_refusals(
     monkeypatch, wait_s_max, during, after, buffered, problem
 ):
-    errors, sent_under_load = [after, during, None], asyncio.Event()
+    errors = [after, during, None]  # taken from the end
+    sent_under_load = asyncio.Event()
 
     async def probe(_target):
         error = errors.pop()
@@ -164,6 +168,8 @@ async def test_bystander_accepts_only_timely_answers_and_refusals(
     monkeypatch.setattr(bystander, "read_metric", lambda *_: asyncio.sleep(0, buffered))
     client = bystander.Bystander(Target(""), wait_s_max)
     client._requests = {"probe": probe}
+
     async with client.watching():
         await sent_under_load.wait()
+
     assert [problem in each for each in client.problems] == ([True] if problem else [])

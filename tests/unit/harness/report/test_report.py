@@ -81,24 +81,28 @@ def stale_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 )
 def test_the_verdict_comes_first(tmp_path: Path, kind: str, expected_text: str) -> None:
     text, page = render_run(tmp_path, kind)
-    first = re.sub(r"<[^>]+>", " ", text[text.index("<body>") :]).split(maxsplit=1)
-    assert first[0] in "✓✗∅"
-    assert first[1].lstrip().startswith(expected_text)
+
+    body_text = re.sub(r"<[^>]+>", " ", text[text.index("<body>") :])
+    symbol, rest = body_text.split(maxsplit=1)
+    assert symbol in "✓✗∅"
+    assert rest.lstrip().startswith(expected_text)
+
     titles = re.findall(r"<h2>([^<]+)", text)
-    broke = ["Violations"] if kind == "stale" else []
+    violations = ["Violations"] if kind == "stale" else []
     assert titles[:-2] == [
-        *broke,
+        *violations,
         "Timeline of the nodes and the faults",
         "Checks",
         "Faults",
         "Outcomes, latency and throughput",
     ]
-    assert f"--seed {7}" in page.text
+    assert "--seed 7" in page.text
 
 
 def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
     _, page = render_run(tmp_path)
     results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
+
     for check in results["checks"]:
         assert check["promise"] in page.text
         assert check["check"] in page.text
@@ -119,7 +123,9 @@ def test_witness_operations_appear_in_picture_and_table(stale_run: Path) -> None
     results = json.loads((stale_run / "results.json").read_text(encoding="utf-8"))
     (found,) = results["checks"][0]["findings"]
     by_line = {op.i: op for op in read_history(stale_run / "history.jsonl").operations}
+
     text = report.write(stale_run).read_text(encoding="utf-8")
+
     finding = text[text.index('id="finding-1"') : text.index("<h2>Checks")]
     for i in found["ops"]:
         op = by_line[i]
@@ -135,9 +141,11 @@ def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
     text, page = render_run(tmp_path, kind)
     assert not re.search(r"https?://|url\(|@import", text)
     assert {key for _, key, _ in page.attributes} & {"src", "style", "onclick", "onload", "srcset"} == set()
+
     links = [value or "" for _, key, value in page.attributes if key in ("href", "xlink:href")]
     assert all(link.startswith("#") for link in links)
     assert {link[1:] for link in links} <= {value for _, key, value in page.attributes if key == "id"}
+
     policy = next(value or "" for _, key, value in page.attributes if key == "content" and "src" in (value or ""))
     assert policy.startswith("default-src 'none'; style-src 'sha256-")
     assert "unsafe" not in policy
@@ -149,6 +157,7 @@ def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> 
     directory.mkdir(exist_ok=True)
     bytes_key = b"\xff".decode("utf-8", "surrogateescape") + payload
     clock = iter(range(START_NS, START_NS + 10**12, 10**6))
+
     ops = []
     with (directory / "history.jsonl").open("wb") as sink:
         recorder = Recorder(sink, lambda: next(clock))
@@ -165,7 +174,8 @@ def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> 
                 recorder.ok(line, revision=at)
             recorder.observe(payload + str(at), {"role": payload, "term": at, "digest": payload})
             recorder.fault(payload, payload, payload)
-    found = {"kind": payload, "problem": payload, "key": payload, "ops": [*ops, ops[0] + 2]}
+
+    finding = {"kind": payload, "problem": payload, "key": payload, "ops": [*ops, ops[0] + 2]}
     fault = {
         "fault": payload,
         "title": payload,
@@ -174,6 +184,7 @@ def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> 
         "effects": [payload] * many,
     }
     check = {"workload": payload, "check": payload, "promise": payload, "verdict": "invalid", "broken": 9}
+
     results = {
         "version": 1,
         "verdict": "failed",
@@ -190,7 +201,7 @@ def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> 
             {**fault, "from_ns": START_NS + n * 10**6, "to_ns": START_NS + n * 10**6 + 10**8} for n in range(many)
         ],
         "skipped": [{"fault": payload, "why": payload}] * many,
-        "checks": [{**check, "counts": {payload: payload}, "findings": [found] * many}] * many
+        "checks": [{**check, "counts": {payload: payload}, "findings": [finding] * many}] * many
         + [{**check, "check": "receipts", "counts": {f"{payload}{n}": payload for n in range(many)}, "findings": []}],
         "vacuous": [payload] * many,
     }
@@ -201,8 +212,10 @@ def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> 
 def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     write_run(tmp_path, "stale")
     usual = Page(report.write(tmp_path).read_text(encoding="utf-8"))
+
     text = report.write(hostile_run(tmp_path / "hostile")).read_text(encoding="utf-8")
     page = Page(text)
+
     assert set(page.elements) <= set(usual.elements)
     assert page.elements.count("script") == 1
     assert {(name, key) for name, key, _ in page.attributes} <= {(name, key) for name, key, _ in usual.attributes}
@@ -218,7 +231,7 @@ def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     ids=["escaped", "unprintable", "mixed"],
 )
 def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str) -> None:
-    directory = hostile_run(tmp_path, 12, payload)
+    directory = hostile_run(tmp_path, many=12, payload=payload)
     results = json.loads((directory / "results.json").read_text(encoding="utf-8"))
     for check in results["checks"][1:]:
         check["findings"] = []
@@ -226,6 +239,7 @@ def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str)
         results[name] = (results[name] * 50)[:500]
     results["nodes"] = [f"{at}{payload}" for at in range(100)]
     (directory / "results.json").write_text(json.dumps(results), encoding="utf-8")
+
     size = report.write(directory).stat().st_size
     assert 200_000 < size <= limits.REPORT_BYTES_MAX
 
@@ -236,6 +250,7 @@ def test_excess_timeline_marks_are_omitted_with_a_note(tmp_path: Path) -> None:
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
     assert len(kept["fail"]) > 15
     assert shown > limits.REPORT_POINTS_MAX / 2
+
     _, page = render_run(tmp_path)
     found = re.search(r"([\d,]+) marks stand for ([\d,]+) answered operations", page.text)
     assert found is not None
@@ -245,33 +260,36 @@ def test_excess_timeline_marks_are_omitted_with_a_note(tmp_path: Path) -> None:
 def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
     _, page = render_run(tmp_path)
     answered = [op for op in read_run(tmp_path).history.operations if op.answered_ns is not None]
-    last = sum(op.client == FINAL for op in answered)
-    assert last > 0
-    assert f"{len(answered):,} answered operations ({last:,} of them final reads)" in page.text
+    final_reads = sum(op.client == FINAL for op in answered)
+    assert final_reads > 0
+    assert f"{len(answered):,} answered operations ({final_reads:,} of them final reads)" in page.text
 
 
 class TestWindow:
     def test_violation_window_has_the_witness_and_nearby_operations_on_its_key(self, stale_run: Path) -> None:
         run = read_run(stale_run)
-        (found,) = run.results.checks[0].findings
-        seen = select_window(run, found)
-        assert [op.i for op in seen.witness] == found.ops
-        assert {op.key for op in seen.operations} == {found.key}
-        assert len(seen.operations) <= limits.REPORT_WINDOW_OPS_MAX
-        every = select_window(run, FindingRecord("all", "", None, [op.i for op in run.history.operations]))
-        assert len(every.operations) == limits.REPORT_WINDOW_OPS_MAX
-        assert every.hidden == len(run.history.operations) - limits.REPORT_WINDOW_OPS_MAX
+        (finding,) = run.results.checks[0].findings
+
+        window = select_window(run, finding)
+        assert [op.i for op in window.witness] == finding.ops
+        assert {op.key for op in window.operations} == {finding.key}
+        assert len(window.operations) <= limits.REPORT_WINDOW_OPS_MAX
+
+        crowded = select_window(run, FindingRecord("all", "", None, [op.i for op in run.history.operations]))
+        assert len(crowded.operations) == limits.REPORT_WINDOW_OPS_MAX
+        assert crowded.hidden == len(run.history.operations) - limits.REPORT_WINDOW_OPS_MAX
 
     def test_observations_can_be_the_witness(self, stale_run: Path) -> None:
         run = read_run(stale_run)
         observed = run.history.observations[3]
-        seen = select_window(run, FindingRecord("two leaders", "n1 and n2", None, [observed.i]))
-        assert (seen.operations, list(seen.observations)) == ([], [observed])
+        window = select_window(run, FindingRecord("two leaders", "n1 and n2", None, [observed.i]))
+        assert (window.operations, list(window.observations)) == ([], [observed])
 
     def test_stretched_time_axis_preserves_the_order_of_operations(self) -> None:
         moments = [0, 1_000, 2_000, 60_000_000_000, 60_000_001_000]
         scale = CompressedTimeAxis(moments, 100.0, 1_000.0)
         xs = [scale.x(moment) for moment in moments]
+
         assert (xs[0], xs[-1]) == (100.0, 1_000.0)
         assert all(after - before > 50 for before, after in pairwise(xs))
         assert xs[2] < scale.x(30_000_000_000) < xs[3]
@@ -285,7 +303,9 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
     if history is not None:
         (tmp_path / "history.jsonl").write_bytes(history)
     edit_results(tmp_path, verdict="unknown", problem="n3 did not start within 30 s")
+
     page = Page(report.write(tmp_path).read_text(encoding="utf-8"))
+
     assert "Unknown: the search could not decide every key" in page.text
     assert "The run was aborted: n3 did not start within 30 s" in page.text
     assert "Without history:" in page.text
@@ -301,6 +321,7 @@ def test_node_state_holds_until_its_next_observation() -> None:
     """The observer writes a line only when something has changed."""
     observed = [Observation(at, at * 10**9, "n1", {"role": role}) for at, role in enumerate(("follower", None, None))]
     observed.append(Observation(60, 60 * 10**9, "n1", {"role": "leader"}))
+
     segments = [
         (each.from_ns // 10**9, each.to_ns // 10**9, each.state) for each in _state_segments(observed, 90 * 10**9)
     ]
@@ -328,6 +349,7 @@ def test_unexpected_verdict_mentions_scenario_only_if_named(scenario: str | None
 def test_unreadable_results_are_rejected(tmp_path: Path, text: str | None, expected_text: str) -> None:
     if text is not None:
         (tmp_path / "results.json").write_text(text, encoding="utf-8")
+
     with pytest.raises(BadResults, match=expected_text) as raised:
         report.write(tmp_path)
     assert raised.value.exit_code == 7
@@ -344,8 +366,10 @@ def test_report_command_writes_page_and_prints_path(stale_run: Path) -> None:
     done = kv("chaos", "report", str(stale_run))
     assert (done.returncode, done.stdout, done.stderr) == (0, f"{stale_run / 'report.html'}\n", "")
     assert (stale_run / "report.html").read_text(encoding="utf-8").startswith("<!doctype html>")
+
     done = kv("chaos", "report", str(stale_run), "-o", "json")
     assert json.loads(done.stdout) == {"report": str(stale_run / "report.html")}
+
     done = kv("chaos", "report", str(stale_run / "nowhere"))
     assert (done.returncode, done.stdout) == (7, "")
     assert "results.json: No such file or directory" in done.stderr
@@ -368,6 +392,7 @@ def test_faults_that_never_ran_are_named_above_the_timeline(tmp_path: Path) -> N
     write_run(tmp_path, "passing")
     results = json.loads((tmp_path / "results.json").read_text())
     (tmp_path / "results.json").write_text(json.dumps(results | {"skipped": [], "not_reached": ["pause"]}))
+
     text = report.write(tmp_path).read_text()
     assert text.index("Never injected: </strong>pause") < text.index('id="timeline"') < text.index('id="promised"')
     assert "the run ended before its turn" in text

@@ -23,39 +23,40 @@ from kvjepsen.workloads import WORKLOADS
 def test_bundled_scenarios_are_valid_and_distinct() -> None:
     names = scenario_names()
     assert len(names) >= 20
-    read = [read_scenario(name, {}) for name in names]
-    assert len({plan.seed for plan in read}) == len(read)
-    assert len({plan.title for plan in read}) == len(read)
+    plans = [read_scenario(name, {}) for name in names]
+    assert len({plan.seed for plan in plans}) == len(plans)
+    assert len({plan.title for plan in plans}) == len(plans)
 
 
 def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
-    read = [read_scenario(name, {}) for name in scenario_names() if name != "everything"]
-    assert {part for plan in read for fault in plan.faults for part in split_pair(fault)} == set(FAULTS)
-    assert {workload for plan in read for workload in plan.workloads} == set(WORKLOADS)
-    assert {plan.nodes for plan in read} == {3, 4, 5}
+    plans = [read_scenario(name, {}) for name in scenario_names() if name != "everything"]
+    assert {part for plan in plans for fault in plan.faults for part in split_pair(fault)} == set(FAULTS)
+    assert {workload for plan in plans for workload in plan.workloads} == set(WORKLOADS)
+    assert {plan.nodes for plan in plans} == {3, 4, 5}
 
 
 @pytest.mark.parametrize(
     ("values", "expected_text"),
     [
-        ({"workloads": ("registre",)}, "there is no workload 'registre'"),
-        ({"faults": ("kil",)}, "there is no fault 'kil'"),
-        ({"faults": ("kill", "kill")}, "named twice"),
-        ({"faults": ("kill+isolatte",)}, "there is no fault 'isolatte'"),
-        ({"faults": ("isolate+kill",)}, "a pair is one of kill"),
-        ({"workloads": ("roles",)}, "roles: needs auth"),
-        ({"workers": -1}, "-1 workers"),
-        ({"workloads": ()}, "at least one workload"),
-        ({"protocols": ()}, "at least one protocol"),
-        ({"protocols": ("grpc",)}, "there is no protocol 'grpc'"),
-        ({"protocols": ("http", "http")}, "named twice"),
-        (
+        pytest.param({"workloads": ("registre",)}, "there is no workload 'registre'", id="unknown workload"),
+        pytest.param({"faults": ("kil",)}, "there is no fault 'kil'", id="unknown fault"),
+        pytest.param({"faults": ("kill", "kill")}, "named twice", id="fault twice"),
+        pytest.param({"faults": ("kill+isolatte",)}, "there is no fault 'isolatte'", id="unknown fault in a pair"),
+        pytest.param({"faults": ("isolate+kill",)}, "a pair is one of kill", id="pair in the wrong order"),
+        pytest.param({"workloads": ("roles",)}, "roles: needs auth", id="roles without auth"),
+        pytest.param({"workers": -1}, "-1 workers", id="negative workers"),
+        pytest.param({"workloads": ()}, "at least one workload", id="no workloads"),
+        pytest.param({"protocols": ()}, "at least one protocol", id="no protocols"),
+        pytest.param({"protocols": ("grpc",)}, "there is no protocol 'grpc'", id="unknown protocol"),
+        pytest.param({"protocols": ("http", "http")}, "named twice", id="protocol twice"),
+        pytest.param(
             {"protocols": ("redis",)},
             "lock, lease, events: cannot use the protocol redis; register, counter, jobs, deadline can",
+            id="workloads without redis",
         ),
-        ({"nodes": 0}, "0 nodes"),
-        ({"seconds": 0.5}, "0.5 s"),
-        ({"rate_hz": 0.0}, "0 operations a second"),
+        pytest.param({"nodes": 0}, "0 nodes", id="no nodes"),
+        pytest.param({"seconds": 0.5}, "0.5 s", id="too short"),
+        pytest.param({"rate_hz": 0.0}, "0 operations a second", id="no load"),
     ],
 )
 def test_invalid_plan_is_rejected(values: dict, expected_text: str) -> None:
@@ -88,12 +89,13 @@ def test_unknown_scenario_error_lists_known_ones() -> None:
         read_scenario("no-such.toml", {})
 
 
-@pytest.mark.parametrize("command", [("run", "--scenario"), ("suite",)])
+@pytest.mark.parametrize("command", [("run", "--scenario"), ("suite",)], ids=["run", "suite"])
 def test_scenario_typo_suggests_nearest_name_and_help(
     command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main.run(["chaos", *command, "leeder-dies"]) == 2
+
     stderr = capsys.readouterr().err
     assert "scenario 'leeder-dies'. Did you mean 'leader-dies'? 'kv chaos run --scenario help' lists them" in stderr
     assert "split" not in stderr
@@ -111,9 +113,9 @@ def test_plan_records_its_scenario_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("faults", "name"),
     [
-        ((), "3 nodes, 1 workload, no faults"),
-        (("kill",), "3 nodes, 1 workload, 1 kind of faults"),
-        (("kill", "delay"), "3 nodes, 1 workload, 2 kinds of faults"),
+        pytest.param((), "3 nodes, 1 workload, no faults", id="no faults"),
+        pytest.param(("kill",), "3 nodes, 1 workload, 1 kind of faults", id="one fault"),
+        pytest.param(("kill", "delay"), "3 nodes, 1 workload, 2 kinds of faults", id="two faults"),
     ],
 )
 def test_untitled_plan_is_named_after_its_contents(faults: tuple[str, ...], name: str) -> None:
@@ -123,10 +125,11 @@ def test_untitled_plan_is_named_after_its_contents(faults: tuple[str, ...], name
 def test_scenario_help_lists_one_title_per_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["chaos", "run", "--scenario", "help"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    at = lines[0].index("description")
-    assert [line[:at].strip() for line in lines[1:]] == scenario_names()
-    assert [line[at:] for line in lines[1:]] == [read_scenario(name, {}).title for name in scenario_names()]
-    assert all(line[at - 2 : at] == "  " for line in lines)
+
+    column = lines[0].index("description")
+    assert [line[:column].strip() for line in lines[1:]] == scenario_names()
+    assert [line[column:] for line in lines[1:]] == [read_scenario(name, {}).title for name in scenario_names()]
+    assert all(line[column - 2 : column] == "  " for line in lines)
     assert max(map(len, lines)) <= COLUMNS
 
 
@@ -134,22 +137,18 @@ def test_printed_command_of_a_plan_reproduces_the_plan() -> None:
     plan = Plan(nodes=3, workloads=("set",), faults=(), seconds=7.5, seed=4, rate_hz=50.0)
     words = plan.command().split()
     assert words[:3] == ["kv", "chaos", "run"]
-    with click.Context(run_chaos, info_name="run") as above:
-        given = run_chaos.make_context("run", words[3:], parent=above).params
-    assert (given["nodes"], given["workloads"], given["faults"], given["seconds"], given["seed"], given["rate_hz"]) == (
-        3,
-        "set",
-        "none",
-        7.5,
-        4,
-        50.0,
-    )
+
+    with click.Context(run_chaos, info_name="run") as parent:
+        given = run_chaos.make_context("run", words[3:], parent=parent).params
+
+    assert (given["nodes"], given["workloads"], given["faults"]) == (3, "set", "none")
+    assert (given["seconds"], given["seed"], given["rate_hz"]) == (7.5, 4, 50.0)
 
 
 def test_plan_command_includes_protocols() -> None:
     plan = Plan(workloads=("set", "register"), protocols=("http", "redis"))
-    with click.Context(run_chaos, info_name="run") as above:
-        given = run_chaos.make_context("run", plan.command().split()[3:], parent=above).params
+    with click.Context(run_chaos, info_name="run") as parent:
+        given = run_chaos.make_context("run", plan.command().split()[3:], parent=parent).params
     assert given["protocols"] == "http,redis"
     assert "--protocol" not in Plan().command()
 
@@ -167,13 +166,20 @@ HTTP_WORKLOADS = tuple(name for name in WORKLOADS if name not in ("jobs", "deadl
 @pytest.mark.parametrize(
     ("options", "workloads", "protocols"),
     [
-        ({}, HTTP_WORKLOADS, ("http",)),
-        ({"workloads": "all"}, HTTP_WORKLOADS, ("http",)),
-        ({"workloads": "all", "protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
-        ({"protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
-        ({"protocols": "http,redis"}, (*HTTP_WORKLOADS, "jobs", "deadline"), ("http", "redis")),
-        ({"protocols": "redis", "workloads": "counter"}, ("counter",), ("redis",)),
-        ({"mutant": "watch-ignored"}, ("register",), ("redis",)),
+        pytest.param({}, HTTP_WORKLOADS, ("http",), id="default"),
+        pytest.param({"workloads": "all"}, HTTP_WORKLOADS, ("http",), id="all"),
+        pytest.param(
+            {"workloads": "all", "protocols": "redis"},
+            ("register", "counter", "jobs", "deadline"),
+            ("redis",),
+            id="all over redis",
+        ),
+        pytest.param({"protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",), id="redis"),
+        pytest.param(
+            {"protocols": "http,redis"}, (*HTTP_WORKLOADS, "jobs", "deadline"), ("http", "redis"), id="http and redis"
+        ),
+        pytest.param({"protocols": "redis", "workloads": "counter"}, ("counter",), ("redis",), id="one over redis"),
+        pytest.param({"mutant": "watch-ignored"}, ("register",), ("redis",), id="mutant"),
     ],
 )
 def test_default_workloads_depend_on_protocols(
@@ -198,8 +204,8 @@ def test_scenarios_cover_single_and_mixed_protocols() -> None:
 @pytest.mark.parametrize(
     ("given", "expected_text"),
     [
-        ({"endpoints": ("http://127.0.0.1:1",)}, "the run starts itself"),
-        ({"mutant": "stock"}, "does not support the Redis and etcd protocols"),
+        pytest.param({"endpoints": ("http://127.0.0.1:1",)}, "the run starts itself", id="external cluster"),
+        pytest.param({"mutant": "stock"}, "does not support the Redis and etcd protocols", id="stock library"),
     ],
 )
 @pytest.mark.parametrize("protocol", ["redis", "etcd"])
@@ -212,14 +218,14 @@ def test_protocol_unsupported_by_target_is_rejected(
 
 
 def test_external_cluster_skips_every_fault_with_a_reason() -> None:
-    possible, skipped = _select_faults(Plan(workloads=("register",), faults=tuple(FAULTS)), probe(None), 5)
+    possible, skipped = _select_faults(Plan(workloads=("register",), faults=tuple(FAULTS)), probe(None), node_count=5)
     assert possible == []
     assert {name for name, _ in skipped} == set(FAULTS)
     assert all("the cluster was not started by this run" in why for _, why in skipped)
 
 
 def test_every_round_of_a_suite_has_other_seeds_and_folders() -> None:
-    wanted = list(suite_plans(["leader-dies", "split"], 3, {"seconds": 5.0}))
+    wanted = list(suite_plans(["leader-dies", "split"], rounds=3, overrides={"seconds": 5.0}))
     assert [name for name, _ in wanted][:2] == ["leader-dies-1", "split-7"]
     assert len({name for name, _ in wanted}) == len({plan.seed for _, plan in wanted}) == 6
     assert {plan.seconds for _, plan in wanted} == {5.0}
@@ -242,14 +248,16 @@ def test_help_lists_choices_and_fits_the_terminal(
     assert main.run(["chaos", command, option, "help"]) == 0
     piped = capsys.readouterr().out.splitlines()
     assert tuple(line.split()[0] for line in piped[1:]) == CHOICES_BY_OPTION[command, option]
+
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert main.run(["chaos", command, option, "help"]) == 0
-    shown = capsys.readouterr().out.splitlines()
-    assert max(map(len, shown)) <= 80
+    wrapped = capsys.readouterr().out.splitlines()
+    assert max(map(len, wrapped)) <= 80
+
     # The same words, with each description wrapped within its own column.
-    assert " ".join(shown).split() == " ".join(piped).split()
-    behind = piped[0].index(piped[0].split()[1])
-    assert tuple(line[:behind].strip() for line in shown[1:] if line[0] != " ") == CHOICES_BY_OPTION[command, option]
+    assert " ".join(wrapped).split() == " ".join(piped).split()
+    column = piped[0].index(piped[0].split()[1])
+    assert tuple(line[:column].strip() for line in wrapped[1:] if line[0] != " ") == CHOICES_BY_OPTION[command, option]
 
 
 def test_non_empty_output_folder_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

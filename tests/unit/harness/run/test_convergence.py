@@ -35,18 +35,20 @@ def scripted_views(monkeypatch: pytest.MonkeyPatch) -> ScriptedViews:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(Topology(tmp_path, "t", (NodeSpec("n1", 1, 2), NodeSpec("n2", 3, 4))))
+    return Cluster(
+        Topology(tmp_path, "t", (NodeSpec("n1", http_port=1, peer_port=2), NodeSpec("n2", http_port=3, peer_port=4)))
+    )
 
 
 async def test_equal_digests_at_one_index_mean_convergence(cluster: Cluster, scripted_views: ScriptedViews) -> None:
     scripted_views["n1"] = [(7, {"n1": (7, "aa"), "n2": (7, "aa")})]
-    assert await wait_converged(cluster, 1) == (7, "aa")
+    assert await wait_converged(cluster, timeout_s=1) == (7, "aa")
 
 
 async def test_converge_waits_for_a_lagging_node(cluster: Cluster, scripted_views: ScriptedViews) -> None:
     scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
     scripted_views["n2"] = [(5, {"n2": (5, "bb")}), (6, {"n2": (6, "cc")}), (7, {"n2": (7, "aa")})]
-    assert await wait_converged(cluster, 5) == (7, "aa")
+    assert await wait_converged(cluster, timeout_s=5) == (7, "aa")
 
 
 async def test_different_digests_at_one_index_are_a_failure_at_once(
@@ -55,7 +57,7 @@ async def test_different_digests_at_one_index_are_a_failure_at_once(
     scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
     scripted_views["n2"] = [(7, {"n2": (7, "bb")})]
     with pytest.raises(NotConverged, match="differ at index 7"):
-        await wait_converged(cluster, 60)
+        await wait_converged(cluster, timeout_s=60)
 
 
 async def test_two_digests_of_one_node_for_one_index_are_a_failure(
@@ -63,16 +65,16 @@ async def test_two_digests_of_one_node_for_one_index_are_a_failure(
 ) -> None:
     scripted_views["n1"] = [(7, {"n1": (7, "aa")}), (7, {"n1": (7, "bb")})]
     with pytest.raises(NotConverged, match="n1 reported two digests for index 7"):
-        await wait_converged(cluster, 60)
+        await wait_converged(cluster, timeout_s=60)
 
 
 async def test_agreement_below_commit_index_is_not_enough(cluster: Cluster, scripted_views: ScriptedViews) -> None:
     scripted_views["n1"] = [(9, {"n1": (7, "aa"), "n2": (7, "aa")})]
     with pytest.raises(NotConverged, match="at or above index 9"):
-        await wait_converged(cluster, 0.1)
+        await wait_converged(cluster, timeout_s=0.1)
 
 
 async def test_silent_node_prevents_convergence(cluster: Cluster, scripted_views: ScriptedViews) -> None:
     scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
     with pytest.raises(NotConverged, match="no common digest"):
-        await wait_converged(cluster, 0.1)
+        await wait_converged(cluster, timeout_s=0.1)

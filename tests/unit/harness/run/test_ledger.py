@@ -10,7 +10,7 @@ KEY = b"k"
 
 
 def record(value: bytes, mod_revision: int) -> Record:
-    return Record(value, mod_revision, mod_revision, 1, 0, ZERO_STAMP)
+    return Record(value, mod_revision, mod_revision, version=1, lease=0, stamp=ZERO_STAMP)
 
 
 @pytest.fixture
@@ -39,7 +39,11 @@ def test_previous_value_is_reported_as_stale(ledger: Ledger) -> None:
     assert finding_kind(ledger, record(b"old", 5)) == "stale"
 
 
-@pytest.mark.parametrize("seen", [record(b"other", 7), record(b"other", 8), record(b"old", 8), record(b"new", 8)])
+@pytest.mark.parametrize(
+    "seen",
+    [record(b"other", 7), record(b"other", 8), record(b"old", 8), record(b"new", 8)],
+    ids=["other value", "other value later", "old value later", "same value later"],
+)
 def test_unexpected_value_or_revision_is_reported_as_altered(ledger: Ledger, seen: Record) -> None:
     assert finding_kind(ledger, seen) == "altered"
 

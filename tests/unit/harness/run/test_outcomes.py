@@ -7,7 +7,8 @@ from kvjepsen.run.outcomes import OutcomeCounter
 
 
 def test_running_totals_equal_those_of_the_finished_history(tmp_path):
-    counter, path = OutcomeCounter(), tmp_path / "history.jsonl"
+    counter = OutcomeCounter()
+    path = tmp_path / "history.jsonl"
     with path.open("wb") as sink:
         recorder = Recorder(sink, on_line=counter.add)
 
@@ -18,11 +19,13 @@ def test_running_totals_equal_those_of_the_finished_history(tmp_path):
         recorder.fail(write(0), "no_quorum")
         recorder.fail(write(0), UNMET)
         recorder.info(write(0), "timeout")
+
         committed, superseded, pending = (write(process, level="one") for process in (1, 2, 3))
         for invocation in (committed, superseded, pending):
             recorder.ok(invocation)
         recorder.ok(committed, revision=2)
         recorder.fail(superseded, "superseded")
+
         recorder.fault("kill")
         recorder.ok(recorder.invoke(4, "read", key="register/a", client=FINAL))
 

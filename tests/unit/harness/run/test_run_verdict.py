@@ -20,12 +20,13 @@ PHASES = [Phase("before", 0, 100), Phase("faults", 100, 200), Phase("after", 200
 
 
 def injected_fault(*effects: str) -> InjectedFault:
-    return InjectedFault("kill", "SIGKILL", ["n1"], "n1", 110, 120, list(effects))
+    return InjectedFault("kill", "SIGKILL", ["n1"], "n1", from_ns=110, to_ns=120, effects=list(effects))
 
 
 def history(times: list[int], key: str = "register/0", client: str = "c") -> History:
     """A write at each of these times, which succeeds at once."""
-    sink, now = io.BytesIO(), [0]
+    sink = io.BytesIO()
+    now = [0]
     recorder = Recorder(sink, lambda: now[0])
     for number, moment in enumerate(times):
         now[0] = moment
@@ -56,23 +57,29 @@ def test_final_reads_are_not_counted_as_client_operations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("doubted", "expected_text"),
+    ("find_reasons", "expected_text"),
     [
-        (
+        pytest.param(
             lambda: vacuity_reasons(history([*range(50), *range(200, 250)]), [injected_fault("election")]),
             "in the phase 'faults'",
+            id="idle phase",
         ),
-        (lambda: vacuity_reasons(active_history(), []), "no fault was injected"),
-        (lambda: vacuity_reasons(active_history(), [injected_fault()]), "kill of n1 had no observable effect"),
-        (
+        pytest.param(lambda: vacuity_reasons(active_history(), []), "no fault was injected", id="no fault"),
+        pytest.param(
+            lambda: vacuity_reasons(active_history(), [injected_fault()]),
+            "kill of n1 had no observable effect",
+            id="fault without effect",
+        ),
+        pytest.param(
             lambda: vacuity_reasons(active_history(), [injected_fault("election")], last_write=False),
             "no write succeeded",
+            id="no last write",
         ),
     ],
 )
-def test_too_little_activity_makes_a_run_vacuous(doubted, expected_text: str) -> None:
-    (doubt,) = doubted()
-    assert expected_text in doubt
+def test_too_little_activity_makes_a_run_vacuous(find_reasons, expected_text: str) -> None:
+    (reason,) = find_reasons()
+    assert expected_text in reason
 
 
 def check(verdict: Verdict, name: str = "staleness") -> tuple[str | None, Check]:
@@ -85,15 +92,21 @@ def linearizability_check(undecided: int) -> tuple[str | None, Check]:
 
 
 def test_worst_result_decides_the_verdict() -> None:
-    good, bad, open_ = check(Verdict.VALID), check(Verdict.INVALID), linearizability_check(undecided=1)
-    assert evaluation.run_verdict([good], [], None) == "passed"
-    assert evaluation.run_verdict([good, bad, open_], ["doubt"], None) == "failed"
-    assert evaluation.run_verdict([good], ["doubt"], "it did not come back") == "failed"
-    assert evaluation.run_verdict([good, open_], ["doubt"], None) == "unknown"
-    assert evaluation.run_verdict([good], ["doubt"], None) == "vacuous"
+    good = check(Verdict.VALID)
+    bad = check(Verdict.INVALID)
+    undecided = linearizability_check(undecided=1)
+
+    assert evaluation.run_verdict([good], reasons=[], problem=None) == "passed"
+    assert evaluation.run_verdict([good, bad, undecided], reasons=["doubt"], problem=None) == "failed"
+    assert evaluation.run_verdict([good], reasons=["doubt"], problem="it did not come back") == "failed"
+    assert evaluation.run_verdict([good, undecided], reasons=["doubt"], problem=None) == "unknown"
+    assert evaluation.run_verdict([good], reasons=["doubt"], problem=None) == "vacuous"
+
     # A checker with nothing to check does not spoil the verdict: here, staleness without bounded reads.
-    assert evaluation.run_verdict([good, check(Verdict.UNKNOWN)], [], None) == "passed"
-    assert evaluation.run_verdict([good, linearizability_check(undecided=0)], ["doubt"], None) == "vacuous"
+    assert evaluation.run_verdict([good, check(Verdict.UNKNOWN)], reasons=[], problem=None) == "passed"
+    assert (
+        evaluation.run_verdict([good, linearizability_check(undecided=0)], reasons=["doubt"], problem=None) == "vacuous"
+    )
 
 
 def test_workload_without_a_decided_check_makes_the_run_vacuous() -> None:
@@ -115,6 +128,7 @@ def history_without_successes() -> History:
                 recorder.info(line, "timeout")
             else:
                 recorder.fail(line, "CannotConnect")
+
     for node in ("n1", "n2", "n3"):
         recorder.observe(node, {"role": None})
     return parse_history(sink)
@@ -122,10 +136,13 @@ def history_without_successes() -> History:
 
 def test_no_check_passes_when_no_operation_succeeded() -> None:
     found = evaluation.run_checks(history_without_successes(), list(WORKLOADS.values()))
+
     verdicts = {(workload, check.name): evaluation.check_json(workload, check)["verdict"] for workload, check in found}
     assert {("register", "linearizable"), ("mixed", "linearizable"), (None, "agreement")} <= set(verdicts)
     assert set(verdicts.values()) == {"unknown"}
-    assert evaluation.run_verdict(found, vacuity_reasons(history_without_successes(), []), None) == "vacuous"
+
+    reasons = vacuity_reasons(history_without_successes(), faults=[])
+    assert evaluation.run_verdict(found, reasons, problem=None) == "vacuous"
 
 
 def test_one_successful_operation_is_enough_for_a_verdict() -> None:
@@ -133,6 +150,7 @@ def test_one_successful_operation_is_enough_for_a_verdict() -> None:
     recorder = Recorder(sink)
     recorder.ok(recorder.invoke(1, "read", key="register/0", client="c", level="quorum"), value=None)
     recorder.fail(recorder.invoke(2, "read", key="register/1", client="c", level="quorum"), "no_quorum")
+
     (check,) = WORKLOADS["register"].checks(parse_history(sink))
     assert check.result.verdict is Verdict.VALID
 
@@ -144,12 +162,14 @@ def test_a_lost_write_is_found_and_named_with_its_key() -> None:
         recorder.invoke(1, "write", key="register/3", value=1, client="c", level="quorum"), revision=5, version=1
     )
     recorder.ok(recorder.invoke(2, "read", key="register/3", client=FINAL, level="quorum", node="n1"), value=None)
+
     found = evaluation.run_checks(parse_history(sink), [WORKLOADS["register"]])
+
     reports = {check.name: evaluation.check_json(workload, check) for workload, check in found}
     for name in ("linearizable", "durability"):
         assert reports[name]["verdict"] == "invalid"
         assert reports[name]["findings"][0]["key"] == "register/3"
-    assert evaluation.run_verdict(found, [], None) == "failed"
+    assert evaluation.run_verdict(found, reasons=[], problem=None) == "failed"
 
 
 def test_finding_is_serialized_with_key_and_operations() -> None:

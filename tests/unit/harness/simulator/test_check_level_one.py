@@ -23,11 +23,10 @@ OWN_STAMP_MS = 1_000
 
 def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
     """A log entry that holds a node's first hints."""
-    return (
-        b"\0" + encode_hints(list(ops), Stamp(OWN_STAMP_MS, 0, "n3", 0), Origin(node, 1, 0, 1, OWN_STAMP_MS)),
-        index,
-        1,
-    )
+    origin = Origin(node, epoch=1, previous_epoch=0, first_sequence=1, wall_ms=OWN_STAMP_MS)
+    command = b"\0" + encode_hints(list(ops), Stamp(OWN_STAMP_MS, 0, "n3", 0), origin)
+    term = 1
+    return command, index, term
 
 
 def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None):
@@ -35,7 +34,8 @@ def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | 
     operation = history.invoke(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
     for node in nodes:
         history.record_attempt(operation, node, 0)
-    operation.last_attempt_ended_s, operation.node_revision = at_s, 0
+    operation.last_attempt_ended_s = at_s
+    operation.node_revision = 0
     if receipt is not None:
         history.record_level_one_write(operation, receipt, at_s)
     return operation
@@ -61,7 +61,8 @@ MISSED_OWN_WRITE = "without a write of its own node"
 def test_read_that_misses_a_pending_write_of_its_node_is_a_violation() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
-    read(history, None, 3.0, 3.0, 0)
+    read(history, None, began_s=3.0, at_s=3.0, revision=0)
+
     with pytest.raises(Violation, match=MISSED_OWN_WRITE):
         check_log(history, [entry(2, "n1", PUT)])
 
@@ -70,11 +71,12 @@ def test_pending_copy_of_a_delete_may_hide_the_write() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
-    read(history, None, 3.0, 3.0, 0)
+    read(history, None, began_s=3.0, at_s=3.0, revision=0)
     log = [
         entry(2, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
         entry(3, "n2", hint_delete(KEY, 11, idempotency_key=b"o")),
     ]
+
     check_log(history, log)
 
 
@@ -83,11 +85,12 @@ def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
-    read(history, None, 3.0, 3.0, 1)
+    read(history, None, began_s=3.0, at_s=3.0, revision=1)
     log = [
         entry(2, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
         entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
     ]
+
     with pytest.raises(Violation, match=MISSED_OWN_WRITE):
         check_log(history, log)
 
@@ -101,7 +104,8 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
     write(history, "put", 1.0, "n1", receipt="n1.1.2" if deleted_first else "n1.1.1")
     if not deleted_first:
         write(history, "delete", at_s, "n1", receipt="n1.1.2")
-    read(history, None, 2.0, 3.0, 0)
+    read(history, None, began_s=2.0, at_s=3.0, revision=0)
+
     ops = (hint_delete(KEY, 5), PUT) if deleted_first else (PUT, hint_delete(KEY, 12))
     if holds:
         check_log(history, [entry(2, "n1", *ops)])
@@ -118,13 +122,16 @@ def test_write_applied_through_another_nodes_copy_need_not_be_visible(copied: bo
     """
     history = History()
     write(history, "put", 1.0, "n1", "n2", receipt="n1.1.1")
-    read(history, Record(b"other", 1, 2, 2, 0, Stamp(20, 0, "n3", 1)), 3.0, 3.0, 2)
+    other = Record(b"other", create_revision=1, mod_revision=2, version=2, lease=0, stamp=Stamp(20, 0, "n3", 1))
+    read(history, other, began_s=3.0, at_s=3.0, revision=2)
+
     idempotency_token = b"o" if copied else None
     log = [
         entry(2, "n2", hint_put(KEY, b"mine" if copied else b"first", 9, idempotency_key=idempotency_token)),
         entry(3, "n3", hint_put(KEY, b"other", 20)),
         entry(4, "n1", hint_put(KEY, b"mine", 30, idempotency_key=idempotency_token)),
     ]
+
     if copied:
         check_log(history, log)
     else:
@@ -135,6 +142,7 @@ def test_write_applied_through_another_nodes_copy_need_not_be_visible(copied: bo
 def test_write_that_nothing_has_superseded_must_take_effect() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
+
     with (
         mock.patch.object(changes, "stamp_of", return_value=(99, 0, "", 0)),
         pytest.raises(Violation, match="no write"),
@@ -157,6 +165,7 @@ def test_stamps_decide_only_between_concurrent_writes(delete_s, delete_ms, appli
     write(history, "put", 5.0, "n1", receipt="n1.1.1").node_revision = applied_revision
     write(history, "delete", delete_s, "n2", receipt="n2.1.1")
     log = [entry(2, "n2", hint_delete(KEY, delete_ms)), entry(3, "n1", PUT)]
+
     if problem is None:
         check_log(history, log)
     else:
@@ -167,7 +176,9 @@ def test_stamps_decide_only_between_concurrent_writes(delete_s, delete_ms, appli
 def test_read_must_not_show_a_write_that_an_applied_delete_supersedes() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1").node_revision = 0
-    read(history, Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 1)), 3.0, 3.0, 1)
+    pending = Record(b"mine", create_revision=0, mod_revision=0, version=0, lease=0, stamp=Stamp(10, 0, "n1", 1))
+    read(history, pending, began_s=3.0, at_s=3.0, revision=1)
+
     with pytest.raises(Violation, match="returned a superseded write"):
         check_log(history, [entry(2, "n2", hint_delete(KEY, 20)), entry(3, "n1", PUT)])
 
@@ -177,6 +188,7 @@ def test_stamps_must_not_decrease_across_a_deletion() -> None:
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     log = [entry(2, "n2", hint_put(KEY, b"other", 20), hint_delete(KEY, 21)), entry(3, "n1", PUT)]
     check_log(history, log)
+
     with (
         mock.patch.object(changes, "stamp_of", return_value=(0, 0, "", 0)),
         pytest.raises(Violation, match="went back"),
@@ -203,7 +215,7 @@ def test_late_copy_is_an_excuse_only_if_the_rival_is_earlier_in_the_log(monkeypa
         handoffs.reverse()
         monkeypatch.setattr(hint_order, "apply_copy", lambda *_: None)  # the bug: the late stamp stays
     log = [
-        level_entry(2, 13),
+        level_entry(2, level=13),
         entry(3, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
         entry(4, *handoffs[0]),
         entry(5, *handoffs[1]),
@@ -220,11 +232,11 @@ def test_held_level_is_no_excuse_for_an_entry_after_the_level_has_risen(monkeypa
     history = History()
     write(history, "put", 1.0, "n2", receipt="n2.1.2")
     log = [
-        level_entry(2, 12),
+        level_entry(2, level=12),
         entry(3, "n3", hint_put(KEY, b"newer", 20)),
-        level_entry(4, level_of_late_copy),
+        level_entry(4, level=level_of_late_copy),
         entry(5, "n1", hint_put(KEY, b"repeated", 30, idempotency_key=b"o")),
-        level_entry(6, 13),
+        level_entry(6, level=13),
         entry(7, "n2", hint_put(KEY, b"repeated", 5, idempotency_key=b"o"), PUT),
     ]
     newer = write(history, "put", 5.0, "n3", receipt="n3.1.1")
@@ -256,6 +268,7 @@ def excuses_of(history, **faults):
 def test_lost_write_is_excused_only_by_its_own_disk() -> None:
     history = History()
     settled(history, "put", 1.0, "n1", state="unknown")
+
     assert excuses_of(history, lost_disks={"n1": 99.0}) == {"lost_disk": 1}
     assert excuses_of(history, rollbacks=[DiskRollback("n1", 0.5, 2.0)]) == {"rollback": 1}
     with pytest.raises(Violation, match="was lost"):
@@ -266,10 +279,12 @@ def test_write_that_was_sent_twice_must_not_undo_a_later_one() -> None:
     history = History()
     repeated = settled(history, "put", 1.0, "n1", "n3", revision=2)
     settled(history, "delete", 5.0, "n2", revision=1)
+
     with pytest.raises(Violation, match="undone the later write"):
         excuses_of(history, clock_jumps_s=2.0)
     assert excuses_of(history, clock_jumps_s=4.0) == {"wrong_clocks": 1}
     assert excuses_of(history, tombstones_max=1) == {"no_tombstone": 1}
+
     repeated.unanswered = 1
     assert excuses_of(history, impaired_until_s={"n1": 6.0}) == {"late_copy": 1}
     with pytest.raises(Violation, match="undone the later write"):
@@ -282,6 +297,7 @@ def test_repeated_write_lets_an_overwritten_value_come_back_only_below_level_13(
     settled(history, "delete", 5.0, "n2", revision=1)
     repeated = settled(history, "delete", 0.5, "n2", "n1", revision=2)
     repeated.last_attempt_ended_s = 6.0
+
     assert excuses_of(history, lowest_feature_level=12) == {"held_level": 1}
     with pytest.raises(Violation, match="undone the later write"):
         excuses_of(history)
@@ -294,6 +310,7 @@ def test_write_may_lose_to_a_later_one_that_a_late_copy_has_superseded(node, at_
     settled(history, "put", 5.0, "n2", state="superseded")
     undone = settled(history, "put", at_s, node, state="superseded")
     undone.began_s = 1.0
+
     with nullcontext() if is_excused else pytest.raises(Violation, match="superseded by a write"):
         assert excuses_of(history) == {"late_copy": 1}
 
@@ -303,7 +320,8 @@ def test_write_after_a_read_at_all_cannot_have_superseded_an_earlier_one() -> No
     settled(history, "put", 1.0, "n1", state="superseded")
     settled(history, "delete", 3.0, "n2", revision=1)
     assert excuses_of(history, clock_jumps_s=9.0, lost_disks={"n1": 99.0}) == {}
-    read(history, None, 2.0, 2.0, 0, level="all")
+
+    read(history, None, began_s=2.0, at_s=2.0, revision=0, level="all")
     with pytest.raises(Violation, match="superseded by no write"):
         excuses_of(history)
 
@@ -312,7 +330,8 @@ def test_write_after_a_read_at_all_cannot_have_superseded_an_earlier_one() -> No
 def test_receipt_proves_that_a_read_has_missed_a_write(level) -> None:
     history = History()
     settled(history, "put", 1.0, "n1", revision=1)
-    read(history, None, 2.0, 2.0, 0, level=level)
+    read(history, None, began_s=2.0, at_s=2.0, revision=0, level=level)
+
     with pytest.raises(Violation, match=f"a read at level {level} without"):
         excuses_of(history)
 

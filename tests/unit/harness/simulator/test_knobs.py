@@ -78,6 +78,7 @@ def sizes():
     for path in paths:
         importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
     importlib.import_module("kvstore.redis.server")  # `namespaces` has only the modules that are loaded
+
     source = "\n".join(path.read_text(encoding="utf-8") for path in paths)
     integers = {name for namespace in namespaces() for name, value in namespace.items() if type(value) is int}
     used = integers & set(re.findall(r"\b[A-Z_0-9]+\b", source))

@@ -15,7 +15,7 @@ def test_shrinking_ends_at_its_time_limit_with_the_best_plan_so_far(monkeypatch)
         runs.append(plan)
         return "it fails" if faults[-1] in plan.faults else None
 
-    shorter = shrink(Schedule(1, False, ("n1",), (), faults, ()), run_plan)
+    shorter = shrink(Schedule(seed=1, tight=False, nodes=("n1",), spares=(), faults=faults, clients=()), run_plan)
 
     assert len(runs) == 3
     assert shorter.faults == faults[8:]

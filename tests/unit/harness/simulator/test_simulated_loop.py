@@ -10,7 +10,8 @@ VARIABLE = ContextVar("variable")
 
 
 def test_kill_runs_the_cleanup_of_a_task_in_its_context_even_if_it_awaits():
-    loop, seen = SimLoop(VirtualTime()), []
+    loop = SimLoop(VirtualTime())
+    seen = []
 
     async def work():
         VARIABLE.set("of the task")
@@ -24,16 +25,21 @@ def test_kill_runs_the_cleanup_of_a_task_in_its_context_even_if_it_awaits():
 
     task = loop.create_task(work())
     loop.run_until_complete(asyncio.sleep(0))
+
     loop.kill()
+
     assert seen == ["of the task"]
     assert inspect.getcoroutinestate(task.get_coro()) == inspect.CORO_CLOSED
 
 
 def test_kill_closes_a_task_that_a_pause_kept_from_starting():
     time = VirtualTime()
-    loop, coroutine = SimLoop(time), asyncio.sleep(0)
+    loop = SimLoop(time)
+    coroutine = asyncio.sleep(0)
     loop.create_task(coroutine)
     loop.pause()
     SimLoop(time).run_until_complete(asyncio.sleep(1))
+
     loop.kill()
+
     assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED

@@ -23,13 +23,13 @@ PUT = HttpRequest("PUT", "/v1/kv/a", {}, b"v", "PUT /v1/kv/{key}")
 @pytest.mark.parametrize(
     ("sent", "writes"),
     [
-        (PUT, []),
-        (PUT.with_parameter("level", "one"), [(b"a", b"v")]),
-        (BATCH, [(b"b", b"v")]),
-        (BATCH.with_parameter("level", "one"), [(b"a", None), (b"b", b"v")]),
-        ([(b"DEL", b"a")], []),
-        ([AT_ONE, (b"DEL", b"a", b"b")], [(b"a", None), (b"b", None)]),
-        ([(b"SELECT", b"1"), AT_ONE, (b"UNLINK", b"a")], [(b"__db1__:a", None)]),
+        pytest.param(PUT, [], id="put"),
+        pytest.param(PUT.with_parameter("level", "one"), [(b"a", b"v")], id="put at one"),
+        pytest.param(BATCH, [(b"b", b"v")], id="batch"),
+        pytest.param(BATCH.with_parameter("level", "one"), [(b"a", None), (b"b", b"v")], id="batch at one"),
+        pytest.param([(b"DEL", b"a")], [], id="DEL"),
+        pytest.param([AT_ONE, (b"DEL", b"a", b"b")], [(b"a", None), (b"b", None)], id="DEL at one"),
+        pytest.param([(b"SELECT", b"1"), AT_ONE, (b"UNLINK", b"a")], [(b"__db1__:a", None)], id="another database"),
     ],
 )
 def test_writes_at_one(sent, writes):
