@@ -88,8 +88,10 @@ class HeldCopy(asyncio.Protocol):
     """Holds back the first request of `route`, as the socket of a stalled node does, and breaks its connection."""
 
     def __init__(self, store, route):
-        self._store, self._route = store, route
-        self._socket, self._data = None, b""
+        self._store = store
+        self._route = route
+        self._socket = None
+        self._data = b""
         self._response = store.cluster.loop.create_future()
         store.wiretap.on_request = self._on_request
 
@@ -104,6 +106,7 @@ class HeldCopy(asyncio.Protocol):
     def deliver(self):
         """Let the node execute the copy, and return the status of its response."""
         assert self._data, f"no request of {self._route} was sent"
+
         cluster = self._store.cluster
         socket, _ = cluster.run(self._store.wiretap.dial(cluster.loop, lambda: self, self._store.leader, 80))
         socket.write(self._data)
@@ -129,15 +132,19 @@ def check_later_write_stands(store, route, row, later):
     """Returns the result of `row`. There is nothing to check if that is an error."""
     if name_of(row) in ("disable_auth", "rotate_keys") and not credentials(store):
         store.run(call.enable_auth(PASSWORD))
+
     copy = HeldCopy(store, route)
     client = store.client(**credentials(store))  # it stays open, and so does its session
     result = store.run(row) if isinstance(row, str) else store.cluster.run(store.call(row, client))
-    if not isinstance(result, Exception) and not getattr(result, "exit_code", 0):
+
+    failed = isinstance(result, Exception) or getattr(result, "exit_code", 0)
+    if not failed:
         for write in later:
             assert not isinstance(store.run(write, **credentials(store)), Exception)
         before = state_of(store)
         assert copy.deliver() in (200, 201, 202, 401, 409)
         assert state_of(store) == before
+
     store.cluster.run(client.close())
     return result
 
@@ -180,7 +187,9 @@ def test_write_whose_name_the_cluster_would_ignore_is_sent_once(route, row):
 def test_events_that_the_copy_of_a_delivery_takes_are_delivered_again():
     with TableStore().with_samples() as store:
         copy = HeldCopy(store, "POST /v1/streams/{stream}/consume")
-        store.run(call.acknowledge("s", "g", store.run(call.consume("s", "g", "c", limit=2))))
+        events = store.run(call.consume("s", "g", "c", limit=2))
+        store.run(call.acknowledge("s", "g", events))
+
         assert copy.deliver() == 200
         assert [event.id for event in store.run(call.consume("s", "g", "c", idle_s=0.5))] == ["3-0"]
 
@@ -189,8 +198,10 @@ def test_events_that_the_copy_of_a_delivery_takes_are_delivered_again():
 def test_delivery_is_not_sent_twice_to_a_slow_node(options):
     with TableStore().with_samples() as store:
         store.cluster.pause(store.leader)
+
         store.cluster.loop.call_later(3.0, store.cluster.resume, store.leader)
         assert len(store.run(call.consume("s", "g", "c", limit=1), **options)) == 1
+
         store.cluster.run_for(5.0)
         assert store.run(call.stream("s"))["groups"][0]["pending"] == 1
 

@@ -47,7 +47,7 @@ def shared_store():
 
 
 def three_nodes(*, dead):
-    with TableStore(3).with_samples() as store:
+    with TableStore(nodes=3).with_samples() as store:
         for name in store.followers[:dead]:
             store.cluster.kill(name)
         store.cluster.run_for(2)
@@ -409,7 +409,9 @@ def test_lease_is_granted_with_its_time_to_live(shared_store, row, monkeypatch):
 
     for module in ("lock", "elect"):
         monkeypatch.setattr(f"kvcli.commands.{module}.run_and_release", release_at_once)
+
     assert_succeeded(shared_store.run(row))
+
     (grant,) = [request for request in shared_store.wiretap.requests if re.match(r"POST /v1/leases[? ]", request)]
     assert json.loads(grant.partition("\r\n\r\n")[2]) == {"ttl_seconds": 7}
 
@@ -417,12 +419,14 @@ def test_lease_is_granted_with_its_time_to_live(shared_store, row, monkeypatch):
 def test_dead_letters_are_limited_to_the_newest(store):
     letters = [StreamEvent(f"{ms}-0", ((b"deadid", b"%d-0" % ms),)) for ms in (1, 2, 3)]
     store.run(call.restore([KeyPart(b"s.dead", "stream", letters)]))
+
     assert names_in(store.run("kv events dead s --limit 2")) == ["3-0", "2-0"]
 
 
 def test_maintenance_of_an_instance_begins_and_ends(store):
     instances = HostInstances((ServiceInstance("web-80", "web", "unused", 80, created_at_ms=1),))
     store.run_with_client(lambda kv: kv.txn(then=instances_table(kv).step("h", instances)))
+
     for argument, reason in [("repair", "repair"), ("--end", "")]:
         assert_succeeded(store.run(f"kv service maintenance web-80 {argument} --host h"))
         (instance,) = store.run_with_client(lambda kv: instances_table(kv).get("h")).row.instances
@@ -438,13 +442,17 @@ def test_blocking_client_forwards_every_argument(name, monkeypatch):
     """Its other methods are generated from those of AsyncClient."""
     original = getattr(AsyncClient, name)
     given = {parameter: object() for parameter in inspect.signature(original).parameters.keys() - {"self", "pacing"}}
+
     with Client("http://unused") as client:
-        monkeypatch.setattr(AsyncClient, name, spy := create_autospec(original, side_effect=Forwarded))
+        spy = create_autospec(original, side_effect=Forwarded)
+        monkeypatch.setattr(AsyncClient, name, spy)
         with pytest.raises(Forwarded):
             getattr(client, name)(**given)
+
     spy.assert_called_once_with(ANY, **given)
 
 
+# The names of the arguments that must have a row.
 GUARDED = re.compile(
     r"level|if_\w+|compare|(min_)?revision|max_staleness_ms|prefix|start|from|end|after|before|limit|reverse"
     r"|ttl(_seconds)?|lease|idempotency_key"
@@ -461,7 +469,8 @@ TESTED_SEPARATELY = [
 def arguments_of(row):
     if isinstance(row, str):
         return [flag.replace("-", "_") for flag in re.findall(r"--([\w-]+)", row)]
-    return row[2]
+    _, _, options = row
+    return options
 
 
 def test_every_such_argument_has_a_row():
@@ -474,8 +483,10 @@ def test_every_such_argument_has_a_row():
     for path, command in COMMAND_TREE.items():
         flags = " ".join(option.opts[0] for option in command.params if option.expose_value)
         declared |= {(f"kv {path}", flag) for flag in arguments_of(flags)}
+
     rows = AT_LEVEL_ONE + AT_LEVEL_ALL + TOO_STALE + FALSE_CONDITIONS + REUSED_IDEMPOTENCY_KEYS + EXPIRING_KEYS + LEASES
     rows += BENCHMARKS + TESTED_SEPARATELY
     rows += [row for row, *_ in SELECTIONS + CONTENTS + CHANGED_KEYS + CHANGED_STATE]
+
     covered = {(name_of(row), argument) for row in rows for argument in arguments_of(row)}
     assert {(name, argument) for name, argument in declared - covered if GUARDED.fullmatch(argument)} == set()

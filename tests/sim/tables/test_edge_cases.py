@@ -67,6 +67,7 @@ def test_node_explains_its_refusal(store, row, error_class, message):
 def test_event_is_taken_over_only_after_it_has_been_idle(store):
     store.run(call.consume("s", "g", "first"))
     assert store.run(call.consume("s", "g", "second", idle_s=2)) == []
+
     store.cluster.run_for(2.5)
     assert names_in(store.run(call.consume("s", "g", "second", idle_s=2))) == ["1-0", "2-0", "3-0"]
 
@@ -103,6 +104,7 @@ def test_transaction_means_the_same_after_a_round_trip_through_json():
     then = [txn.Put(b"a", b"\xff", lease=7), txn.Put(b"b", b"", keep_lease=True), txn.Delete(b"c"), txn.Get(b"d")]
     otherwise = [txn.Range(prefix=b"\xff", limit=2, reverse=True), txn.DeleteRange(start=b"a", end=b"b")]
     assert txn.parse_steps(json.loads(txn.body(compare, then, otherwise))) == (compare, then, otherwise)
+
     defaults = {"then": [{"op": "range", "start": "a"}, {"op": "put", "key": "a", "value": ""}]}
     assert txn.parse_steps(defaults) == ([], [txn.Range(start=b"a"), txn.Put(b"a", b"")], [])
 
@@ -131,6 +133,7 @@ def test_node_claims_events_from_the_millisecond_at_which_they_are_idle(store, i
     store.run(call.consume("s", "g", "first"), sessions=False)
     delivered_ms = node.machine.last_stamp.ms
     store.cluster.run_for(10.0)  # so that log time ignores the jump back
+
     with patch.object(node.host_clock, "wall_ms", return_value=delivered_ms + idle_ms):
         assert len(store.run(call.consume("s", "g", "second", idle_s=2))) == taken
 

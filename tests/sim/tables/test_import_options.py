@@ -10,12 +10,17 @@ from tests.support.table_store import TableStore
 @pytest.mark.parametrize(
     ("arguments", "exit_code", "keys"),
     [
-        ("--tree tree --prefix p/", Exit.OK, [b"p/a.txt", b"p/b.env"]),
-        ("--tree tree --include *.txt --database 2 --prefix p/", Exit.OK, [database_prefix(2) + b"p/a.txt"]),
-        ("--tree tree --strip-prefix a.", Exit.OK, [b"txt"]),
-        ("tree/b.env --database 2", Exit.OK, [database_prefix(2) + b"NAME"]),
-        ("leased.ndjson --skip-leased", Exit.OK, [b"a"]),
-        ("broken.ndjson", Exit.INVALID, []),
+        pytest.param("--tree tree --prefix p/", Exit.OK, [b"p/a.txt", b"p/b.env"], id="tree"),
+        pytest.param(
+            "--tree tree --include *.txt --database 2 --prefix p/",
+            Exit.OK,
+            [database_prefix(2) + b"p/a.txt"],
+            id="tree with include",
+        ),
+        pytest.param("--tree tree --strip-prefix a.", Exit.OK, [b"txt"], id="tree with strip-prefix"),
+        pytest.param("tree/b.env --database 2", Exit.OK, [database_prefix(2) + b"NAME"], id="env file"),
+        pytest.param("leased.ndjson --skip-leased", Exit.OK, [b"a"], id="leased keys"),
+        pytest.param("broken.ndjson", Exit.INVALID, [], id="broken file"),
     ],
 )
 def test_imported_keys(arguments, exit_code, keys, tmp_path, monkeypatch):
@@ -28,6 +33,7 @@ def test_imported_keys(arguments, exit_code, keys, tmp_path, monkeypatch):
         "broken.ndjson": '{"key": "a", "value": "1"}\n{"key": \n',
     }.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
+
     with TableStore() as store:
         assert store.run(f"kv import {arguments}").exit_code == exit_code
         assert sorted(store.cluster.node(store.leader).machine.names(b"", None)) == keys

@@ -13,10 +13,12 @@ from tests.support.table_store import TableStore
 @pytest.mark.parametrize(
     ("second_batch", "exit_code", "message"),
     [(NoQuorum("no majority"), Exit.REFUSED, "stopped after 2 of 5 keys"), ((3, 1), Exit.OK, "1 key is left")],
+    ids=["refused", "key is left"],
 )
 def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message):
     with TableStore() as store, patch.object(AsyncClient, "delete_keys", side_effect=[(2, 3), second_batch]):
         finished = store.run("kv delete --prefix k/ --all-types")
+
     assert finished.exit_code == exit_code
     assert message in finished.messages
     assert "retried" not in finished.messages

@@ -51,7 +51,7 @@ def test_options_that_contradict_each_other_are_refused_before_anything_is_sent(
 
 
 def test_default_and_missing_ok_excuse_only_an_absent_key():
-    with TableStore(3).with_samples() as store:
+    with TableStore(nodes=3).with_samples() as store:
         assert store.run("kv get absent --default -1") == (Exit.OK, "-1", "")
         assert store.run("kv get absent --default ''") == (Exit.OK, "", "")
         assert '"value": "x"' in store.run("kv get absent --default x -o json").output
@@ -113,4 +113,5 @@ def test_output_messages_and_exit_codes(mode):
         for line in SESSION:
             exit_code, output, messages = store.run(f"kv -o {mode} {line}")
             transcript += f"$ kv {line.partition(' <<<')[0]}\n{output}[exit {exit_code}]\n{messages}\n"
+
     check_golden(f"key_commands_{mode}", VARYING.sub("*", transcript))

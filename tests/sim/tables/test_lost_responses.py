@@ -82,9 +82,9 @@ def majority_dies(store, socket):
 
 
 def lose_response(store, number, fault):
-    """Lose the response to the write request of this number, from 0, and call `fault` at that moment.
+    """Lose the response to a write request, and call `fault` at that moment. The first request has the `number` 0.
 
-    Returns a list that then holds the socket.
+    Returns a list, to which the socket of that request is added.
     """
     broken = []
 
@@ -120,10 +120,13 @@ def check_each_lost_response(row, fault, **options):
     """Run `row` once for each write request that it sends, and lose the response to that request."""
     nodes = 3 if fault is majority_dies or FOLLOWER in str(row) else 1
     for number in itertools.count():
-        with TableStore(nodes).with_samples() as store:
+        with TableStore(nodes=nodes).with_samples() as store:
             broken = lose_response(store, number, fault)
-            started, keys = store.cluster.time.now, store.keys()
+            started = store.cluster.time.now
+            keys = store.keys()
+
             result = store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S, **options)
+
             assert broken or number, f"no write was sent: {result}"
             if name_of(row) in ("lock", "elect") and isinstance(result, NoQuorum):
                 # The retry got its result, and the next request was refused: the put of the key, or the read after it.
@@ -131,6 +134,7 @@ def check_each_lost_response(row, fault, **options):
             else:
                 assert_success_or_unknown_outcome(result)
             assert store.cluster.time.now - started < CLIENT_TIMEOUT_S / 2
+
         if not broken or name_of(row) not in SEVERAL_WRITES:
             return
 
@@ -141,7 +145,7 @@ def check_each_lost_response(row, fault, **options):
 )
 def test_advice_after_a_lost_response_fits_the_command(command, check):
     with TableStore() as store:
-        lose_response(store, 0, node_freezes)
+        lose_response(store, number=0, fault=node_freezes)
         assert f"Once it has, this shows it: {check}" in store.run(with_timeout(command)).messages
 
 
@@ -188,15 +192,16 @@ def test_increment_that_times_out_before_the_request_that_it_shares(lost, outcom
 )
 def test_retried_delete_of_all_types_reports_what_its_first_attempt_deleted(row, exit_code, message):
     with TableStore().with_samples() as store:
-        lose_response(store, 0, connection_resets)
+        lose_response(store, number=0, fault=connection_resets)
         finished = store.run(row)
+
     assert finished.exit_code == exit_code
     assert message in finished.output + finished.messages
 
 
 def test_retried_delete_of_a_group_says_that_it_existed():
     with TableStore().with_samples() as store:
-        lose_response(store, 0, connection_resets)
+        lose_response(store, number=0, fault=connection_resets)
         assert store.run(call.delete_group("s", "g")) is True
 
 
@@ -212,6 +217,7 @@ def test_read_ends_by_its_deadline_and_has_no_outcome(frozen_store, row):
     started = frozen_store.cluster.time.now
     error = frozen_store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S)
     assert (type(error), error.outcome) == (DeadlineExceeded, None)
+
     # A node gets 30 s to write a snapshot. A single address is tried three times, since it may lead to several nodes.
     allowed_s = 3 * 30 if name_of(row) == "backup" else TIMEOUT_S
     assert frozen_store.cluster.time.now - started == pytest.approx(allowed_s, abs=0.25)

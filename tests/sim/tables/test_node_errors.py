@@ -66,6 +66,7 @@ def assert_fails(cluster, name, request, code, outcome, **fields):
         cluster.run(cluster.call(name, request))
     expected = {"code": code, "outcome": outcome, **fields}
     assert {field: getattr(raised.value, field) for field in expected} == expected
+
     node = running(cluster, name)
     assert (node.reads.open, node.writes_pending, node.proposals_waiting) == (0, (0, 0), 0)
 
@@ -73,6 +74,7 @@ def assert_fails(cluster, name, request, code, outcome, **fields):
 def test_node_without_a_majority_names_the_missing_voters(cluster):
     isolate(cluster, "n1")
     cluster.run_for(4.0)
+
     for outcome, requests in ((None, READS), ("not_applied", [put(), put(ALL), keep_alive, add_member])):
         for request in requests:
             assert_fails(cluster, "n1", request, "no_quorum", outcome, required=2, missing=("n2", "n3"))
@@ -93,6 +95,7 @@ def test_timeout_of_a_read_is_safe_to_retry_and_that_of_a_write_is_not(cluster, 
 def test_request_that_needs_a_frozen_member_names_it(cluster):
     leader, healthy, frozen = leader_and_followers(cluster)
     cluster.pause(frozen)
+
     for request, code, outcome, required in [
         (get(ALL), "members_unreachable", None, 3),
         (put(ALL), "members_unreachable", "not_applied", 3),
@@ -111,11 +114,13 @@ def test_read_at_all_counts_the_voters_that_have_reported_the_key(cluster):
 def test_fenced_node_refuses_clients_and_peers(cluster):
     leader, fenced, _ = leader_and_followers(cluster)
     running(cluster, fenced).peer_refuses_start(leader, "a newer process runs")
+
     for level in (ONE, QUORUM, ALL):
         assert_fails(cluster, fenced, get(level), "not_a_voter", None, level=level)
     for request, level in [(watch, QUORUM), (backup, QUORUM), (get(ONE, max_staleness_s=9), ONE), (receipt(""), None)]:
         assert_fails(cluster, fenced, request, "not_a_voter", None, level=level)
     assert_fails(cluster, fenced, put(ONE), "not_a_voter", "not_applied", level=ONE)
+
     for request in [
         call(fenced, peer_api.DRAIN),
         call(fenced, peer_api.SURVEY, peer_api.SurveyRequest([b"k"])),
@@ -158,13 +163,15 @@ def test_request_that_has_ended_makes_room_for_the_next(cluster, monkeypatch):
     for bound in ("READS_PENDING_MAX", "PROPOSALS_PENDING_MAX", "STREAM_WAITS_MAX", "BACKUPS_MAX"):
         monkeypatch.setattr(limits, bound, 1)
     leader = cluster.leader()
+
     for request in [put(), put(ALL), get(), get(ALL), get(ONE, max_staleness_s=9), wait_for_events] * 2:
         cluster.run(cluster.call(leader, request))
+
     for _ in range(2):
         opened = cluster.run(cluster.call(leader, lambda node: node.backup(level=QUORUM, timeout_s=5)))
         assert_fails(cluster, leader, backup, "overloaded", None)
         opened.close()
-        opened.close()
+        opened.close()  # must not free a second slot
 
 
 def test_busy_node_keeps_room_for_the_reads_of_its_peers(cluster, monkeypatch):
@@ -179,6 +186,7 @@ def test_busy_node_keeps_room_for_the_reads_of_its_peers(cluster, monkeypatch):
         return node._calls.call_each(["n2"] * 6, peer_api.FLUSH_SUBSCRIBERS, peer_api.EMPTY, deadline)
 
     cluster.run(cluster.call("n1", occupy_slots))
+
     for method in (peer_api.LAST_HINT, peer_api.SINGLE_WRITE, peer_api.WRITES):
         assert_fails(cluster, "n1", call("n2", method), "overloaded", "not_applied")
     assert cluster.run(cluster.call("n1", get(ALL))).record is None
@@ -191,6 +199,7 @@ def test_completed_requests_do_not_stay_in_memory_until_their_deadlines(cluster)
             cluster.run(cluster.call(name, lambda node, level=level: node.get(b"k", level=level, timeout_s=50)))
         cluster.run(cluster.call(name, lambda node: node.keep_alive([7], timeout_s=50)))
     cluster.run_for(0.1)
+
     for name in NODES:
         node = running(cluster, name)
         assert not any(node.deadlines._buckets.values())

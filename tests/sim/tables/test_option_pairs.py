@@ -23,9 +23,11 @@ def documents(finished):
 
 
 def test_export(store):
-    for prefix, strip, only in product(("", "k", "k/2", "s"), ("", "k/"), ("", "--strings-only")):
-        row = f"kv export --prefix '{prefix}' --strip-prefix '{strip}' {only}"
-        keys = [key for key in (KEYS if only else [*KEYS, "s"]) if key.startswith(prefix) and key.startswith(strip)]
+    for prefix, strip, strings_only in product(("", "k", "k/2", "s"), ("", "k/"), ("", "--strings-only")):
+        row = f"kv export --prefix '{prefix}' --strip-prefix '{strip}' {strings_only}"
+        keys = [
+            key for key in (KEYS if strings_only else [*KEYS, "s"]) if key.startswith(prefix) and key.startswith(strip)
+        ]
         assert {line["key"] for line in documents(store.run(row))} == {key.removeprefix(strip) for key in keys}, row
 
 
@@ -47,12 +49,14 @@ def test_listing(store):
     store.run("kv delete k/2")
     store.run("kv put k/0 new-value")
     store.run("kv events publish k/00 data")
+
     for pair in combinations(LISTING_OPTIONS, 2):
         keys = KEYS if "--revision 1" in pair else ["a", "k/0", "k/3", "z"]
         if "--all-types" in pair:
             keys = sorted([*keys, "k/00", "s"])
         if "--limit 3" in pair:
             keys = keys[:3]
+
         finished = store.run(f"kv get '' --prefix {' '.join(pair)}")
         if pair in REFUSED_LISTINGS:
             assert (finished.exit_code, finished.output) == (Exit.USAGE, ""), pair
@@ -73,6 +77,7 @@ def test_put_with_a_condition_and_a_lifetime(store):
         store.run("kv put z 1")
         (written,) = documents(store.run("kv put k/2 1 -o json"))
         lease = store.run_with_client(lambda kv: kv.grant(2))
+
         for condition, keys in conditions.items():
             options = f"{condition.format(written['revision'])} {lifetime.format(lease)}"
             for key, holds in zip(keys, (False, True), strict=True):
@@ -80,19 +85,27 @@ def test_put_with_a_condition_and_a_lifetime(store):
                 if repeatable:
                     row += f" --idempotency-key '{row}'"
                     store.run(row)
-                assert (store.run(row).exit_code == Exit.OK, store.values().get(key) == b"changed") == (holds, holds), (
-                    row
-                )
+                succeeded = store.run(row).exit_code == Exit.OK
+                changed = store.values().get(key) == b"changed"
+                assert (succeeded, changed) == (holds, holds), row
+
         store.cluster.run_for(3)
         assert store.keys() == ["a", "k/1", "k/3", "s"], lifetime
 
 
 @pytest.mark.parametrize("all_types", ["", "--all-types"])
-@pytest.mark.parametrize(("bounds", "strings"), [("--prefix s", []), ("--start k/2 --end z", ["k/2", "k/3"])])
+@pytest.mark.parametrize(
+    ("bounds", "strings"),
+    [("--prefix s", []), ("--start k/2 --end z", ["k/2", "k/3"])],
+    ids=["prefix", "start and end"],
+)
 def test_dry_run_counts_what_the_delete_removes(store, bounds, strings, all_types):
-    before, removed = store.keys(), [*strings, "s"] if all_types else strings
+    before = store.keys()
+    removed = [*strings, "s"] if all_types else strings
+
     (counted,) = documents(store.run(f"kv delete {bounds} {all_types} --dry-run --yes -o json"))
     assert (counted["deleted"], store.keys()) == (len(removed), before)
+
     store.run(f"kv delete {bounds} {all_types} --yes")
     assert store.keys() == [key for key in before if key not in removed]
 
@@ -106,10 +119,13 @@ def test_watch_of_the_past(store):
     for row in ("kv put k/10 3", "kv put k/2 4", "kv delete k/1", "kv put k/1 6"):
         store.run(row)
     changes = [(2, "k/1", "1"), (3, "k/10", None), (5, "k/1", "2"), (6, "k/1", None)]
+
     for prefix, start, previous in product(("", "--prefix"), (2, 3), ("", "--previous")):
         row = f"kv watch k/1 {prefix} --from {start} {previous} --limit 2 -o json"
         expected = [
-            (at, old if previous else None) for at, key, old in changes if at >= start and (prefix or key == "k/1")
+            (revision, old if previous else None)
+            for revision, key, old in changes
+            if revision >= start and (prefix or key == "k/1")
         ]
         found = [(event["revision"], (event.get("previous") or {}).get("value")) for event in documents(store.run(row))]
         assert found == expected[:2], row

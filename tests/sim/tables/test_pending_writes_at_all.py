@@ -52,17 +52,18 @@ ONLY_STREAMS = {"DELETE /v1/streams/{stream}"}  # a write at level one is always
 
 @pytest.fixture(autouse=True)
 def slow_handoff(monkeypatch):
+    send = Forwarder._send
+
     async def delayed(*arguments):
         await asyncio.sleep(HANDOFF_S)
         return await send(*arguments)
 
-    send = Forwarder._send
     monkeypatch.setattr(Forwarder, "_send", delayed)
 
 
 @pytest.fixture(scope="module", params=[LEVEL, NAMED_ADMINISTRATION - 1])
 def store(request):
-    with TableStore(3, feature_level=request.param) as store:
+    with TableStore(nodes=3, feature_level=request.param) as store:
         store.cluster.run_for(1.0)
         yield store
 
@@ -73,8 +74,10 @@ def test_call_follows_the_pending_write(store, route, row):
         store.run(call.delete_keys("", **ALL))
         write_one(store.cluster, store.followers[0], b"k", b"1")
         store.cluster.run_for(pause_s)
+
         result = store.run(row)
         assert route in map(route_of, store.wiretap.requests)
+
         store.cluster.run_for(2 * HANDOFF_S)
         return re.sub(r"revision[= ]\d+|stamp=[^)]*", "", repr(result)), store.values()
 
@@ -89,24 +92,33 @@ def test_read_of_a_range_refuses_the_level(store, row):
 LISTING = ("FLUSHDB", "FLUSHALL", "MULTI; FLUSHDB; EXEC", "MULTI; KEYS *; SET x 2; EXEC", "MULTI; DBSIZE; EXEC")
 
 
-@pytest.mark.parametrize("requests", [LISTING, pytest.param(REDIS_REQUESTS, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "requests", [LISTING, pytest.param(REDIS_REQUESTS, marks=pytest.mark.long)], ids=["listing", "all"]
+)
 @pytest.mark.parametrize("feature_level", [LEVEL, DELETE_MARKS - 1])
 def test_redis_command_follows_the_pending_write(requests, feature_level):
-    def send(text):
+    def send(site, connection, text):
         return site.run(connection.request(*(tuple(command.split()) for command in text.split(";"))))
 
-    def replies(request, pause_s):
-        send("KV.LEVEL all; DEL k x")
+    def replies(site, connection, request, pause_s):
+        send(site, connection, "KV.LEVEL all; DEL k x")
         site.put_at_one("k")
-        cluster.run_for(pause_s)
-        return repr(send(f"{request}; MGET k x"))
+        site.cluster.run_for(pause_s)
+        return repr(send(site, connection, f"{request}; MGET k x"))
 
     cluster = SimCluster(NODES, seed=1, segment_bytes=1 << 20)
     cluster.feature_levels_max = dict.fromkeys(NODES, feature_level)
     with deterministic(cluster):
         site = Site(cluster)
         connection = site.run(site.protocols.connect(site.other))
-        assert [each for each in requests if replies(each, 0) != replies(each, 2 * HANDOFF_S)] == []
+
+        differing = []
+        for request in requests:
+            while_pending = replies(site, connection, request, pause_s=0)
+            once_applied = replies(site, connection, request, pause_s=2 * HANDOFF_S)
+            if while_pending != once_applied:
+                differing.append(request)
+        assert differing == []
     cluster.close()
 
 

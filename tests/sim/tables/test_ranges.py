@@ -31,7 +31,7 @@ def selected(prefix=b"", start=b"", end=b"\xff"):
 
 @pytest.fixture
 def site():
-    with patch.multiple(limits, **dict.fromkeys(PAGE_LIMITS, 2)), closing(Site(1)) as site:
+    with patch.multiple(limits, **dict.fromkeys(PAGE_LIMITS, 2)), closing(Site(size=1)) as site:
         yield site
 
 
@@ -64,6 +64,7 @@ def test_reads_of_the_present(site, kv):
         assert await keys_of(kv.list_keys(**bounds)) == await keys_of(kv.dump(**bounds)) == keys, bounds
         assert (await kv.count_keys(**bounds)).strings == len(keys), bounds
         assert (await kv.delete_range(**bounds, dry_run=True)).deleted == len(keys), bounds
+
         (last,) = (await kv.txn(then=txn.Range(**bounds, limit=2, reverse=True))).results
         assert (list(dict(last.records)), last.count, last.more) == (keys[::-1][:2], len(keys), len(keys) > 2), bounds
 
@@ -81,15 +82,18 @@ def test_reads_of_the_past(site, kv):
 
 def test_reads_with_pending_writes(monkeypatch):
     monkeypatch.setattr(limits, "RANGE_LIMIT_DEFAULT", 2)
-    with closing(Site(2)) as site:
+    with closing(Site(size=2)) as site:
         kv = site.client(site.names[1])
         site.run(put_all(kv, [*KEYS[::2], "bb", "e"]))
         site.cluster.run_for(0.2)
+
+        # Without a majority, these writes stay pending. Together with the applied ones, they leave exactly KEYS.
         site.cluster.kill(site.names[0])
         for key in KEYS[1::2]:
             site.run(kv.put(key, "v", level="one"))
         for key in ("bb", "e"):
             site.run(kv.delete(key, level="one"))
+
         for bounds in SELECTIONS:
             site.run(check_strings(kv, bounds, level="one"))
             assert site.run(keys_of(kv.list_keys(**bounds, level="one"))) == selected(**bounds), bounds
@@ -126,6 +130,7 @@ def test_keys_of_all_types_are_merged_in_order(site, kv):
     redis = site.run(site.protocols.connect("n1"))
     site.run(redis.request(*(("SADD", key, 1) for key in KEYS[1::3])))
     site.run(redis.request(*(("XADD", key, "*", "f", "v") for key in KEYS[2::3])))
+
     for bounds in SELECTIONS:
         site.run(check(bounds))
 
@@ -142,6 +147,7 @@ def test_etcd_filters_and_sorts_all_pages_before_it_applies_the_limit(site, kv):
         site.run(kv.put(KEYS[position], "v"))
     records, _ = read()
     assert [base64.b64decode(record["key"]) for record in records] == KEYS[:-1]
+
     sort_keys = {
         "KEY": records.index,
         "CREATE": lambda record: int(record["create_revision"]),
@@ -151,19 +157,24 @@ def test_etcd_filters_and_sorts_all_pages_before_it_applies_the_limit(site, kv):
         ordered = sorted(records, key=sort_keys[field])
         bound = {f"{side}_{field.lower()}_revision": sort_keys[field](ordered[2])}
         kept = sorted(ordered[2:] if side == "min" else ordered[:3], key=sort_keys[target], reverse=order == "DESCEND")
+
         found = read(**bound, sort_target=target, sort_order=order, limit=3)
         assert found == (kept[:3], len(kept) > 3), (bound, target, order)
 
 
 def test_etcd_reads_all_pages_at_one_revision(site, kv, monkeypatch):
-    async def put_after_each_page(*arguments, pages=etcd_kv._pages):
+    pages = etcd_kv._pages
+
+    async def put_after_each_page(*arguments):
         async for page in pages(*arguments):
             yield page
             await site.leader.write(commands.put(b"cc", b"later"), timeout_s=1.0)
 
     site.run(put_all(kv))
     monkeypatch.setattr(etcd_kv, "_pages", put_after_each_page)
+
     records = site.run(site.protocols.etcd("n1", "range", ETCD_SPAN))["kvs"]
+
     assert [base64.b64decode(record["key"]) for record in records] == KEYS[:-1]
     assert site.run(kv.get_text("cc")) == "later"
 
@@ -205,6 +216,7 @@ def test_redis_ranges(redis):
     for ((low, high), open_low, open_high), (template, inclusive, part) in product(bounds, REDIS_RANGES):
         marks = {False: inclusive, True: "("}
         command = template.format(low=f"{marks[open_low]}{low}", high=f"{marks[open_high]}{high}")
+
         found = [int(each if isinstance(each, bytes) else each[0].removesuffix(b"-1")) for each in redis(command)]
         assert found == [each for each in MEMBERS if low + open_low <= each <= high - open_high][part], command
 

@@ -1,4 +1,8 @@
-"""A request that arrives while its node replays the log has the same result as one that arrives afterwards."""
+"""A request that arrives while its node replays the log has the same result as one that arrives afterwards.
+
+A row such as `call.get("a")` describes a call of the client. It unpacks into the method's name, the arguments and the
+options, and `TableStore.run` executes it.
+"""
 
 import inspect
 import re
@@ -23,26 +27,39 @@ from tests.support.servers.simulated_site import Site
 from tests.support.store.sim_levels import ALL, NODES, write
 from tests.support.table_store import KEYS, METHODS, TableStore, name_of, route_of, row_id
 
-ENTRIES = 40
-ENTRY_S = 0.01
-READS_AT_ONE = [
-    getattr(call, name)(*arguments, **options, level="one")
-    for name, arguments, options in READS
-    if "level" in inspect.signature(METHODS[name]).parameters and name != "delete_range"
-]
+ENTRIES = 40  # the puts that make the log long
+ENTRY_S = 0.01  # the time to replay one entry
+
+# What differs between two runs: addresses of objects, times, and the position in the log.
+VARYING = re.compile(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms|applied_index)=\d+")
+
 # These describe the process as it is, or read no replicated state. Monitoring needs them during a replay.
 ABOUT_THE_NODE = re.compile(r"GET /(v1/(cluster|odds|reports.*|metrics/recent)|(?!v1/).*)$")
 METHODS_ABOUT_THE_NODE = {"cluster", "cluster_document", "metrics"}
-ROWS = [row for row in READS + WRITES if name_of(row) not in {*METHODS_ABOUT_THE_NODE, "follow"}]
-ROWS.append(call.follow("s", after="3-0"))
-READS_AT_ONE.append(call.batch([Get("a", level="one")]))
 SAME_AS_ANOTHER_ROUTE = {"POST /v1/leases/{id}/keepalive"}  # the client renews through POST /v1/leases/keepalive
+
+
+def reads_at_level_one():
+    """The reads that take a level, at level ONE."""
+    for name, arguments, options in READS:
+        takes_level = "level" in inspect.signature(METHODS[name]).parameters
+        if takes_level and name != "delete_range":  # a read only as a dry run
+            yield getattr(call, name)(*arguments, **options, level="one")
+    yield call.batch([Get("a", level="one")])
+
+
+READS_AT_ONE = list(reads_at_level_one())
+ROWS = [
+    *(row for row in READS + WRITES if name_of(row) not in {*METHODS_ABOUT_THE_NODE, "follow"}),
+    call.follow("s", after="3-0"),  # waits for the event of `fill_log`
+]
 
 
 @contextmanager
 def replaying(cluster, name):
     """Restart the node. Within the block, it needs ENTRY_S for each entry that it had applied before."""
-    end, apply_slice = cluster.node(name).machine.applied_index, Applier.apply_slice
+    end = cluster.node(name).machine.applied_index
+    apply_slice = Applier.apply_slice
 
     def apply_slowly(applier):
         apply_slice(applier)
@@ -54,9 +71,13 @@ def replaying(cluster, name):
     with patch("kvstore.limits.APPLY_SLICE_ENTRIES_MAX", 1), patch.object(Applier, "apply_slice", apply_slowly):
         cluster.kill(name)
         cluster.start(name)
-        while cluster.node(name) is None or cluster.node(name).machine.applied_index < end - ENTRIES + 5:
+
+        # The block begins a few entries into the last ENTRIES, with more than half of them still to replay.
+        begin = end - ENTRIES + 5
+        halfway = end - ENTRIES // 2
+        while cluster.node(name) is None or cluster.node(name).machine.applied_index < begin:
             cluster.run_for(ENTRY_S)
-        assert cluster.node(name).machine.applied_index < end - ENTRIES // 2
+        assert cluster.node(name).machine.applied_index < halfway
         yield
 
 
@@ -78,22 +99,28 @@ def revision_of_backup(backup):
 
 
 def outcome(row, pause_s):
+    """Run `row` at `pause_s` into a replay. Return its result as comparable text, and the values in the store."""
     with TableStore().with_samples() as store:
         store.run_with_client(fill_log, sessions=False)
+
         with replaying(store.cluster, store.leader):
             store.cluster.run_for(pause_s)
             result = store.run(row, sessions=False)  # opening a session would wait for the replay
         store.cluster.run_for(1.0)
+
         if name_of(row) == "backup":
-            result = revision_of_backup(row[1][0])
-        return re.sub(r"0x\w+|\d{6,}|\d+\.\d+|(left_ms|applied_index)=\d+", "", repr(result)), store.values()
+            (backup_file,) = row.args
+            result = revision_of_backup(backup_file)
+        return VARYING.sub("", repr(result)), store.values()
 
 
 @pytest.mark.parametrize(
     "row", long_after(4, READS_AT_ONE) + [pytest.param(row, marks=pytest.mark.long) for row in ROWS], ids=row_id
 )
 def test_call_waits_for_the_replay(row):
-    assert outcome(row, pause_s=0) == outcome(row, pause_s=2.0)
+    during_replay = outcome(row, pause_s=0)
+    after_replay = outcome(row, pause_s=2.0)
+    assert during_replay == after_replay
 
 
 @pytest.mark.parametrize("is_deleted", [True, False])
@@ -103,24 +130,32 @@ def test_put_at_level_one_is_refused_only_for_a_collection_that_outlasts_the_rep
         store.run_with_client(fill_log, sessions=False)
         if is_deleted:
             store.run(call.delete_keys(key="jobs", level="all"), sessions=False)
+
         with replaying(store.cluster, store.leader):
             result = store.run(call.put("jobs", "v", level="one"))
+
         assert isinstance(result, WrongType) != is_deleted
         assert (store.run(call.get_text("jobs")) == "v") == is_deleted
 
 
-K, KEY_RANGE = {"key": b64(b"k")}, {"key": b64(b"a"), "range_end": b64(b"z")}
-ETCD_RANGES = [K, KEY_RANGE, K | {"revision": ENTRIES + 2}, KEY_RANGE | {"count_only": True}]
+ONE_KEY = {"key": b64(b"k")}
+KEY_RANGE = {"key": b64(b"a"), "range_end": b64(b"z")}
+ETCD_RANGES = [ONE_KEY, KEY_RANGE, ONE_KEY | {"revision": ENTRIES + 2}, KEY_RANGE | {"count_only": True}]
 REDIS_READS = ["GET k", "MGET k", "KEYS *", "SCAN 0", "DBSIZE", "MULTI; GET k; EXEC"]
 
 
-def test_only_survivor_serves_a_write_at_level_all_in_the_other_protocols():
-    def send(request):
-        if isinstance(request, dict):
-            return site.run(site.protocols.etcd(site.other, "range", request | {"serializable": True})).get("count")
-        connection = site.run(site.protocols.connect(site.other))
-        return site.run(connection.request(*(tuple(each.split()) for each in f"KV.LEVEL one; {request}".split(";"))))
+def read_at_survivor(site, request):
+    """Send an etcd range, or Redis commands, at level ONE."""
+    if isinstance(request, dict):
+        response = site.run(site.protocols.etcd(site.other, "range", request | {"serializable": True}))
+        return response.get("count")
 
+    connection = site.run(site.protocols.connect(site.other))
+    commands = [tuple(command.split()) for command in f"KV.LEVEL one; {request}".split(";")]
+    return site.run(connection.request(*commands))
+
+
+def test_only_survivor_serves_a_write_at_level_all_in_the_other_protocols():
     cluster = SimCluster(NODES, seed=1, segment_bytes=1 << 20)
     with deterministic(cluster):
         site = Site(cluster)
@@ -129,11 +164,12 @@ def test_only_survivor_serves_a_write_at_level_all_in_the_other_protocols():
         write(cluster, site.leader, b"k", b"1", ALL)
         cluster.kill(site.leader)
         cluster.kill(site.holder)
+
         for request in ETCD_RANGES + REDIS_READS:
-            expected = send(request)
+            expected = read_at_survivor(site, request)
             assert expected
             with replaying(cluster, site.other):
-                assert send(request) == expected, request
+                assert read_at_survivor(site, request) == expected, request
             cluster.run_for(1.0)
     cluster.close()
 
@@ -145,5 +181,6 @@ def test_every_route_has_a_row():
         for row in ROWS:
             store.run(row, sessions=name_of(row) == "put")
             routes.update(map(route_of, store.wiretap.requests))
+
     missing = {f"{route.method} {route.path}" for route in ROUTES} - routes
     assert [route for route in missing if not ABOUT_THE_NODE.match(route)] == []

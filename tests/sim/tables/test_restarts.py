@@ -23,6 +23,7 @@ from tests.support.store.vaults import ring, vault
 async def levels(kv):
     await kv.put("levels", "before", level="all")
     yield
+
     assert await kv.get_text("levels", level="all") == "before"
     revision = (await kv.put("levels", "after", level="all")).revision
     assert (await kv.get("levels", level="one", min_revision=revision)).value == b"after"
@@ -31,6 +32,7 @@ async def levels(kv):
 async def receipts(kv):
     before = await kv.wait_receipt((await kv.put("hint", "before", level="one")).receipt)
     yield
+
     after = await kv.wait_receipt((await kv.put("hint", "after", level="one")).receipt)
     assert await kv.receipt(before.id) == before
     assert (after.state, await kv.get_text("hint")) == ("committed", "after")
@@ -46,16 +48,19 @@ async def history(kv):
     first, second, _ = [(await kv.put("history", text)).revision for text in "123"]
     await kv.compact(second)
     yield
+
     assert (await kv.get("history", revision=second)).value == b"2"
     with pytest.raises(Compacted):
         await kv.get("history", revision=first)
 
 
 async def leases(kv):
-    kept, revoked = await kv.grant(600), await kv.grant(600)
+    kept = await kv.grant(600)
+    revoked = await kv.grant(600)
     await kv.put("leased", "v", lease=kept)
     await kv.revoke(revoked)
     yield
+
     assert await kv.grant(600) not in (kept, revoked)
     assert await kv.keep_alive([kept, revoked]) == ({kept: 600}, [revoked])
     await kv.revoke(kept)
@@ -76,6 +81,7 @@ async def consumer_groups(kv):
     acknowledged, _ = await kv.consume("stream", "group", "first", limit=2)
     await kv.acknowledge("stream", "group", acknowledged)
     yield
+
     (redelivered,) = await kv.consume("stream", "group", "second", limit=1, idle_s=0.5)
     (new,) = await kv.consume("stream", "group", "second")
     assert (redelivered.id, redelivered.deliveries, new.id) == (ids[1], 2, ids[2])
@@ -89,6 +95,7 @@ async def settings_and_roles(kv):
     await kv.grant_permission("role", ["read"], start="b", end="c")
     before = await kv.settings(), await kv.roles()
     yield
+
     assert (await kv.settings(), await kv.roles()) == before
 
 
@@ -97,6 +104,7 @@ async def watches(kv):
         await kv.put("watched/k", "before")
         await anext(changes)
         yield
+
         await kv.delete("watched/k")
         event = await anext(changes)
         assert (event.kind, event.previous.value) == ("delete", b"before")
@@ -107,6 +115,7 @@ async def expiry(kv):
     await kv.put("expiring/lease", "v", lease=await kv.grant(4))
     await kv.put("expiring/later", "v", ttl=600)
     yield
+
     await asyncio.sleep(5)
     assert [key async for key, _ in kv.scan("expiring/")] == [b"expiring/later"]
 
@@ -152,7 +161,7 @@ RESTARTS = {
 @pytest.mark.parametrize("restart", long_except(RESTARTS, ["all replay their logs", "all load snapshots"]))
 def test_features_go_on_at_the_restarted_node(restart):
     silence_logs()
-    at_leader, end = RESTARTS[restart]
+    at_leader, take_down = RESTARTS[restart]
     with closing(SimCluster(NODES, seed=1, settings=RaftSettings(), segment_bytes=1 << 16)) as cluster:
         hosts = HttpHosts(cluster)
         cluster.start_all()
@@ -160,12 +169,15 @@ def test_features_go_on_at_the_restarted_node(restart):
         leader, follower, _ = leader_and_followers(cluster)
         name = leader if at_leader else follower
         kv = hosts.client([name])
+
         features = [feature(kv) for feature in FEATURES]
         for feature in features:
             cluster.run(anext(feature))
-        end(cluster, name)
+
+        take_down(cluster, name)
         cluster.start_all()
         cluster.run_for(2.0)
+
         for feature in reversed(features):
             cluster.run(anext(feature, None), timeout_s=30)
         cluster.run(kv.close())
@@ -175,13 +187,16 @@ def test_features_go_on_at_the_restarted_node(restart):
 def test_follower_serves_reads_with_bounded_staleness_after_each_restart(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"v")
+
     for _ in range(5):  # each process draws an offset for its clock, and one must be lower than the one before
         cluster.kill(follower)
         cluster.start(follower)
         cluster.run_for(0.5)
+
         cluster.network.block(follower, leader)  # so that it depends on what heartbeats have proved
         assert value(cluster, follower, b"k", ONE, max_staleness_s=0.3) == b"v"
         cluster.network.heal_all()
+
     assert cluster.leader() == leader
 
 
@@ -192,20 +207,24 @@ def test_node_starts_without_the_old_key_once_it_reports_that_no_file_needs_it(c
         cluster.vaults["n1"] = vault(1)
         cluster.start_all()
         cluster.run_for(2.0)
+
         if case == "pending hint":
             cluster.partition(["n1"], ["n2", "n3"])
             cluster.loop.call_later(8.0, cluster.network.heal_all)  # long after all other files are replaced
         write_one(cluster, "n1", b"k", b"v")
+
         cluster.vaults["n1"].replace(ring(2, 1))
         cluster.node("n1").renewal.on_key_rotated()
         if case == "new key at a restart":
             cluster.kill("n1")
             cluster.start("n1")
             cluster.run_for(0.1)
+
         rotation = cluster.node("n1").renewal
         while 1 in rotation.in_use():
             assert cluster.time.now < 30, f"the rotation does not end: {rotation.in_use()}"
             cluster.run_for(0.1)
+
         cluster.kill("n1")
         cluster.vaults["n1"] = vault(2)
         cluster.start("n1")
@@ -217,21 +236,28 @@ def test_mirror_reports_every_change_that_it_missed_while_its_node_was_down(monk
     monkeypatch.setattr("kvstore.limits.RANGE_LIMIT_DEFAULT", 2)
     silence_logs()
     with closing(SimCluster(NODES, seed=1)) as cluster:
-        hosts, reported = HttpHosts(cluster), []
+        hosts = HttpHosts(cluster)
+        reported = []
         cluster.start_all()
         cluster.run_for(2.0)
         leader, follower, _ = leader_and_followers(cluster)
-        writer, reader = hosts.client([leader]), hosts.client([follower])
+        writer = hosts.client([leader])
+        reader = hosts.client([follower])
+
         cluster.run(writer.txn(then=[txn.Put(f"m/{name}", "1") for name in ("changed", "deleted", "same")]))
         mirror = cluster.run(reader.mirror("m/", decode=int))
         mirror.on_change(reported.append)
+
         cluster.kill(follower)
         for step in (txn.Delete("m/deleted"), txn.Put("m/changed", "2"), txn.Put("m/unknown", "2")):
             revision = cluster.run(writer.txn(then=step)).revision
         cluster.run(writer.compact(revision))  # the watch cannot resume, so the mirror reloads
+
         cluster.start(follower)
         cluster.run_for(3.0)
+
         assert dict(mirror) == {"changed": 2, "same": 1, "unknown": 2}
         assert reported == [{"changed", "deleted", "unknown"}]
+
         for client in (writer, reader):
             cluster.run(client.close())

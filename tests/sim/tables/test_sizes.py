@@ -71,7 +71,9 @@ def assert_every_request_has(store, parameter):
     assert [request for request in requests if parameter not in request] == []
 
 
-ALL, REVERSED, FIRST_EIGHT = slice(None), slice(None, None, -1), slice(8)
+ALL = slice(None)
+REVERSED = slice(None, None, -1)
+FIRST_EIGHT = slice(8)
 READS = [
     (call.scan(prefix="k/", level="one"), ALL),
     (call.scan(start="b", end="z", level="one"), ALL),
@@ -98,9 +100,11 @@ def test_reads_keep_their_bounds_and_their_level_on_every_page(store, keys):
 
 def test_totals_include_every_page(store, keys):
     put(store, keys)
+
     (usage,) = store.run(call.usage("k/")).prefixes
     (largest,) = store.run(call.usage("k/", largest=1)).largest
     assert (usage.keys, usage.memory_bytes) == (len(keys), len(keys) * largest.memory_bytes)
+
     assert [f"k/{name}" for name in store.run(call.mirror("k/"))] == keys
     document = json.loads(store.run("kv get k/ --prefix -o json").output)
     assert (document["count"], len(document["records"]), document["cursor"]) == (len(keys), len(keys), None)
@@ -121,6 +125,7 @@ def test_scan_reads_all_pages_at_one_revision(store, keys):
 def test_backup_and_history_are_read_in_pages(store, keys, tmp_path):
     put(store, keys)
     store.run(f"kv snapshot save {tmp_path}/backup")
+
     for options in ("", "--all-types", "--all-types -o json"):
         assert names_in(store.run(f"kv snapshot get {tmp_path}/backup k/ --prefix {options}")) == keys
     assert sorted(names_in(store.run(f"kv watch --prefix k/ --from 1 --limit {len(keys)}"))) == keys
@@ -139,10 +144,12 @@ def test_delete_keeps_its_bounds_and_its_level_in_every_batch(store, keys, bound
 def test_batch_returns_each_result_at_the_position_of_its_operation(store, keys, level):
     store.run(call.batch([Put(key, key + VALUE, level) for key in keys]), timeout_s=60)
     assert sum("/v1/batch" in request for request in store.wiretap.requests) > 1
+
     store.run(call.batch([Delete(key, level) for key in keys[1::2]]), timeout_s=60)
     records = store.run(call.batch([Get(key, level) for key in keys]), timeout_s=60)
     assert [record.value.decode() for record in records[::2]] == [key + VALUE for key in keys[::2]]
     assert set(records[1::2]) == {None}
+
     store.cluster.run_for(1)
     assert store.keys() == sorted(NEIGHBOURS + keys[::2])
 
@@ -163,11 +170,14 @@ def test_export_and_import_copy_many_keys_and_large_keys_of_each_type(store, key
         KeyPart(b"k/zset", "zset", [(member, float(at)) for at, member in enumerate(members)]),
     ]
     put(store, keys)
-    for part in (part for key in large_keys for part in split(key)):
-        assert store.run(call.restore([part])) == [None]
+    for key in large_keys:
+        for part in split(key):
+            assert store.run(call.restore([part])) == [None]
     before = store.keys()
+
     exported = store.run("kv export --prefix k/").output
     assert store.run(f"kv import - --prefix copy/ <<< {exported}").exit_code == 0
+
     assert store.keys() == sorted(before + [f"copy/{key}" for key in before if key not in NEIGHBOURS])
     for key in large_keys:
         lines = store.run(f"kv get copy/{key.key.decode()}").output.replace(VALUE, "")
@@ -194,6 +204,7 @@ def test_many_leases_of_one_client_are_all_kept_alive(store, monkeypatch):
 
     monkeypatch.setattr("kvstore.limits.LEASES_KEPT_ALIVE_MAX", 2)
     assert store.run_with_client(lambda kv: asyncio.gather(*(hold(kv) for _ in range(5)))) == [True] * 5
+
     bodies = [request.partition("\r\n\r\n")[2] for request in store.wiretap.requests if "/keepalive" in request]
     assert max(len(json.loads(body)["ids"]) for body in bodies) == 2
 
@@ -218,11 +229,12 @@ def test_concurrent_writes_are_split_into_log_entries_of_bounded_size(store, mon
 
 
 def test_live_watch_gets_each_change_once_although_they_exceed_the_backlog(store, monkeypatch):
+    keys = [f"k/{number}" for number in range(10)]
+
     async def watch_a_batch(kv):
         async with kv.watch(prefix="k/") as changes:
             await kv.batch([Put(key, VALUE) for key in keys])
             return [(await anext(changes)).key.decode() for _ in keys]
 
     monkeypatch.setattr("kvstore.node.local.watches.WATCH_BACKLOG_CHANGES_MAX", 3)
-    keys = [f"k/{number}" for number in range(10)]
     assert store.run_with_client(watch_a_batch) == keys
