@@ -54,6 +54,7 @@ def test_every_public_method_has_an_activity_that_works_with_a_frozen_node(monke
     unused |= {f"{kind.__name__}.{name}" for kind in kinds for name in waiting_methods(kind)}
 
     def record_use(instance, name):
+        """Count a method as used if an activity takes it from any client but `trial.other`."""
         caller = sys._getframe(1)
         trial = caller.f_locals.get("trial") if caller.f_globals is vars(activities) else None
         if trial is not None and instance is not trial.other:
@@ -62,6 +63,7 @@ def test_every_public_method_has_an_activity_that_works_with_a_frozen_node(monke
 
     for kind in (AsyncClient, *kinds):
         monkeypatch.setattr(kind, "__getattribute__", record_use)
+
     assert problems(simulate(Combination("password", "frozen", "own-follower", "token-renewal"))) == {}
     assert unused == set(" ".join(activities.WITHOUT_ACTIVITY.values()).split()), "add an activity, or a reason"
 

@@ -77,7 +77,9 @@ async def test_repeated_headers_are_joined_and_those_of_other_responses_are_igno
     async with Pool() as pool:
         await pool.exchange("Earlier: 1")
         request = await pool.send()
+
         await pool.sockets[0].deliver(response(b"ok", "Via: a", "via: b") + response(b"no", "Later: 1", status=500))
+
         assert await request == (200, {"content-length": "2", "via": "a, b"}, b"ok")
         assert pool.sockets[0].closed
 
@@ -114,12 +116,14 @@ async def test_stream_stops_reading_while_its_buffer_is_full(monkeypatch):
     async with Pool() as pool:
         stream = await pool.stream()
         (socket,) = pool.sockets
+
         for _ in range(2):
             await socket.deliver(b"abc")
             assert not socket.paused
             await socket.deliver(b"d")
             assert socket.paused
             assert (await stream.read(), socket.paused) == (b"abcd", False)
+
         await assert_fails(stream.read(), TimedOut, "no response", after_s=7)
 
 
@@ -148,11 +152,11 @@ def tls_error(reason):
 @pytest.mark.parametrize(
     ("error", "message"),
     [
-        (OSError(errno.ECONNREFUSED, "-"), "^connection refused$"),
-        (gaierror(-2, "Name not known"), "^name not known$"),
-        (OSError("several failures"), "^several failures$"),
-        (ConnectionResetError(), "^ConnectionResetError$"),
-        (tls_error("WRONG_VERSION_NUMBER"), "is this a port for http://"),
+        pytest.param(OSError(errno.ECONNREFUSED, "-"), "^connection refused$", id="refused"),
+        pytest.param(gaierror(-2, "Name not known"), "^name not known$", id="unknown name"),
+        pytest.param(OSError("several failures"), "^several failures$", id="no errno"),
+        pytest.param(ConnectionResetError(), "^ConnectionResetError$", id="no message"),
+        pytest.param(tls_error("WRONG_VERSION_NUMBER"), "is this a port for http://", id="not TLS"),
     ],
 )
 @on_virtual_time
@@ -196,8 +200,10 @@ async def test_data_extends_the_idle_timeout_but_not_the_deadline(earlier_timeou
     async with Pool() as pool:
         await pool.exchange(total_s=earlier_timeout_s)
         request = await pool.send(total_s=total_s, idle_s=3)
+
         await asyncio.sleep(2)
         await pool.sockets[0].deliver(STREAM_HEAD)
+
         await assert_fails(request, TimedOut, "no response in time", after_s=left_s)
         assert pool.sockets[0].closed
 
@@ -208,8 +214,10 @@ async def test_requests_wait_for_a_free_connection_but_polls_and_keepalives_have
     async with Pool() as pool:
         await pool.send()
         await assert_fails(await pool.send(total_s=2), NotSent, "no connection was free", after_s=2)
+
         await pool.exchange(urgent=True)
         await pool.exchange(waits_s=10)
+
         waiting = await pool.send()
         await pool.sockets[0].deliver(response(b"first"))
         await pool.sockets[0].deliver(response(b"second"))
@@ -221,9 +229,11 @@ async def test_stream_frees_its_connection_once_when_it_fails_or_is_closed(monke
     monkeypatch.setattr(limits, "CLIENT_STREAMS_MAX", 1)
     async with Pool() as pool:
         await assert_fails(await pool.open(), TimedOut, "no response", after_s=5)
+
         stream = await pool.stream()
         stream.close()
         stream.close()
+
         await pool.stream()
         assert [socket.closed for socket in pool.sockets] == [True, True, False]
         await assert_fails(await pool.open(), NotSent, "no connection was free", after_s=5)
@@ -237,6 +247,7 @@ async def test_frozen_node_is_probed_once_and_loses_only_its_movable_requests(st
         unmovable = await start(pool)
         await asyncio.sleep(PROBE_S / 2)
         elsewhere = await pool.send("http://b", movable=True)
+
         await assert_fails(movable[0], TimedOut, "not even to a probe", after_s=1.5 * PROBE_S)
         await assert_fails(movable[1], TimedOut, "not even to a probe")
         assert (unmovable.done(), elsewhere.done()) == (False, False)
@@ -250,10 +261,12 @@ async def test_slow_node_keeps_its_requests(sign_of_life):
         request = await pool.send(movable=True)
         pool.error = ConnectionRefusedError() if sign_of_life == "refuses the probe" else None
         await asyncio.sleep(1.8 * PROBE_S)
+
         if sign_of_life == "responds to the probe":
             await pool.sockets[1].deliver(response())
         elif sign_of_life == "sends data":
             await pool.sockets[0].deliver(STREAM_HEAD)
+
         await asyncio.sleep(PROBE_S)
         assert not request.done()
 
@@ -267,6 +280,7 @@ async def test_distant_node_gets_more_time_but_a_long_poll_does_not_count_as_lat
         await pool.send(waits_s=waits_s)
         await asyncio.sleep(3.5)
         await pool.sockets[0].deliver(response())
+
         await assert_fails(await pool.send(movable=True), TimedOut, "probe", after_s=2 * (PROBE_S + 2 * latency_s))
 
 
@@ -277,6 +291,7 @@ async def test_request_that_needs_a_probe_is_not_sent_to_a_silent_node(start):
         await asyncio.sleep(100)
         await pool.exchange()
         await pool.exchange(probe_s=2)  # the node has just responded
+
         await asyncio.sleep(1)
         await assert_fails(await start(pool, probe_s=2, path="/write"), NotSent, "no response", after_s=2)
         assert b"/write" not in pool.sockets[0].sent
@@ -288,7 +303,11 @@ async def test_only_endpoint_is_redialed_until_a_node_responds_or_half_of_the_ti
     async with Pool() as pool:
         opening = await pool.open(probe_s=1, only_endpoint=True)
         await asyncio.sleep(1.5 * PROBE_S)
-        await (pool.sockets[1].deliver(response()) if responds else asyncio.sleep(2.5))
+        if responds:
+            await pool.sockets[1].deliver(response())
+        else:
+            await asyncio.sleep(2.5)
+
         *silent, last = pool.sockets
         await last.deliver(STREAM_HEAD)
         assert opening.result().status == 200
@@ -301,14 +320,17 @@ async def test_restore_ends_older_streams_and_each_new_connection_is_checked_onc
         older = await pool.stream()
         await pool.stream(b"HTTP/1.1 200 OK\r\nKV-Restored: 5\r\n\r\n")
         await assert_fails(older.read(), Broken, "older cluster")
+
         refused = await pool.send()
         await pool.sockets[2].deliver(response(b"", "KV-Began: 4"))
         await assert_fails(refused, NotSent, "older cluster")
+
         await pool.send()
         await pool.sockets[3].deliver(response(b"", "KV-Began: 5", "Connection: close"))
         await pool.sockets[4].deliver(response(b"", "KV-Restored: 5"))
         await pool.exchange("KV-Restored: 5", "X-Request-Id: 1")
         assert [socket.closed for socket in pool.sockets] == [True, False, True, True, False]
+
         await assert_fails(pool.exchange("X-Request-Id: 2"), Broken, "older cluster")
         await pool.send()
         assert pool.sockets[4].sent.count(b"/livez") == 1
@@ -321,10 +343,12 @@ async def test_close_ends_requests_and_probes_and_the_transport_can_be_used_agai
         await pool.exchange(endpoint="http://b")
         pool.connect_s = PROBE_S / 2
         await asyncio.sleep(1.1 * PROBE_S)  # the probe is connecting
+
         await pool.transport.close()
         await assert_fails(request, Broken, "closed on this side")
         await asyncio.sleep(10)
         assert [socket.closed for socket in pool.sockets] == [True, True]
+
         pool.connect_s = 0
         await pool.exchange()
     assert pool.sockets[2].closed
@@ -339,7 +363,9 @@ async def test_dropped_transport_leaves_no_connection_and_warns_unless_it_was_cl
         await pool.transport.close()
     transport = weakref.ref(pool.transport)
     caplog.clear()
+
     del pool.transport
     assert (transport(), "was not closed" in caplog.text) == (None, not closed)
+
     await settle()
     assert pool.sockets[0].closed

@@ -57,8 +57,10 @@ CASES = [
 
 async def run_steps(count):
     """Waits until the loop has scheduled `count` callbacks. Returns False if it runs out of them."""
-    loop, steps = asyncio.get_running_loop(), itertools.count(1)
-    call_soon, reached = loop.call_soon, loop.create_future()
+    loop = asyncio.get_running_loop()
+    steps = itertools.count(1)
+    call_soon = loop.call_soon
+    reached = loop.create_future()
 
     def counting(*arguments, **options):
         handle = call_soon(*arguments, **options)
@@ -79,30 +81,36 @@ async def run_steps(count):
 def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials):
     login = ROOT if credentials == "password" else {}
 
-    async def queue_length():
+    async def queue_length(hosts):
         async with hosts.client(["n1"], **login) as other:
             return len((await other.range("taken/")).records)
 
-    async def end_at_each_step():
+    async def end_at_each_step(hosts):
         async with hosts.client(["n1"], **login) as holder:
             if login:
                 await enable_auth(holder)
             await holder.lock("taken", ttl=3600).acquire()
+
         for step in itertools.count(1):
-            kv, tasks = hosts.client(["n1"], **login), asyncio.all_tasks()
+            kv = hosts.client(["n1"], **login)
+            tasks_before = asyncio.all_tasks()
             call = asyncio.create_task(CALLS[name](kv))
             reached = await run_steps(step)
+
             if ending == "cancel":
                 call.cancel()
             await kv.close()
+
             if ending == "cancel":
                 assert hosts.open_client_sockets() == 0, step
-            assert await queue_length() == 1, step
+            assert await queue_length(hosts) == 1, step
+
             await asyncio.wait([call], timeout=2)
             assert call.done(), step
             assert call.cancelled() or isinstance(call.exception(), KvError | LocalError | TimeoutError | None), step
-            assert asyncio.all_tasks() - tasks == set(), step
+            assert asyncio.all_tasks() - tasks_before == set(), step
             assert hosts.open_client_sockets() == 0, step
+
             if not reached:
                 break
         return step
@@ -111,4 +119,5 @@ def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials):
         hosts = HttpHosts(cluster)
         cluster.start_all()
         cluster.run_for(3)
-        assert cluster.run(end_at_each_step()) > 3
+
+        assert cluster.run(end_at_each_step(hosts)) > 3

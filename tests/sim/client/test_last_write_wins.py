@@ -64,8 +64,8 @@ def delay_requests(cluster, node, seconds):
 
 
 def unplug(cluster, node):
-    cut_off_from_peers(cluster, node, 3)
-    delay_requests(cluster, node, 3)
+    cut_off_from_peers(cluster, node, seconds=3)
+    delay_requests(cluster, node, seconds=3)
 
 
 def kill(cluster, node):
@@ -188,7 +188,8 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None, rival=()):
         endpoints = start(cluster, scenario)
         login = cluster.run(log_in(hosts, endpoints)) if scenario.auth else {}
         observer = hosts.client(endpoints, timeout_s=30, **login)
-        cluster.run(observer.batch([batches.Put(key, first) for key, (*_, (first, _)) in cases.items() if first]))
+        first_values = [batches.Put(key, first) for key, (_, _, (first, _)) in cases.items() if first]
+        cluster.run(observer.batch(first_values))
 
         fault_at = cluster.loop.time() + 3 + rng.random()
         tasks = {key: [] for key in cases}
@@ -207,6 +208,7 @@ def wrong_endings(scenario, clients=CLIENTS, feature_level=None, rival=()):
         FAULTS[scenario.fault](cluster, endpoints[0] if scenario.target == "own follower" else cluster.leader())
         cluster.run_for(HEALED_AFTER_S)
         cluster.run(asyncio.wait([*chain(*tasks.values())]))
+
         cluster.run(observer.get("app/warm-up", level="all"))
         finals = {key.decode(): record.value.decode() for key, record in cluster.run(observer.range("app/k/")).records}
         for client in opened:  # only now, because closing a session discards its abandoned requests

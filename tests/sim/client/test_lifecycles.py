@@ -32,9 +32,11 @@ async def test_follow_begins_after_the_newest_event_and_ends_with_its_client(kv)
         await kv.publish("s", {"age": "old"})
     following = await started(collect())
     await asyncio.sleep(0.1)
+
     published = [await kv.publish("s", {"age": "new"}) for _ in range(2)]
     await asyncio.sleep(0.1)
     await kv.close()
+
     assert await asyncio.wait_for(following, 0.1) == published
 
 
@@ -43,9 +45,11 @@ async def test_closed_mirror_keeps_its_contents_and_is_released_by_its_client(kv
     await kv.put("p/a", "1")
     async with kv.mirror("p/") as mirror:
         await asyncio.sleep(0.1)
+
     await kv.put("p/a", "2")
     await asyncio.sleep(0.1)
     assert dict(mirror) == {"a": "1"}
+
     reference = weakref.ref(mirror)
     del mirror
     assert reference() is None
@@ -65,7 +69,9 @@ async def test_mirror_ages_between_changes_and_lists_values_while_they_are_unrea
 async def test_refused_mirror_retries_once_a_second_and_then_catches_up(kv):
     await kv.put("p/a", "x")
     mirror = await kv.mirror("p/", decode=int)
-    mirror.on_change(callback := AsyncMock())
+    callback = AsyncMock()
+    mirror.on_change(callback)
+
     with (
         patch.object(HttpTransport, "open", side_effect=Forbidden("no")),
         patch.object(kv, "pages", side_effect=Forbidden("no")) as reads,
@@ -73,6 +79,7 @@ async def test_refused_mirror_retries_once_a_second_and_then_catches_up(kv):
         await kv.put("p/a", "1")
         await asyncio.sleep(2.5)
     assert (dict(mirror), reads.call_count) == ({}, 2)
+
     await asyncio.sleep(1)
     assert (dict(mirror), mirror.unreadable) == ({"a": 1}, set())
     callback.assert_awaited_once_with({"a"})
@@ -85,8 +92,10 @@ async def test_lock_has_no_token_before_it_is_acquired_or_after_a_failed_attempt
     assert (lock.key, lock.token, lock.remaining_s) == (b"", 0, 0)
     with pytest.raises(RuntimeError, match="not been acquired"):
         _ = lock.guard
+
     assert await lock.acquire() is True
     await lock.release()
+
     async with kv.lock("job") as holder:
         deadline = now() + 0.5
         with pytest.raises(LockTimeout) as raised:
@@ -100,11 +109,14 @@ async def test_lock_has_no_token_before_it_is_acquired_or_after_a_failed_attempt
 async def test_wait_for_a_lock_ends_with_the_lease_or_the_client(kv):
     await kv.lock("job").acquire()
     revoked = kv.lock("job", ttl=3)
-    first, second = await started(revoked.acquire()), await started(kv.lock("job").acquire())
+    first = await started(revoked.acquire())
+    second = await started(kv.lock("job").acquire())
     await asyncio.sleep(0.2)
+
     await kv.revoke((await kv.get(revoked.key)).lease)
     with pytest.raises(LeaseLost):
         await asyncio.wait_for(first, 1.5)
+
     await kv.close()
     with pytest.raises(ConnectionLost):
         await second
@@ -115,10 +127,12 @@ async def test_leadership_survives_a_new_value_but_not_a_recreated_key(kv):
     election = kv.elect("leader", "old", ttl=3)
     await election.campaign()
     lease = (await kv.get(election.key)).lease
+
     await election.proclaim("new")
     assert not await election.wait_lost(1.2)
     assert await election.leader() == (b"new", election.key, election.token)
     assert (await kv.get(election.key)).lease == lease
+
     await kv.delete(election.key)
     await kv.put(election.key, "new", lease=lease)
     assert await election.wait_lost(1.2)
@@ -134,6 +148,7 @@ async def test_every_request_of_a_lock_or_an_election_has_its_timeout(kv):
         async with kv.lock("job", once="today", timeout_s=2), kv.elect("leader", timeout_s=2) as election:
             await election.proclaim("new")
             await election.leader()
+
     assert {round(each.kwargs["total_s"]) for each in send.call_args_list} == {2}
 
 
@@ -143,10 +158,13 @@ async def test_refused_release_is_raised_unless_it_would_hide_the_error_of_the_b
         with pytest.raises(KeyError):
             async with kv.lock("failing"):
                 raise KeyError
+
         with pytest.raises(LeaseLost):
             async with kv.lock("lost", once="today") as lock:
                 await kv.delete(lock.key)
-        await (lock := kv.lock("job")).acquire()
+
+        lock = kv.lock("job")
+        await lock.acquire()
         with pytest.raises(Forbidden, match="needs the permissions") as raised:
             await lock.release()
     assert raised.value.request_id == "r1"

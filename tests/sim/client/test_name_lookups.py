@@ -77,7 +77,11 @@ async def test_expired_address_is_not_used_during_a_slow_lookup():
     assert await resolver.resolve() == ["new"]
 
 
-@pytest.mark.parametrize("error", [TRY_AGAIN, socket.gaierror(socket.EAI_FAIL, "refused"), OSError("no descriptor")])
+@pytest.mark.parametrize(
+    "error",
+    [TRY_AGAIN, socket.gaierror(socket.EAI_FAIL, "refused"), OSError("no descriptor")],
+    ids=["try again", "refused", "no descriptor"],
+)
 @on_virtual_time
 async def test_last_answer_stands_until_a_newer_one_while_the_client_keeps_asking(error):
     resolver = resolver_with((0, "old"), *[(0, error)] * 4, (0, "new"))
@@ -100,7 +104,9 @@ async def test_failed_lookups_do_not_revive_an_expired_address():
     assert await resolver.resolve(allow_expired=True) == ["old"]
 
 
-@pytest.mark.parametrize(("error", "has_address"), [(TRY_AGAIN, True), (NO_SUCH_NAME, False)])
+@pytest.mark.parametrize(
+    ("error", "has_address"), [(TRY_AGAIN, True), (NO_SUCH_NAME, False)], ids=["failure", "no such name"]
+)
 @on_virtual_time
 async def test_slow_answer_is_overtaken_by_no_such_name_but_not_by_a_failure(error, has_address):
     resolver = resolver_with((0, "old"), (2, "new"), (0, error), (0, TRY_AGAIN))
@@ -114,7 +120,7 @@ async def test_slow_answer_is_overtaken_by_no_such_name_but_not_by_a_failure(err
     assert result == (["new"] if has_address else TRY_AGAIN)
 
 
-@pytest.mark.parametrize("error", [OSError("too many open files"), NO_SUCH_NAME])
+@pytest.mark.parametrize("error", [OSError("too many open files"), NO_SUCH_NAME], ids=["failure", "no such name"])
 @on_virtual_time
 async def test_failed_refresh_leaves_keepalives_their_address(error):
     resolver = resolver_with((0, "old"), (0, error), (60, "new"))
@@ -130,8 +136,9 @@ async def test_failed_refresh_leaves_keepalives_their_address(error):
 @contextmanager
 def slow_lookups(duration_s):
     loop = asyncio.get_running_loop()
+    look_up = loop.getaddrinfo
 
-    async def getaddrinfo(*arguments, look_up=loop.getaddrinfo, **options):
+    async def getaddrinfo(*arguments, **options):
         await asyncio.sleep(duration_s)
         return await look_up(*arguments, **options)
 
@@ -142,8 +149,9 @@ def slow_lookups(duration_s):
 @pytest.fixture
 def cut_connections(monkeypatch):
     connections = []
+    dial = Dialer.dial
 
-    async def recorded_dial(*arguments, dial=Dialer.dial, **options):
+    async def recorded_dial(*arguments, **options):
         connections.append(await dial(*arguments, **options))
         return connections[-1]
 
@@ -159,7 +167,7 @@ def cut_connections(monkeypatch):
 def test_idle_time_counts_from_the_last_request(idle_s, waits):
     async def work(kv):
         await kv.put("k", "v")
-        with slow_lookups(100):
+        with slow_lookups(duration_s=100):
             await asyncio.sleep(10)
             await kv.put("k", "v")  # on the open connection, and before a refresh is due
             await asyncio.sleep(idle_s)
@@ -185,7 +193,7 @@ async def test_opening_a_stream_keeps_the_addresses_of_other_endpoints():
 
     await dial_for_stream("http://a:80")
     await dial_for_stream("http://b:80")
-    with slow_lookups(100):
+    with slow_lookups(duration_s=100):
         for endpoint in ("http://a:80", "http://b:80"):
             await asyncio.sleep(ADDRESS_IDLE_S_MAX - 1)
             await dial_for_stream(endpoint)
@@ -196,7 +204,7 @@ async def test_opening_a_stream_keeps_the_addresses_of_other_endpoints():
 def test_held_lock_survives_slow_lookups_and_frequent_keepalives_keep_the_address(cut_connections, ttl, write_waits):
     async def hold(kv):
         async with kv.lock("job", ttl=ttl) as lock:
-            with slow_lookups(100):
+            with slow_lookups(duration_s=100):
                 await asyncio.sleep(ADDRESS_IDLE_S_MAX + 1)
                 cut_connections()
                 await asyncio.sleep(15)  # keepalives open connections meanwhile
@@ -213,7 +221,7 @@ def test_held_lock_survives_slow_lookups_and_frequent_keepalives_keep_the_addres
 def test_active_client_reconnects_without_waiting_for_a_slow_lookup(cut_connections):
     async def work(kv):
         await kv.put("k", "v")
-        with slow_lookups(6):
+        with slow_lookups(duration_s=6):
             for _ in range(10):
                 await asyncio.sleep(ADDRESS_IDLE_S_MAX / 6)
                 await kv.put("k", "v")

@@ -53,9 +53,12 @@ async def test_long_poll_stays_with_a_single_node_that_is_slow():
 @on_virtual_time
 async def test_overdue_long_poll_moves_to_another_node_behind_the_same_endpoint():
     network = Network()
-    network.nodes["a"].work_s = network.nodes["b"].frozen_until = 100
+    network.nodes["a"].work_s = 100
+    network.nodes["b"].frozen_until = 100
+
     async with client("balancer") as kv:
         assert await kv.events("s", wait_s=60) == []
+
     assert 61 < now() < 62
 
 
@@ -65,8 +68,10 @@ async def test_consume_without_a_wait_leaves_a_node_that_responds_only_to_probes
     stuck, healthy, _ = network.nodes.values()
     stuck.work_s = 100
     network.turns = itertools.chain([stuck, stuck, healthy], itertools.repeat(stuck))
+
     async with client("balancer") as kv:
         assert await kv.consume("s", "group", "consumer") == []
+
     assert len(stuck.requests) == len(healthy.requests) == 1
 
 
@@ -85,10 +90,13 @@ async def test_consume_without_a_wait_succeeds_if_all_nodes_are_slow(endpoint, w
 @pytest.mark.parametrize("request_id", ["", "order-7"])
 @on_virtual_time
 async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoint(request_id, nodes):
-    Network(**nodes).nodes["a"].frozen_until = 100
+    network = Network(**nodes)
+    network.nodes["a"].frozen_until = 100
+
     async with client("balancer") as kv:
         with traced(request_id=request_id):
             await kv.get("k")
+
     assert now() < 1
 
 
@@ -98,12 +106,15 @@ async def test_earlier_slow_response_does_not_slow_the_search_for_another_node()
     first, second, frozen = network.nodes.values()
     frozen.frozen_until = 100
     network.turns = itertools.repeat(first)
+
     async with client("balancer") as kv:
         first.work_s = 0.6
         await kv.get("k")
         await asyncio.sleep(limits.CLIENT_KEEP_ALIVE_S_MAX + 1)
+
         network.turns = itertools.chain([frozen], [first] * 6, itertools.repeat(second))
         await kv.get("k")
+
     assert len(second.requests) == 1
 
 
@@ -113,19 +124,24 @@ async def test_other_connections_show_that_an_endpoint_has_several_nodes():
     first, second, frozen = network.nodes.values()
     frozen.frozen_until = 100
     network.turns = itertools.chain([first, frozen], itertools.repeat(second))
+
     async with client("balancer") as kv:
         await kv.get("k")
         await asyncio.gather(kv.get("k"), kv.get("k"))
+
     assert len(frozen.requests) == len(second.requests) == 1
 
 
 @pytest.mark.parametrize(("error", "raised"), [(Forbidden, DeadlineExceeded), (EventNotPending, EventNotPending)])
 @on_virtual_time
 async def test_only_a_result_of_the_copy_decides_a_write_that_a_frozen_node_still_has(error, raised):
-    Network(error=error("no")).nodes["a"].frozen_until = 100
+    network = Network(error=error("no"))
+    network.nodes["a"].frozen_until = 100
+
     async with client("balancer") as kv:
         with pytest.raises(raised) as caught:
             await kv.put("k", "v", idempotency_key="once")
+
     assert caught.value.outcome == raised.default_outcome
     assert now() < 1
 
@@ -133,10 +149,13 @@ async def test_only_a_result_of_the_copy_decides_a_write_that_a_frozen_node_stil
 @pytest.mark.parametrize(("frozen_until", "outcome"), [(0, "not_applied"), (100, "unknown")])
 @on_virtual_time
 async def test_refused_write_was_not_applied_only_if_every_node_that_got_it_has_refused(frozen_until, outcome):
-    Network(work_s=0.7, error=NoQuorum("no")).nodes["a"].frozen_until = frozen_until
+    network = Network(work_s=0.7, error=NoQuorum("no"))
+    network.nodes["a"].frozen_until = frozen_until
+
     async with client("balancer") as kv:
         with pytest.raises(KvError) as caught:
             await kv.put("k", "v", idempotency_key="once")
+
     assert caught.value.outcome == outcome
 
 
@@ -146,10 +165,13 @@ async def test_write_at_a_frozen_node_stays_unknown_if_the_client_closes_during_
     async with client("balancer", user="u", password="password") as kv:
         await kv.get("k")
         await asyncio.sleep(5)
+
         nodes["a"].frozen_until = 100
-        nodes["b"].error, nodes["b"].work_s = Unauthenticated("expired"), 0.2
+        nodes["b"].error = Unauthenticated("expired")
+        nodes["b"].work_s = 0.2
         put = asyncio.create_task(kv.put("k", "v", idempotency_key="once"))
         await asyncio.sleep(0.55)  # the copy was sent after 0.25 s, and refused after 0.45 s
+
     with pytest.raises(KvError) as caught:
         await put
     assert caught.value.outcome == "unknown"
@@ -159,15 +181,20 @@ async def test_write_at_a_frozen_node_stays_unknown_if_the_client_closes_during_
 @on_virtual_time
 async def test_slow_change_of_auth_succeeds_although_it_locks_its_copy_out(error):
     nodes = Network(error=error("no")).nodes
-    nodes["a"].error, nodes["a"].work_s = None, 1.5
+    nodes["a"].error = None
+    nodes["a"].work_s = 1.5
+
     async with client("balancer") as kv:
         assert await kv.enable_auth("password") == 3
+
     assert nodes["b"].requests
 
 
 @on_virtual_time
 async def test_read_ends_with_the_error_of_its_copy_rather_than_a_timeout():
-    Network(error=NoQuorum("no", read=True)).nodes["a"].frozen_until = 100
+    network = Network(error=NoQuorum("no", read=True))
+    network.nodes["a"].frozen_until = 100
+
     async with client("balancer") as kv:
         with pytest.raises(NoQuorum):
             await kv.get("k")
@@ -186,13 +213,16 @@ async def test_connection_to_a_node_that_cannot_serve_is_not_reused():
 @pytest.mark.parametrize("endpoints", ["balancer", "a,b,c"])
 @on_virtual_time
 async def test_cancelled_calls_leave_a_frozen_node(endpoints):
-    Network().nodes["a"].frozen_until = 100
+    network = Network()
+    network.nodes["a"].frozen_until = 100
+
     served = []
     async with client(endpoints) as kv:
         for number in range(3):
             with suppress(TimeoutError):
                 await asyncio.wait_for(kv.get("k"), 0.2)
                 served.append(number)
+
     assert served == [1, 2]
 
 
@@ -202,8 +232,10 @@ async def test_cancelling_a_wait_does_not_move_the_client():
     async with client("a,b,c") as kv:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(kv.follow("s", after="0")), 3)
+
         network.set_all(work_s=0.001)
         await kv.get("k", level="one")
+
     assert len(network.nodes["a"].requests) == network.request_count() == 2
 
 
@@ -213,11 +245,13 @@ async def test_cancelling_a_wait_does_not_move_the_client():
 async def test_no_retry_goes_to_a_member_that_was_reported_unreachable(endpoints, calls, frozen_until):
     nodes = Network(error=MembersUnreachable("b is unreachable", level="all", missing=("b",))).nodes
     nodes["b"].frozen_until = frozen_until
+
     async with client(endpoints) as kv:
         for _ in range(calls):
             with pytest.raises(MembersUnreachable) as caught:
                 await kv.put("k", "v", level="all")
             assert caught.value.outcome == "not_applied"
+
     assert not nodes["b"].requests
     assert nodes["c"].requests, "another node may reach that member"
 

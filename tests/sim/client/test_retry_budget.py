@@ -70,7 +70,8 @@ async def test_all_calls_outlast_a_short_overload(endpoints):
 async def test_calls_leave_a_frozen_node_when_the_budget_is_empty(endpoints, frozen, count):
     network = Network(work_s=1.2)
     async with client(endpoints) as kv:
-        await failures(partial(kv.get, "k"), interval_s=2, count=25)
+        await failures(partial(kv.get, "k"), interval_s=2, count=25)  # empties the budget
+
         network.set_all(work_s=0.3)
         network.nodes[frozen].frozen_until = 1_000
         assert await failures(partial(kv.get, "k"), interval_s=0, count=count) == 0
@@ -80,7 +81,8 @@ async def test_calls_leave_a_frozen_node_when_the_budget_is_empty(endpoints, fro
 async def test_keepalive_needs_no_token(endpoints):
     network = Network(work_s=60)
     async with client(endpoints) as kv:
-        await failures(partial(kv.get, "k"), interval_s=0, count=30)
+        await failures(partial(kv.get, "k"), interval_s=0, count=30)  # empties the budget
+
         for healthy in network.nodes.values():
             network.set_all(work_s=60)
             healthy.work_s = 0.001

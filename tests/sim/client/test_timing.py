@@ -34,20 +34,24 @@ def test_failed_endpoint_is_set_aside_ever_longer_and_then_tried_by_only_one_req
         choice.failed(0, failed_at)
         assert requests_to_a(failed_at + aside_s - 0.01) == 0
         assert requests_to_a(failed_at + aside_s) == 1
+
     choice.responded(0)
     assert requests_to_a(45) == 3
 
 
 @on_virtual_time
 async def test_backup_starts_over_at_the_next_endpoint_even_after_its_timeout():
-    network, file = ScriptedNetwork(), io.BytesIO()
+    network = ScriptedNetwork()
+    file = io.BytesIO()
     async with AsyncClient([A, B], pacing=PACING) as kv:
         backup = await started(kv.backup(file))
         await network.sockets[0].deliver(response())  # to the probe
         await network.sockets[0].deliver(response(b"a long backup")[:-1])
         await asyncio.sleep(30.1)
+
         await network.sockets[1].deliver(response())
         await network.sockets[1].deliver(response(b"short"))
+
         assert (await backup, file.getvalue()) == (5, b"short")
 
 
@@ -70,6 +74,7 @@ async def test_stream_that_is_not_from_a_node_is_closed_and_reported(method, con
             await network.sockets[-1].deliver(b"HTTP/1.1 200 OK\r\nContent-Type: %s\r\n\r\n" % content_type)
             await asyncio.sleep(0.3)
         assert all(socket.closed for socket in network.sockets)
+
     with pytest.raises(InternalError, match=message) as raised:
         await reading
     assert raised.value.outcome is None
@@ -79,7 +84,8 @@ class LeaseServer:
     """Grants the leases 1, 2 and so on. While `failing`, each keepalive times out."""
 
     def __init__(self):
-        self.grant, self.revoke = AsyncMock(side_effect=range(1, 10)), AsyncMock()
+        self.grant = AsyncMock(side_effect=range(1, 10))
+        self.revoke = AsyncMock()
         self.keepalives = []  # the time, the leases and the timeout of each
         self.failing = False
         self.gone = []
@@ -96,9 +102,11 @@ class LeaseServer:
 async def test_failed_keepalive_is_retried_after_a_pause_within_the_rest_of_the_lease():
     server = LeaseServer()
     server.failing = True
+
     with pytest.raises(LeaseLost, match="could not be kept alive for 30 s"):
-        async with AsyncLease(server, 30, 60, PACING) as lease:
+        async with AsyncLease(server, ttl_seconds=30, timeout_s=60, pacing=PACING) as lease:
             await lease.wait_lost()
+
     assert server.keepalives == [(10, [1], 10), (20.25, [1], 9.75)]
     server.revoke.assert_awaited_once_with(1, timeout_s=30)
 
@@ -107,11 +115,13 @@ async def test_failed_keepalive_is_retried_after_a_pause_within_the_rest_of_the_
 async def test_lease_that_is_gone_is_lost_at_the_next_keepalive_and_can_begin_again():
     server = LeaseServer()
     server.gone = [1]
-    lease = AsyncLease(server, 30, 60, PACING)
+    lease = AsyncLease(server, ttl_seconds=30, timeout_s=60, pacing=PACING)
     assert (lease.id, lease.remaining_s) == (0, 0)
+
     await lease.begin()
     assert (await lease.wait_lost(), now(), lease.remaining_s) == (True, 10, 0)
     await lease.end()
+
     async with lease:
         assert not await lease.wait_lost(40)
         with pytest.raises(RuntimeError, match="held already"):
@@ -123,12 +133,15 @@ async def test_lease_that_is_gone_is_lost_at_the_next_keepalive_and_can_begin_ag
 @on_virtual_time
 async def test_leases_share_keepalives_up_to_the_limit_of_a_request(monkeypatch):
     monkeypatch.setattr(limits, "LEASES_KEPT_ALIVE_MAX", 2)
-    server, group = LeaseServer(), LeaseGroup()
+    server = LeaseServer()
+    group = LeaseGroup()
     for _ in range(3):
-        await AsyncLease(server, 3, 60, PACING, group).begin()
+        await AsyncLease(server, ttl_seconds=3, timeout_s=60, pacing=PACING, group=group).begin()
+
     await asyncio.sleep(2.5)
     await group.close(1)
     await settle()
+
     assert server.keepalives == [(1.02, [1, 2], 1), (1.02, [3], 1), (2.02, [1, 2], 1), (2.02, [3], 1)]
     assert not group.kept_alive
 
@@ -147,20 +160,22 @@ class ContendedCounter:
 
 
 @pytest.mark.parametrize(
-    ("timeout_s", "first_writes"), [(10, [0, 1, 2, 3, 4]), (70, [0, 17, 18, 19, 20]), (130, [0, 17, 34, 51, 52])]
+    ("timeout_s", "first_writes"),
+    [(10, [0, 1, 2, 3, 4]), (70, [0, 17, 18, 19, 20]), (130, [0, 17, 34, 51, 52])],
+    ids=["10 s", "70 s", "130 s"],
 )
 @on_virtual_time
 async def test_increment_backs_off_while_it_has_time_and_gives_up_before_its_deadline(timeout_s, first_writes):
     counter = ContendedCounter()
     with pytest.raises(Overloaded) as raised:
-        await Counters(counter, PACING).increment(b"n", 1, None, timeout_s)
+        await Counters(counter, PACING).increment(b"n", by=1, ttl=None, timeout_s=timeout_s)
     assert (counter.written_at[:5], now(), raised.value.outcome) == (first_writes, timeout_s - 1, "not_applied")
 
 
 @on_virtual_time
 async def test_close_ends_an_increment_at_once():
     counters = Counters(ContendedCounter(), PACING)
-    increment = await started(counters.increment(b"n", 1, None, 10))
+    increment = await started(counters.increment(b"n", by=1, ttl=None, timeout_s=10))
     await counters.close()
     with pytest.raises(ConnectionLost):
         await increment
@@ -168,35 +183,43 @@ async def test_close_ends_an_increment_at_once():
 
 
 @pytest.mark.parametrize("method", ["send", "open"])
-@pytest.mark.parametrize(("status", "expected"), [(200, [2, 6, 14, 30, 60, 90]), (401, []), (503, [])])
+@pytest.mark.parametrize(
+    ("status", "expected"), [(200, [2, 6, 14, 30, 60, 90]), (401, []), (503, [])], ids=["200", "401", "503"]
+)
 @on_virtual_time
 async def test_members_are_read_at_growing_intervals_from_the_first_success_until_close(
     method, status, expected, monkeypatch
 ):
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2)  # tests/conftest.py disables the timer
-    node, refreshed_at = AsyncMock(), []
+    node = AsyncMock()
+    refreshed_at = []
     getattr(node, method).return_value = Reply(status, {}, b"")
     transport = DiscoveringTransport(node, Members((A,)), None, now)
     transport.refresh = AsyncMock(side_effect=lambda: refreshed_at.append(now()))
     timeouts = {"total_s" if method == "send" else "begin_s": 1, "idle_s": 1}
+
     for _ in range(2):
         await getattr(transport, method)(A, Request("GET", "/", "", {}, None, write=False), **timeouts)
     await asyncio.sleep(100)
     await transport.close()
     await asyncio.sleep(100)
+
     assert refreshed_at == expected
     node.close.assert_awaited_once()
 
 
 @on_virtual_time
 async def test_only_the_first_failure_of_an_outage_waits_for_the_member_list():
-    node, waits_s = AsyncMock(), []
+    node = AsyncMock()
+    waits_s = []
     transport = DiscoveringTransport(node, Mock(endpoints=(A,), candidates=[B], replacements={}), None, now)
     transport.refresh = lambda: asyncio.sleep(0.25)
+
     for status in (503, 503, 200, 503):
         node.send.return_value = Reply(status, {}, b"")
         began_s = now()
         await transport.send(A, Request("GET", "/", "", {}, None, write=False), total_s=10, idle_s=10)
         waits_s.append(now() - began_s)
     await transport.close()
+
     assert waits_s == [0.25, 0, 0, 0.25]
