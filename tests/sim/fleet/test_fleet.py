@@ -29,19 +29,19 @@ def run_until(hosts: Hosts, condition: Callable[[], bool]) -> None:
 
 @pytest.fixture
 def start_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosts]]:
-    made: list[Hosts] = []
+    started: list[Hosts] = []
 
     def start_hosts(*nodes: str) -> Hosts:
-        made.append(Hosts(nodes, tmp_path))
-        monkeypatch.setattr(agents, "wall_ms", lambda: EPOCH_MS + int(1000 * made[0].now_s))
-        return made[0]
+        started.append(Hosts(nodes, tmp_path))
+        monkeypatch.setattr(agents, "wall_ms", lambda: EPOCH_MS + int(1000 * started[0].now_s))
+        return started[0]
 
     yield start_hosts
-    for each in made:
+    for each in started:
         each.close()
 
 
-@short_and_long_durations(3, 60)
+@short_and_long_durations(short=3, long=60)
 def test_an_idle_fleet_writes_nothing(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1")
     for number in range(2):
@@ -92,12 +92,14 @@ def test_expired_sessions_do_not_hide_a_write_that_changes_no_key(start_hosts: C
         delete_nothing_and_wait()
 
 
-@short_and_long_durations(1, 10)
+@short_and_long_durations(short=1, long=10)
 def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1", "n2", "n3")
-    one, other = hosts.start_agent("one"), hosts.start_agent("other")
+    one = hosts.start_agent("one")
+    other = hosts.start_agent("other")
     hosts.register("one", "shop", 8000)
     run_until(hosts, lambda: len(other.registry.service("shop").healthy) == 1)
+
     for node in ("n2", "n3"):
         hosts.kill_node(node)
     before = other.registry.service("shop")
@@ -108,14 +110,16 @@ def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[.
         assert 60 * minute - 15 < hosts.age_s("other") <= 60 * minute + 15
     assert set(one.registry.hosts) == {"one", "other"}
     assert other.registry.names() == ["shop"]
-    written = hosts.last_index
+
+    index_before = hosts.last_index
     for node in ("n2", "n3"):
         hosts.start_node(node)
     run_until(hosts, lambda: [len(other.registry.service(name).healthy) for name in ("shop", "news")] == [1, 1])
     hosts.cluster.run_for(60)
+
     assert hosts.age_s("other") < 15
     assert other.registry.service("shop").instances == before.instances
-    assert hosts.last_index - written < 10
+    assert hosts.last_index - index_before < 10
 
 
 @pytest.mark.long
@@ -134,17 +138,20 @@ def test_simulation_finds_each_mutant(mutant: str) -> None:
 
 def test_killed_loop_ends_tasks_in_creation_order() -> None:
     """With any other order, the same seed would not give the same run."""
-    time, begun, ended = VirtualTime(), list[int](), list[int]()
+    time = VirtualTime()
+    begun = list[int]()
+    ended = list[int]()
     loop = SimLoop(time)
 
-    async def last(number: int) -> None:
+    async def wait_forever(number: int) -> None:
         begun.append(number)
         try:
             await loop.create_future()
         finally:
             ended.append(number)
 
-    tasks = [loop.create_task(last(number)) for number in range(100)]
+    tasks = [loop.create_task(wait_forever(number)) for number in range(100)]
     time.run(lambda: len(begun) == len(tasks), 1.0)
+
     loop.kill()
     assert ended == begun

@@ -15,10 +15,12 @@ def test_autoscaling_canaries_and_access_control_survive_faults(seed: int) -> No
 
 
 def test_a_fleet_writes_nothing_in_an_idle_hour() -> None:
-    result = simulate_traffic(30)
+    result = simulate_traffic(seed=30)
     assert (result.problem, result.simulated_s > 3600) == (None, True)
 
 
-@pytest.mark.parametrize(("seed", "mutant"), [(at, name) for at, each in enumerate(SCENARIO_MUTANTS) for name in each])
+@pytest.mark.parametrize(
+    ("seed", "mutant"), [(seed, name) for seed, names in enumerate(SCENARIO_MUTANTS) for name in names]
+)
 def test_the_simulation_finds_each_mutant(seed: int, mutant: str) -> None:
     assert simulate_traffic(seed, mutant).problem
