@@ -34,6 +34,7 @@ from tests.support.store.machines import apply, contents_of, header_of, load, ne
 
 PASSWORD_RECORD = b"\x01record of a password"
 SIGNING_KEY = bytes(range(32))
+AUTH_FRAME = 9  # the kind of the snapshot frames with users, roles and keys
 
 
 def change(machine: Machine, action: int, *arguments: Any) -> OpResult:
@@ -70,6 +71,7 @@ def test_rights_are_the_union_of_all_roles() -> None:
     assert rights.on_key(READ, b"a/1")
     assert not rights.on_key(READ, b"b")
     assert not rights.anywhere(ADMIN)
+
     change(machine, ROLE_ADD, "more")
     change(machine, ROLE_GRANT, "more", READ, b"a0", b"a1")
     change(machine, USER_GRANT, "app", "more")
@@ -81,19 +83,26 @@ def test_rights_are_the_union_of_all_roles() -> None:
 
 def test_operation_applies_only_at_the_auth_revision_that_authorized_it() -> None:
     machine = auth_machine()
-    seen = machine.auth.revision
-    assert apply(machine, checked(put(b"a/1", b"v"), seen))[0].status == APPLIED
+    auth_revision = machine.auth.revision
+    assert apply(machine, checked(put(b"a/1", b"v"), auth_revision))[0].status == APPLIED
+
     # In one entry: the put after the revocation was authorized before it.
-    revocation = checked(commands.auth(USER_REVOKE, "app", "apps"), seen)
-    results = apply(machine, checked(put(b"a/2", b"v"), seen), revocation, checked(put(b"a/3", b"v"), seen))
+    revocation = checked(commands.auth(USER_REVOKE, "app", "apps"), auth_revision)
+    before = checked(put(b"a/2", b"v"), auth_revision)
+    after = checked(put(b"a/3", b"v"), auth_revision)
+    results = apply(machine, before, revocation, after)
     assert [each.status for each in results] == [APPLIED, APPLIED, AUTH_OLD]
-    assert results[2].revision == seen + 1
+    assert results[2].revision == auth_revision + 1
     assert [machine.get(key) is not None for key in (b"a/1", b"a/2", b"a/3")] == [True, True, False]
     assert machine.revision == 2
-    assert apply(machine, checked(put(b"a/3", b"v"), seen + 2))[0].status == AUTH_OLD
+    assert apply(machine, checked(put(b"a/3", b"v"), auth_revision + 2))[0].status == AUTH_OLD
 
 
-@pytest.mark.parametrize("op", [put(b"a/1", b"v"), put(b"a/1", b"v", 0), grant(1_000), compact(1)])
+@pytest.mark.parametrize(
+    "op",
+    [put(b"a/1", b"v"), put(b"a/1", b"v", condition=0), grant(1_000), compact(1)],
+    ids=["put", "conditional put", "grant", "compact"],
+)
 def test_operation_without_an_auth_check_is_refused_while_auth_is_enabled(op: Op) -> None:
     machine = auth_machine()
     assert apply(machine, op)[0].status == AUTH_OLD
@@ -110,43 +119,47 @@ def test_internal_operations_of_the_leader_need_no_authorization() -> None:
 def test_retry_gets_original_result_after_auth_changes() -> None:
     machine = auth_machine()
     session = apply(machine, checked(commands.open_session(), machine.auth.revision))[0].revision
-    seen = machine.auth.revision
+    auth_revision = machine.auth.revision
+
     for idempotency_token in (b"name", (session, 1, 1)):
-        op = checked(put(b"a/1", b"v", idempotency_token=idempotency_token), seen)
+        op = checked(put(b"a/1", b"v", idempotency_token=idempotency_token), auth_revision)
         (first,) = apply(machine, op)
-        change(machine, ROLE_ADD, f"r{seen}-{type(idempotency_token).__name__}")
+        change(machine, ROLE_ADD, f"r{auth_revision}-{type(idempotency_token).__name__}")
         assert apply(machine, op) == [first]
-        fresh = checked(
-            put(b"a/1", b"w", idempotency_token=b"other" if idempotency_token == b"name" else (session, 2, 1)), seen
-        )
+
+        other_token = b"other" if idempotency_token == b"name" else (session, 2, 1)
+        fresh = checked(put(b"a/1", b"w", idempotency_token=other_token), auth_revision)
         assert apply(machine, fresh)[0].status == AUTH_OLD
-        seen = machine.auth.revision
-        assert apply(machine, checked(fresh.op, seen))[0].status == APPLIED  # a refusal is not remembered
+
+        auth_revision = machine.auth.revision
+        assert apply(machine, checked(fresh.op, auth_revision))[0].status == APPLIED  # a refusal is not remembered
 
 
 @pytest.mark.parametrize(
     ("change_", "status"),
     [
-        ((AUTH_ENABLE, SIGNING_KEY, b""), AUTH_REFUSED),
-        ((USER_DELETE, "root"), AUTH_REFUSED),
-        ((USER_PASSWORD, "root", b""), AUTH_REFUSED),
-        ((USER_ADD, "app", b""), AUTH_REFUSED),
-        ((ROLE_ADD, "apps"), AUTH_REFUSED),
-        ((USER_DELETE, "x"), AUTH_NOT_FOUND),
-        ((USER_PASSWORD, "x", b""), AUTH_NOT_FOUND),
-        ((USER_GRANT, "x", "apps"), AUTH_NOT_FOUND),
-        ((USER_GRANT, "app", "x"), AUTH_NOT_FOUND),
-        ((USER_REVOKE, "root", "apps"), AUTH_NOT_FOUND),
-        ((ROLE_DELETE, "x"), AUTH_NOT_FOUND),
-        ((ROLE_GRANT, "x", READ, b"", None), AUTH_NOT_FOUND),
-        ((ROLE_REVOKE, "apps", READ, b"a/", b"a1"), AUTH_NOT_FOUND),
-        ((ROLE_REVOKE, "apps", ADMIN, b"a/", b"a0"), AUTH_NOT_FOUND),
+        pytest.param((AUTH_ENABLE, SIGNING_KEY, b""), AUTH_REFUSED, id="enable twice"),
+        pytest.param((USER_DELETE, "root"), AUTH_REFUSED, id="delete root"),
+        pytest.param((USER_PASSWORD, "root", b""), AUTH_REFUSED, id="root without a password"),
+        pytest.param((USER_ADD, "app", b""), AUTH_REFUSED, id="user exists"),
+        pytest.param((ROLE_ADD, "apps"), AUTH_REFUSED, id="role exists"),
+        pytest.param((USER_DELETE, "x"), AUTH_NOT_FOUND, id="delete unknown user"),
+        pytest.param((USER_PASSWORD, "x", b""), AUTH_NOT_FOUND, id="password of unknown user"),
+        pytest.param((USER_GRANT, "x", "apps"), AUTH_NOT_FOUND, id="grant to unknown user"),
+        pytest.param((USER_GRANT, "app", "x"), AUTH_NOT_FOUND, id="grant unknown role"),
+        pytest.param((USER_REVOKE, "root", "apps"), AUTH_NOT_FOUND, id="revoke role not held"),
+        pytest.param((ROLE_DELETE, "x"), AUTH_NOT_FOUND, id="delete unknown role"),
+        pytest.param((ROLE_GRANT, "x", READ, b"", None), AUTH_NOT_FOUND, id="permit unknown role"),
+        pytest.param((ROLE_REVOKE, "apps", READ, b"a/", b"a1"), AUTH_NOT_FOUND, id="revoke another range"),
+        pytest.param((ROLE_REVOKE, "apps", ADMIN, b"a/", b"a0"), AUTH_NOT_FOUND, id="revoke another verb"),
     ],
 )
 def test_refused_auth_change_has_no_effect(change_: tuple[Any, ...], status: int) -> None:
     machine = auth_machine()
     before = contents_of(machine.snapshot())["auth"], machine.digest
+
     result = change(machine, *change_)
+
     assert (result.status, result.revision) == (status, machine.auth.revision)
     assert result.detail.decode().isprintable()
     assert (contents_of(machine.snapshot())["auth"], machine.digest) == before
@@ -173,9 +186,11 @@ def test_deleted_role_is_revoked_even_if_recreated() -> None:
 def test_recreating_user_or_changing_password_invalidates_tokens() -> None:
     machine = auth_machine()
     since = machine.auth.users["app"].since
+
     change(machine, USER_DELETE, "app")
     change(machine, USER_ADD, "app", PASSWORD_RECORD)
     again = machine.auth.users["app"].since
+
     change(machine, USER_PASSWORD, "app", PASSWORD_RECORD)
     assert since < again < machine.auth.users["app"].since
 
@@ -185,8 +200,10 @@ def test_at_most_two_signing_keys_are_kept_with_rising_numbers() -> None:
     (first,) = machine.auth.keys
     change(machine, KEY_ADD, bytes(32), 0)
     assert machine.auth.keys == [first, (6, bytes(32))]
+
     change(machine, KEY_ADD, b"\x01" * 32, 0)
     assert [number for number, _ in machine.auth.keys] == [6, 7]
+
     change(machine, KEY_ADD, b"\x02" * 32, 1)
     assert machine.auth.keys == [(8, b"\x02" * 32)]
 
@@ -202,14 +219,17 @@ def test_auth_limits_are_replicated_settings() -> None:
 
 def test_snapshot_includes_auth_state_only_if_used() -> None:
     assert "auth" not in header_of(list(new_machine().snapshot()))
+
     machine = auth_machine()
     apply(machine, checked(put(b"a/1", b"v"), machine.auth.revision))
+
     frames = list(machine.snapshot())
-    again = load(frames)
-    assert list(again.snapshot()) == frames
-    assert again.digest == machine.digest
-    assert again.auth.rights("app").on_key(WRITE, b"a/1")
-    assert (again.auth.enabled, again.auth.keys) == (True, [(5, SIGNING_KEY)])
+    restored = load(frames)
+
+    assert list(restored.snapshot()) == frames
+    assert restored.digest == machine.digest
+    assert restored.auth.rights("app").on_key(WRITE, b"a/1")
+    assert (restored.auth.enabled, restored.auth.keys) == (True, [(5, SIGNING_KEY)])
     assert header_of(frames)["auth"] == {"enabled": True, "revision": 5, "users": 2, "roles": 1}
     assert SIGNING_KEY not in msgpack.packb(header_of(frames))
 
@@ -224,27 +244,30 @@ def test_snapshot_ignores_later_auth_changes() -> None:
 @pytest.mark.parametrize(
     "rows",
     [
-        [(0, "app", b"", 1, ("nothing",)), (0, "root", b"r", 1, ())],
-        [(0, "app", b"", 9, ()), (0, "root", b"r", 1, ())],
-        [(0, "app", b"", 1, ())],
-        [(0, "root", b"r", 1, ()), (0, "root", b"r", 1, ())],
-        [(0, "root", b"r", 1, ()), (1, "x", [(0, b"", None)])],
-        [(0, "root", b"r", 1, ()), (2, 1, b"short")],
-        [(0, "root", b"r", 1, ()), (3, 1, bytes(32))],
-        [(0, "a b", b"r", 1, ()), (0, "root", b"r", 1, ())],
-        ["junk"],
+        pytest.param([(0, "app", b"", 1, ("nothing",)), (0, "root", b"r", 1, ())], id="unknown role"),
+        pytest.param([(0, "app", b"", 9, ()), (0, "root", b"r", 1, ())], id="future revision"),
+        pytest.param([(0, "app", b"", 1, ())], id="no root"),
+        pytest.param([(0, "root", b"r", 1, ()), (0, "root", b"r", 1, ())], id="user twice"),
+        pytest.param([(0, "root", b"r", 1, ()), (1, "x", [(0, b"", None)])], id="no verbs"),
+        pytest.param([(0, "root", b"r", 1, ()), (2, 1, b"short")], id="short key"),
+        pytest.param([(0, "root", b"r", 1, ()), (3, 1, bytes(32))], id="unknown kind"),
+        pytest.param([(0, "a b", b"r", 1, ()), (0, "root", b"r", 1, ())], id="invalid name"),
+        pytest.param(["junk"], id="junk"),
     ],
 )
 def test_snapshot_with_invalid_auth_rows_is_refused(rows: list[Any]) -> None:
-    frames = [frame for frame in auth_machine().snapshot() if msgpack.unpackb(frame)[0] != 9]
+    frames = [frame for frame in auth_machine().snapshot() if msgpack.unpackb(frame)[0] != AUTH_FRAME]
     header = {"enabled": True, "revision": 5, "users": len(rows), "roles": 0}
+
     with pytest.raises(CorruptSnapshot):
-        load([*with_header(frames, auth=header), msgpack.packb((9, rows))])
+        load([*with_header(frames, auth=header), msgpack.packb((AUTH_FRAME, rows))])
 
 
 def test_digest_covers_users() -> None:
-    one, other = auth_machine(), auth_machine()
+    one = auth_machine()
+    other = auth_machine()
     assert one.digest == other.digest != new_machine().digest
+
     change(other, USER_REVOKE, "app", "apps")
     assert one.digest != other.digest
 
@@ -252,14 +275,18 @@ def test_digest_covers_users() -> None:
 def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() -> None:
     for disable_auth in (False, True):
         machine = auth_machine()
-        since, revision = machine.auth.users["app"].since, machine.auth.revision
+        since = machine.auth.users["app"].since
+        revision = machine.auth.revision
+
         machine.reset_for_new_cluster(without_auth=disable_auth)
+
         assert machine.auth.keys == []
         assert machine.auth.enabled != disable_auth
         assert machine.auth.users["app"].since == since
         assert machine.auth.revision > revision
-        again = load(list(machine.snapshot()))
-        assert again.digest == machine.digest
+        restored = load(list(machine.snapshot()))
+        assert restored.digest == machine.digest
+
     plain = new_machine()
     plain.reset_for_new_cluster(without_auth=True)
     assert plain.auth.revision == 0
@@ -268,18 +295,18 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
 @pytest.mark.parametrize(
     "op",
     [
-        (12, USER_ADD, ("app",)),
-        (12, USER_ADD, ("app", "text")),
-        (12, USER_ADD, ("a b", b"")),
-        (12, ROLE_GRANT, ("r", 0, b"", None)),
-        (12, ROLE_GRANT, ("r", 512, b"", None)),
-        (12, ROLE_GRANT, ("r", 1, b"b", b"a")),
-        (12, KEY_ADD, (b"short", 0)),
-        (12, KEY_ADD, (bytes(32), True)),
-        (13, 0, put(b"k", b"v")),
-        (13, 1, (13, 1, put(b"k", b"v"))),
-        (13, 1, expire(1, [1])),
-        (13, True, put(b"k", b"v")),
+        pytest.param((commands.OP_AUTH, USER_ADD, ("app",)), id="no password"),
+        pytest.param((commands.OP_AUTH, USER_ADD, ("app", "text")), id="password as text"),
+        pytest.param((commands.OP_AUTH, USER_ADD, ("a b", b"")), id="invalid name"),
+        pytest.param((commands.OP_AUTH, ROLE_GRANT, ("r", 0, b"", None)), id="no verbs"),
+        pytest.param((commands.OP_AUTH, ROLE_GRANT, ("r", 512, b"", None)), id="unknown verb"),
+        pytest.param((commands.OP_AUTH, ROLE_GRANT, ("r", 1, b"b", b"a")), id="reversed range"),
+        pytest.param((commands.OP_AUTH, KEY_ADD, (b"short", 0)), id="short key"),
+        pytest.param((commands.OP_AUTH, KEY_ADD, (bytes(32), True)), id="boolean flag"),
+        pytest.param((commands.OP_CHECKED, 0, put(b"k", b"v")), id="revision zero"),
+        pytest.param((commands.OP_CHECKED, 1, (commands.OP_CHECKED, 1, put(b"k", b"v"))), id="checked twice"),
+        pytest.param((commands.OP_CHECKED, 1, expire(1, [1])), id="checked expiry"),
+        pytest.param((commands.OP_CHECKED, True, put(b"k", b"v")), id="boolean revision"),
     ],
 )
 def test_malformed_auth_operations_are_rejected(op: Any) -> None:
@@ -307,7 +334,8 @@ def test_no_message_shows_a_secret() -> None:
         assert "MARKER" not in commands.redact_op(op)
         data = commands.encode([put(b"k", b"v"), op], new_machine().last_stamp)
         assert "MARKER" not in commands.redact_command(data)
+
     with pytest.raises(UnknownCommand) as raised:
-        apply(new_machine(), (12, 99, (marker, 7)))
+        apply(new_machine(), (commands.OP_AUTH, 99, (marker, 7)))
     assert "MARKER" not in str(raised.value)
     assert "poison" in commands.redact_command(commands.encode([put(b"k", b"poison")], new_machine().last_stamp))

@@ -34,34 +34,43 @@ def observable_state(container):
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [20, 1_200, 4_000])
 def test_bulk_changes_give_the_same_state_as_single_changes(kind, count):
-    rng, bulk, singly = random.Random(count), filled_collection(kind), filled_collection(kind)
+    rng = random.Random(count)
+    bulk = filled_collection(kind)
+    singly = filled_collection(kind)
     added = items(kind, rng.sample(range(3 * ITEM_COUNT), count))
     removed = rng.choices(list(items(kind, range(3 * ITEM_COUNT))), k=count)
+
     bulk.put_all(added)
     for member, value in added.items():
         singly.put_all({member: value})
     assert observable_state(bulk) == observable_state(singly)
+
     assert bulk.discard_all(removed) == sum(singly.discard_all([member]) for member in removed)
     assert observable_state(bulk) == observable_state(singly)
 
 
 def test_overwritten_hash_equals_one_that_was_written_once():
-    overwritten, direct = Hash(), Hash()
+    overwritten = Hash()
+    direct = Hash()
     overwritten.put_all({b"grows": b"", b"shrinks": b"long value", b"stays": b"1"})
     for container in (overwritten, direct):
         container.put_all({b"grows": b"abc", b"shrinks": b"", b"stays": b"1", b"new": b"2"})
     assert observable_state(overwritten) == observable_state(direct)
+
     overwritten.discard_all(list(direct.fields))
     assert observable_state(overwritten) == observable_state(Hash())
 
 
-@pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(ITEM_COUNT)])
+@pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(ITEM_COUNT)], ids=str)
 def test_range_removal_matches_single_removals_and_hashes_only_the_smaller_part(ranks):
-    bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)
+    bulk = filled_collection(SortedSet)
+    singly = filled_collection(SortedSet)
+
     for _, member in singly.slice(ranks):
         singly.discard_all([member])
     with mock.patch.object(collection_types, "_new_hash", side_effect=collection_types._new_hash) as hashed:
         bulk.delete_range(ranks)
+
     assert observable_state(bulk) == observable_state(singly)
     assert hashed.call_count == min(len(ranks), ITEM_COUNT - len(ranks))
 
@@ -74,15 +83,21 @@ def test_bulk_change_does_not_search_the_scan_index_for_each_member():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_ranking_behaves_like_a_sorted_list(seed):
-    rng, ranking, expected = random.Random(seed), Ranking(), []
+    rng = random.Random(seed)
+    ranking = Ranking()
+    expected = []
     ranking._reset(4)
+
     for _ in range(30):
         for entry in [(rng.random(), b"m") for _ in range(rng.randrange(40))]:
             ranking.add(entry)
             expected = sorted([*expected, entry])
-        copied, before = ranking.copy(), expected.copy()
+        copied = ranking.copy()
+        before = expected.copy()
+
         start, stop = sorted(rng.choices(range(len(expected) + 1), k=2))
         del ranking[start:stop], expected[start:stop]
+
         assert [ranking[rank] for rank in range(len(ranking))] == list(ranking) == expected
         assert list(map(ranking.bisect_left, expected)) == list(range(len(expected)))
         assert copied[:] == before

@@ -29,7 +29,7 @@ TIMES = st.integers(0, 2**63 - 1)
 HINTS = st.builds(
     commands.HintedPut, st.binary(max_size=20), st.binary(max_size=200), TIMES, TIMES, HINT_IDEMPOTENCY_KEYS
 ) | st.builds(commands.HintedDelete, st.binary(max_size=20), TIMES, TIMES, HINT_IDEMPOTENCY_KEYS)
-ORIGIN = commands.Origin("n2", 2**64 - 1, 0, 1)
+ORIGIN = commands.Origin("n2", epoch=2**64 - 1, previous_epoch=0, first_sequence=1)
 STAMPS = st.builds(
     Stamp, st.integers(0, 2**63), st.integers(0, 2**31), st.text(max_size=8).filter(str.isprintable), st.integers(0, 9)
 )
@@ -56,7 +56,7 @@ def test_hints_round_trip(ops: list[commands.HintedWrite], stamp: Stamp, first: 
     assert type(command.origin) is commands.Origin
 
 
-@pytest.mark.parametrize("origin", [7, (), ("n2", 7, 0), ("n2", 7, 0, 1, 1, 1)])
+@pytest.mark.parametrize("origin", [7, (), ("n2", 7, 0), ("n2", 7, 0, 1, 1, 1)], ids=str)
 def test_malformed_origin_is_refused(origin: Any) -> None:
     with pytest.raises(UnknownCommand):
         commands.decode(pack_fields(1, 1, [], tuple(STAMP), None, origin))
@@ -79,10 +79,10 @@ def test_request_digest_covers_every_field(condition: int | None) -> None:
 @pytest.mark.parametrize(
     ("op", "frees"),
     [
-        (commands.put(b"k", b""), False),
-        (commands.delete(b"k"), True),
-        (commands.open_session(), False),
-        (commands.close_session(1), True),
+        pytest.param(commands.put(b"k", b""), False, id="put"),
+        pytest.param(commands.delete(b"k"), True, id="delete"),
+        pytest.param(commands.open_session(), False, id="open session"),
+        pytest.param(commands.close_session(1), True, id="close session"),
     ],
 )
 def test_only_removing_operations_free_room(op: commands.Op, frees: bool) -> None:
@@ -104,18 +104,18 @@ def test_an_unknown_version_or_kind_is_refused(version: Any, kind: Any) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"",
-        b"\xc1",
-        b"garbage",
-        b"\x93\x01\x00",
-        pack_fields(),
-        pack_fields(1, 0, [], tuple(STAMP), None),
-        pack_fields(1, 0, [], tuple(STAMP), None, None, None),
-        msgpack.packb(7),
-        msgpack.packb({"v": 1}),
-        commands.encode([], STAMP) + b"\x00",
-        commands.encode([commands.put(b"k", b"v")], STAMP)[:-1],
-        b"\x91" * 5000,
+        pytest.param(b"", id="empty"),
+        pytest.param(b"\xc1", id="reserved byte"),
+        pytest.param(b"garbage", id="garbage"),
+        pytest.param(b"\x93\x01\x00", id="truncated array"),
+        pytest.param(pack_fields(), id="no fields"),
+        pytest.param(pack_fields(1, 0, [], tuple(STAMP), None), id="too few fields"),
+        pytest.param(pack_fields(1, 0, [], tuple(STAMP), None, None, None), id="too many fields"),
+        pytest.param(msgpack.packb(7), id="number"),
+        pytest.param(msgpack.packb({"v": 1}), id="map"),
+        pytest.param(commands.encode([], STAMP) + b"\x00", id="trailing byte"),
+        pytest.param(commands.encode([commands.put(b"k", b"v")], STAMP)[:-1], id="truncated"),
+        pytest.param(b"\x91" * 5000, id="deep nesting"),
     ],
 )
 def test_bytes_that_are_not_a_command_envelope_are_refused(data: bytes) -> None:
@@ -123,14 +123,14 @@ def test_bytes_that_are_not_a_command_envelope_are_refused(data: bytes) -> None:
         commands.decode(data)
 
 
-@pytest.mark.parametrize("stamp", [None, 7, (), (1, 2, "n1"), (1, 2, "n1", 0, 0)])
+@pytest.mark.parametrize("stamp", [None, 7, (), (1, 2, "n1"), (1, 2, "n1", 0, 0)], ids=str)
 def test_malformed_stamp_is_refused(stamp: Any) -> None:
     with pytest.raises(UnknownCommand):
         commands.decode(pack_fields(1, 0, [], stamp, None, None))
 
 
 def test_every_truncation_of_an_envelope_is_refused() -> None:
-    whole = commands.encode([commands.put(b"key", b"value", 5), commands.delete(b"key")], STAMP)
+    whole = commands.encode([commands.put(b"key", b"value", condition=5), commands.delete(b"key")], STAMP)
     for length in range(len(whole)):
         with pytest.raises(UnknownCommand):
             commands.decode(whole[:length])

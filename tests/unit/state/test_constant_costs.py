@@ -13,8 +13,11 @@ from tests.support.store.machines import apply
 
 
 def calls_to_apply(op, row, count):
-    machine, events, previous = row.start(), Counter(), sys.getprofile()
+    machine = row.start()
+    events = Counter()
+    previous = sys.getprofile()
     run(machine, map(row.add, range(count)))
+
     gc.disable()  # finalizers of other objects would count
     sys.setprofile(lambda _frame, event, _argument: events.update([event]))
     try:
@@ -22,6 +25,7 @@ def calls_to_apply(op, row, count):
     finally:
         sys.setprofile(previous)
         gc.enable()
+
     assert result.version
     return events["call"] + events["c_call"]
 
@@ -29,9 +33,15 @@ def calls_to_apply(op, row, count):
 @pytest.mark.parametrize(
     ("name", "op"),
     [
-        ("pending events", commands.consume(ONE, stream_actions.ReadOwn(b"g", word(0, 256), 10, 1_000, FIRST_ID))),
-        ("users", GROWTH["users"].add(1_000)),
+        pytest.param(
+            "pending events",
+            commands.consume(
+                ONE, stream_actions.ReadOwn(b"g", word(0, 256), count=10, bytes_max=1_000, after=FIRST_ID)
+            ),
+            id="pending events",
+        ),
+        pytest.param("users", GROWTH["users"].add(1_000), id="users"),
     ],
 )
 def test_cost_is_the_same_in_a_larger_table(name, op):
-    assert calls_to_apply(op, GROWTH[name], 1_000) < 1.5 * calls_to_apply(op, GROWTH[name], 20)
+    assert calls_to_apply(op, GROWTH[name], count=1_000) < 1.5 * calls_to_apply(op, GROWTH[name], count=20)

@@ -22,10 +22,11 @@ from tests.support.store import wire
 from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load, new_machine, small_machine
 
 HOUR_MS = 3_600_000
+DEADLINES_FRAME = 12  # the kind of their frames in a snapshot
 EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
 CREATE_STEPS = {
-    "string": steps.Put((b"k",), b"v", 0),
-    "list": steps.Push((b"k",), 1, (b"x",), 0),
+    "string": steps.Put((b"k",), b"v", ttl_ms=0),
+    "list": steps.Push((b"k",), left=1, elements=(b"x",), only_if_present=0),
     "stream": steps.change_stream(b"k", stream_actions.Add(*EVENT)),
 }
 
@@ -56,36 +57,43 @@ def restore_copy(machine):
 @pytest.mark.parametrize("kind", CREATE_STEPS)
 def test_key_of_any_type_expires_even_after_rename(kind):
     machine = new_machine()
-    apply(
-        machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300), steps.Rename((b"k", b"new"), 0)), clock_ms=1_000
-    )
-    apply(machine, batch_op(expire_step(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)
+    rename = steps.Rename((b"k", b"new"), only_if_absent=0)
+    apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", ttl_ms=300), rename), clock_ms=1_000)
+    apply(machine, batch_op(expire_step(b"new", ttl_ms=9_000, condition=steps.IF_PERSISTENT)), clock_ms=1_100)
+
     machine = restore_copy(machine)
     assert (machine.remaining_ms(b"new"), machine.remaining_ms(b"new", 1_250)) == (200, 50)
     assert (machine.remaining_ms(b"k"), len(machine.leases)) == (None, 0)
-    assert expire_due(machine, 1_300) == 0
-    assert expire_due(machine, 1_301) == 1
+
+    assert expire_due(machine, clock_ms=1_300) == 0
+    assert expire_due(machine, clock_ms=1_301) == 1
     assert (machine.kind_of(b"new"), len(machine.deadlines), machine.data_bytes) == (None, 0, 0)
 
 
-@pytest.mark.parametrize(
-    ("kind", "op"),
-    [
-        ("string", commands.put(b"k", b"w")),
-        ("string", commands.put(b"k", b"w", ttl_ms=5_000)),
-        ("string", commands.delete(b"k")),
-        ("string", commands.delete_range(b"", None)),
-        ("string", batch_op(steps.Delete((b"k",)), put_step(b"k", steps.KEEP_TTL))),
-        ("list", batch_op(steps.Pop((b"k",), steps.LIST, 0, 1, 0), CREATE_STEPS["list"])),
-        ("list", batch_op(put_step(b"k", steps.KEEP_TTL))),
-        ("stream", commands.stream(b"k", stream_actions.Remove())),
-        *((kind, batch_op(expire_step(b"k", 0))) for kind in CREATE_STEPS),
-        *((kind, batch_op(put_step(b"other", 0), steps.Rename((b"other", b"k"), 0))) for kind in CREATE_STEPS),
-    ],
-)
+CLEARING_OPS = {
+    "put": ("string", commands.put(b"k", b"w")),
+    "put with a lease": ("string", commands.put(b"k", b"w", ttl_ms=5_000)),
+    "delete": ("string", commands.delete(b"k")),
+    "delete range": ("string", commands.delete_range(b"", None)),
+    "recreate string": ("string", batch_op(steps.Delete((b"k",)), put_step(b"k", steps.KEEP_TTL))),
+    "recreate list": (
+        "list",
+        batch_op(steps.Pop((b"k",), steps.LIST, left=0, count=1, hold_ms=0), CREATE_STEPS["list"]),
+    ),
+    "replace list": ("list", batch_op(put_step(b"k", steps.KEEP_TTL))),
+    "remove stream": ("stream", commands.stream(b"k", stream_actions.Remove())),
+    **{f"persist {kind}": (kind, batch_op(expire_step(b"k", ttl_ms=0))) for kind in CREATE_STEPS},
+    **{
+        f"rename onto {kind}": (kind, batch_op(put_step(b"other", 0), steps.Rename((b"other", b"k"), only_if_absent=0)))
+        for kind in CREATE_STEPS
+    },
+}
+
+
+@pytest.mark.parametrize(("kind", "op"), CLEARING_OPS.values(), ids=CLEARING_OPS)
 def test_operation_that_clears_a_ttl_removes_its_deadline(kind, op):
     machine = new_machine()
-    apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300)), clock_ms=0)
+    apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", ttl_ms=300)), clock_ms=0)
     apply(machine, op, clock_ms=1)
     assert not len(restore_copy(machine).deadlines)
 
@@ -95,28 +103,33 @@ def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
     apply(machine, batch_op(put_step(b"k", 300)), clock_ms=0)
     apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), batch_op(put_step(b"k", steps.KEEP_TTL)), clock_ms=100)
     assert machine.remaining_ms(b"k") == 200
-    apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"x", 500))
+
+    apply_hints(machine, Origin("n2", epoch=7, previous_epoch=0, first_sequence=1), hint_put(b"k", b"x", ms=500))
     assert machine.remaining_ms(b"k") is None
 
 
 def test_string_and_stream_of_one_name_have_their_own_deadlines():
     machine = new_machine()
-    apply(machine, batch_op(CREATE_STEPS["stream"], expire_step(b"k", 500)), commands.put(b"k", b"v"), clock_ms=0)
-    apply(machine, batch_op(expire_step(b"k", 900)), clock_ms=0)
+    apply(
+        machine, batch_op(CREATE_STEPS["stream"], expire_step(b"k", ttl_ms=500)), commands.put(b"k", b"v"), clock_ms=0
+    )
+    apply(machine, batch_op(expire_step(b"k", ttl_ms=900)), clock_ms=0)
     assert (machine.remaining_ms(b"k"), machine.remaining_ms(b"k", stream=True)) == (900, 500)
-    assert expire_due(machine, 501) == 1
+
+    assert expire_due(machine, clock_ms=501) == 1
     assert (machine.kind_of(b"k"), machine.streams.get(b"k")) == (steps.STRING, None)
 
 
 def test_expiry_removes_a_bounded_number_of_earliest_keys_at_one_revision():
     machine = new_machine()
     apply(machine, batch_op(*(put_step(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
-    assert expire_due(machine, 200, count=4) == 4
+    assert expire_due(machine, clock_ms=200, count=4) == 4
     assert [(revision, key) for revision, key, *_ in machine.changes(1, 100)] == [(2, b"%d" % n) for n in (6, 7, 8, 9)]
 
 
 def test_deadlines_count_in_the_digest_and_not_against_leases_max():
-    first, second = new_machine(), new_machine()
+    first = new_machine()
+    second = new_machine()
     for machine, ttl_ms in ((first, 500), (second, 501)):
         apply(machine, commands.set_setting("leases_max", 1_000), clock_ms=0)
         apply(machine, batch_op(*(put_step(b"%d" % number, ttl_ms) for number in range(1_001))), clock_ms=0)
@@ -135,7 +148,8 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
         tracemalloc.stop()
         return size, machine.data_bytes
 
-    (plain, plain_counted), (volatile, volatile_counted) = filled(0), filled(HOUR_MS)
+    plain, plain_counted = filled(ttl_ms=0)
+    volatile, volatile_counted = filled(ttl_ms=HOUR_MS)
     assert volatile - plain <= 100 * 5_000
     assert volatile_counted - plain_counted == DEADLINE_BYTES * 5_000
 
@@ -143,8 +157,11 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
 def test_snapshot_has_the_deadlines_as_of_its_start():
     machine = new_machine()
     apply(machine, batch_op(put_step(b"a", 100), put_step(b"b", 200)), clock_ms=0)
-    digest, frames = machine.digest, machine.snapshot()
+    digest = machine.digest
+
+    frames = machine.snapshot()
     apply(machine, batch_op(put_step(b"b", 0), put_step(b"c", 300)), commands.expire_keys(10), clock_ms=150)
+
     copy = load(frames)
     assert (copy.digest, copy.remaining_ms(b"a"), copy.remaining_ms(b"b")) == (digest, 100, 200)
 
@@ -153,6 +170,7 @@ def test_snapshot_uses_format_4_only_once_the_expiry_clock_runs():
     machine = new_machine(DEADLINES - 1)
     apply(machine, batch_op(put_step(b"k", 5_000)))
     assert (header_of(list(machine.snapshot()))["format"], len(machine.leases)) == (3, 1)
+
     apply(machine, clock_ms=0)
     assert (header_of(list(machine.snapshot()))["format"], machine.feature_level) == (4, 8)
 
@@ -160,23 +178,25 @@ def test_snapshot_uses_format_4_only_once_the_expiry_clock_runs():
 @pytest.mark.parametrize(
     "rows",
     [
-        [],
-        [(0, 101, b"k")],
-        [(0, 100, b"absent")],
-        [(1, 100, b"k")],
-        [(2, 100, 1)],
-        [(0, 1 << 50, b"k")],
-        [(0, 1 << 56, b"k")],
+        pytest.param([], id="no rows"),
+        pytest.param([(0, 101, b"k")], id="another deadline"),
+        pytest.param([(0, 100, b"absent")], id="absent key"),
+        pytest.param([(1, 100, b"k")], id="not a string"),
+        pytest.param([(2, 100, 1)], id="absent lease"),
+        pytest.param([(0, 1 << 50, b"k")], id="2**50"),
+        pytest.param([(0, 1 << 56, b"k")], id="2**56"),
     ],
 )
 def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
     machine = new_machine()
     apply(machine, batch_op(put_step(b"k", 100)), clock_ms=0)
     with pytest.raises(CorruptSnapshot):
-        load([*list(machine.snapshot())[:-1], msgpack.packb((12, rows))])
+        load([*list(machine.snapshot())[:-1], msgpack.packb((DEADLINES_FRAME, rows))])
 
 
-@pytest.mark.parametrize("reading", [ClockReading("1"), ClockReading(1, 1)])
+@pytest.mark.parametrize(
+    "reading", [ClockReading("1"), ClockReading(1, 1)], ids=["text for the time", "number for the flag"]
+)
 def test_malformed_clock_reading_is_an_unknown_command(reading):
     with pytest.raises(UnknownCommand):
         new_machine().apply(2, 1, commands.decode(wire.entry(KIND_OPS, [], Stamp(1, 0, "n1", 0), None, None, reading)))
@@ -191,14 +211,18 @@ def apply_with_resumed_clock(machine, *ops, at, clock_ms):
 
 
 def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
-    machine, delay = new_machine(), DOWNTIME_CREDIT_DELAY_MS
+    machine = new_machine()
+    delay = DOWNTIME_CREDIT_DELAY_MS
     apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
     apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
     machine = restore_copy(machine)
+
     apply(machine, at=2 * HOUR_MS + delay - 1, clock_ms=999 + delay)
     assert machine.remaining_ms(b"old") == 10 * HOUR_MS - delay + 1
+
     apply(machine, at=2 * HOUR_MS + delay, clock_ms=1_000 + delay)
-    machine, exact = restore_copy(machine), 8 * HOUR_MS + 1_000 - delay
+    machine = restore_copy(machine)
+    exact = 8 * HOUR_MS + 1_000 - delay
     assert machine.remaining_ms(b"old") == machine.lease_remaining_ms(1) == exact + 2 * machine.clock_drift_ms_max
     assert machine.remaining_ms(b"new") == HOUR_MS - delay
 
@@ -210,6 +234,7 @@ def test_downtimes_in_quick_succession_add_up():
     apply_with_resumed_clock(machine, at=3 * HOUR_MS, clock_ms=0)
     apply(machine, at=4 * HOUR_MS, clock_ms=HOUR_MS)
     assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [6, 7]
+
     apply_with_resumed_clock(machine, at=6 * HOUR_MS, clock_ms=HOUR_MS)
     apply(machine, at=7 * HOUR_MS, clock_ms=2 * HOUR_MS)
     assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [3, 4]
@@ -224,8 +249,10 @@ def test_only_long_leases_have_checkpoints_which_end_with_the_lease():
     apply(machine, commands.grant(60_000), commands.grant(HOUR_MS), clock_ms=0)
     apply(machine, commands.checkpoint(2, [(2, 5)]), clock_ms=1_000)  # of another term
     assert [restore_copy(machine).lease_remaining_ms(lease) for lease in (1, 2, 3)] == [60_000, HOUR_MS - 1_000, None]
+
     apply(machine, commands.checkpoint(1, [(1, 5), (2, HOUR_MS), (3, 5)]), clock_ms=2_000)
     assert [machine.lease_remaining_ms(lease) for lease in (1, 2)] == [60_000, HOUR_MS]
+
     apply(machine, commands.revoke(2), clock_ms=2_000)
     assert not len(machine.deadlines)
 
@@ -235,12 +262,16 @@ def test_leases_count_as_stored_data_from_the_upgrade_on():
     apply(machine, commands.grant(5_000))
     apply(machine, commands.grant(5_000), commands.grant(5_000), commands.revoke(2), clock_ms=0)
     assert restore_copy(machine).data_bytes == LEASE_BYTES
+
     apply(machine, commands.revoke(1), commands.revoke(3), clock_ms=0)
     assert machine.data_bytes == 0
 
 
 def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
-    machine, cached, shared, renewed = new_machine(), b"__db1__:cached", b"__db1__:shared", b"__db1__:renewed"
+    machine = new_machine()
+    cached = b"__db1__:cached"
+    shared = b"__db1__:shared"
+    renewed = b"__db1__:renewed"
     names = (cached, shared, renewed, b"database 0")
     apply(
         machine,
@@ -248,10 +279,13 @@ def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
         batch_op(CREATE_STEPS["list"], expire_step(b"k", HOUR_MS)),
     )
     apply(machine, commands.put(b"sharer", b"v", lease=2))
-    before, revision = machine.get(cached), machine.revision
+    before = machine.get(cached)
+    revision = machine.revision
+
     apply(machine, commands.checkpoint(1, [(3, HOUR_MS)]), clock_ms=0)
     apply(machine, commands.checkpoint(1, [(lease, 90_000) for lease in range(1, 6)], convert=True), clock_ms=0)
     machine = restore_copy(machine)
+
     assert list(machine.leases) == [2, 3, 4]
     assert [machine.remaining_ms(name) for name in (*names, b"k")] == [90_000, None, None, None, 90_000]
     assert (machine.get(cached), machine.revision) == (before._replace(lease=0), revision)
@@ -260,17 +294,23 @@ def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
 
 def test_index_agrees_with_a_sorted_list(monkeypatch):
     monkeypatch.setattr(deadline_index, "_CHUNK_ENTRIES_MAX", 4)
-    rng, index, model = random.Random(1), DeadlineIndex(b"test"), {}
+    rng = random.Random(1)
+    index = DeadlineIndex(b"test")
+    model = {}
+
     for _ in range(3_000):
-        name, deadline = b"%d" % rng.randrange(60), rng.randrange(20)
+        name = b"%d" % rng.randrange(60)
+        deadline = rng.randrange(20)
         if rng.random() < 0.55:
             index.put(name, deadline)
             model[name] = deadline
         else:
             assert index.pop(name) == model.pop(name, None)
+
         ordered = sorted((at, key) for key, at in model.items())
         assert list(index.copy_entries()) == ordered
         assert list(index.between(deadline, 15)) == [entry for entry in ordered if deadline <= entry[0] < 15]
+
     for name in model:
         index.pop(name)
     assert index.digest == 0
@@ -282,6 +322,7 @@ def test_new_deadline_replaces_the_old_one_and_shares_the_key_of_the_record(firs
     for ttl_ms in (first_ttl_ms, HOUR_MS, 900):
         key = bytes(bytearray(b"key"))  # a new object each time
         apply(machine, batch_op(put_step(key, ttl_ms)), clock_ms=1_000)
+
     ((_, indexed),) = machine.deadlines.strings.copy_entries()
     assert indexed is next(machine.string_names(b"", None))
     assert restore_copy(machine).remaining_ms(indexed) == 900

@@ -19,6 +19,7 @@ from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, contents_of, load, new_machine, small_machine, with_settings
 
 DELETES = [delete(b"k"), delete_range(b"j", b"l"), delete_range(b"", None)]
+each_delete = pytest.mark.parametrize("op", DELETES, ids=["key", "range", "all keys"])
 
 
 def supersedes(machine, ms, key=b"k"):
@@ -28,24 +29,24 @@ def supersedes(machine, ms, key=b"k"):
     return verdict
 
 
-@pytest.mark.parametrize("op", DELETES)
+@each_delete
 def test_delete_of_nothing_supersedes_older_hints_and_takes_no_revision(op):
     machine = new_machine()
     apply(machine, op, at=100)
-    assert (supersedes(machine, 99), supersedes(machine, 101)) == (True, False)
+    assert (supersedes(machine, ms=99), supersedes(machine, ms=101)) == (True, False)
     assert (machine.revision, machine.changes(0, 10)) == (0, [])
 
 
 def test_refused_delete_leaves_no_mark():
     machine = small_machine(changes_max=1)
     apply(machine, put(b"a", b""), put(b"b", b""), delete(b"k", MUST_EXIST), delete_range(b"", None), at=100)
-    assert not supersedes(machine, 99)
+    assert not supersedes(machine, ms=99)
 
 
 def test_state_of_format_6_gets_marks_and_format_7_when_the_level_rises():
     machine = new_machine(DELETE_MARKS - 1)
     apply(machine, *DELETES, at=100)
-    assert (machine.digest, supersedes(machine, 99)) == (0, False)
+    assert (machine.digest, supersedes(machine, ms=99)) == (0, False)
     assert contents_of(machine.snapshot())["header"]["format"] == 6
 
     machine = load(machine.snapshot())
@@ -67,7 +68,7 @@ def test_open_snapshot_does_not_see_later_marks():
     apply(machine, delete(b"k"), at=100)
     frames = machine.snapshot()
     apply(machine, delete(b"other"), delete_range(b"a", b"b"))
-    assert supersedes(load(frames), 99)
+    assert supersedes(load(frames), ms=99)
 
 
 def test_expiries_do_not_displace_a_delete():
@@ -75,26 +76,33 @@ def test_expiries_do_not_displace_a_delete():
     *_, lease = apply(machine, put(b"k", b"v"), delete(b"k"), commands.grant(5_000), at=100)
     apply(machine, *(commands.PutLeased(b"%d" % n, b"", None, lease.revision) for n in range(5)))
     apply(machine, commands.Revoke(lease.revision))
+
     assert machine.inspect(b"k") == (0, 0), "its tombstone is still there"
-    assert supersedes(machine, 99)
+    assert supersedes(machine, ms=99)
 
 
-@pytest.mark.parametrize(("remove", "bound"), [(delete, 3), (lambda key: delete_range(key, key + b"/"), 1_000)])
+@pytest.mark.parametrize(
+    ("remove", "bound"), [(delete, 3), (lambda key: delete_range(key, key + b"/"), 1_000)], ids=["keys", "ranges"]
+)
 def test_least_recent_mark_is_dropped_beyond_the_bound(remove, bound):
     machine = small_machine(tombstones_max=3)
     apply(machine, *(remove(b"%d" % n) for n in (*range(bound), 0)), at=100)
-    assert supersedes(machine, 99, b"1")
+    assert supersedes(machine, ms=99, key=b"1")
 
     machine = load(machine.snapshot())
     apply(machine, remove(b"k"))
-    assert [supersedes(machine, 99, key) for key in (b"0", b"1", b"2", b"k")] == [True, False, True, True]
+    assert [supersedes(machine, ms=99, key=key) for key in (b"0", b"1", b"2", b"k")] == [True, False, True, True]
 
 
-@pytest.mark.parametrize("remove", [delete_range, partial(commands.DeleteKeys, keys_max=10, bytes_max=1_000)])
+@pytest.mark.parametrize(
+    "remove",
+    [delete_range, partial(commands.DeleteKeys, keys_max=10, bytes_max=1_000)],
+    ids=["delete_range", "DeleteKeys"],
+)
 def test_range_of_one_key_counts_as_a_key(remove):
     machine = new_machine()
     apply(machine, delete_range(b"j", b"l"), *(remove(b"%d" % n, b"%d\0" % n) for n in range(1_001)), at=100)
-    assert [supersedes(machine, 99, key) for key in (b"k", b"0", b"0\0")] == [True, True, False]
+    assert [supersedes(machine, ms=99, key=key) for key in (b"k", b"0", b"0\0")] == [True, True, False]
 
 
 def test_long_keys_are_bounded_in_bytes(monkeypatch):
@@ -108,18 +116,20 @@ def test_lowered_bound_is_reached_gradually():
     machine = new_machine()
     apply(machine, *(delete(b"%d" % n) for n in range(30)))
     machine = with_settings(machine, tombstones_max=2)
+
     for expected in (15, 2):
         apply(machine, delete(b"k"))
         assert len(contents_of(machine.snapshot())["delete_marks"]) == expected
 
 
-@pytest.mark.parametrize("op", DELETES)
+@each_delete
 def test_mark_from_the_future_counts_as_made_at_the_step_back(op):
     machine = new_machine()
     apply(machine, op, at=9_000_000)
-    assert supersedes(machine, 101)
+    assert supersedes(machine, ms=101)
+
     machine._contents.step_clock((100, 0, "n1", 0))
-    assert (supersedes(machine, 99), supersedes(machine, 101)) == (True, False)
+    assert (supersedes(machine, ms=99), supersedes(machine, ms=101)) == (True, False)
 
 
 KEYS = [b"", b"a", b"a\0", b"b", b"c", b"d"]

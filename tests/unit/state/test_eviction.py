@@ -36,22 +36,26 @@ def test_only_exact_prefixes_name_a_database():
 
 
 def test_sizes_of_databases_add_up_and_survive_a_snapshot():
-    rng, machine = random.Random(1), new_machine()
+    rng = random.Random(1)
+    machine = new_machine()
     for _ in range(600):
         name, other = (b"__db%d__:%d" % (rng.choice((1, 12)), rng.randrange(4)) for _ in range(2))
         step = rng.choice(
             [
                 steps.Put((name,), bytes(rng.randrange(50)), rng.choice((0, -1, 5_000))),
-                steps.Push((name,), 1, (b"a", b"bb"), 0),
-                steps.Pop((name,), steps.LIST, 0, 1, rng.choice((0, 1_000))),
-                steps.change_stream(name, stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)),
-                steps.change_stream(name, stream_actions.Trim(stream_actions.KeepNewest(1, 0))),
+                steps.Push((name,), left=1, elements=(b"a", b"bb"), only_if_present=0),
+                steps.Pop((name,), steps.LIST, left=0, count=1, hold_ms=rng.choice((0, 1_000))),
+                steps.change_stream(
+                    name, stream_actions.Add(id=b"", event=pack_fields([b"f", b"v"]), trim=None, must_exist=0)
+                ),
+                steps.change_stream(name, stream_actions.Trim(stream_actions.KeepNewest(length=1, limit=0))),
                 steps.Expire((name,), rng.choice((0, 5_000)), steps.ALWAYS),
-                steps.Rename((name, other), 0),
+                steps.Rename((name, other), only_if_absent=0),
                 steps.Delete((name,)),
             ]
         )
         write(machine, step)
+
         sizes = [machine.database_bytes(database) for database in (1, 12)]
         assert sum(sizes) == machine.data_bytes - machine.leases.size_bytes
         if rng.random() < 0.1:
@@ -59,34 +63,44 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
 
 
 def test_keys_closest_to_expiry_are_evicted_until_the_database_fits():
-    machine = load(bounded_machine(6_000).snapshot())
+    machine = load(bounded_machine(bytes_max=6_000).snapshot())
     write(machine, put_step(b"__db1__:other", 1), put_step(b"__db2__:persistent"), put_step(b"__db2__:a", 3_000))
-    write(machine, steps.Push((b"__db2__:list",), 1, (bytes(600),), 0), steps.Expire((b"__db2__:list",), 1_000, 0))
-    write(machine, put_step(b"__db2__:b", 2_000))
+    write(
+        machine,
+        steps.Push((b"__db2__:list",), left=1, elements=(bytes(600),), only_if_present=0),
+        steps.Expire((b"__db2__:list",), 1_000, steps.ALWAYS),
+    )
+    write(machine, put_step(b"__db2__:b", ttl_ms=2_000))
     assert not machine.deadlines.evicted_total
-    write(machine, put_step(b"__db2__:c", 4_000), put_step(b"__db2__:d", 5_000))
+
+    write(machine, put_step(b"__db2__:c", ttl_ms=4_000), put_step(b"__db2__:d", ttl_ms=5_000))
     assert stored_keys(machine) == [b"__db1__:other", b"a", b"c", b"d", b"persistent"]
     assert (machine.deadlines.evicted_total, machine.full_databases()) == (2, {})
 
 
 def test_lock_is_never_evicted_even_after_it_was_extended():
-    machine, lock = bounded_machine(1_000), b"__db2__:lock"
-    write(machine, put_step(lock, 1), guarded=[lock])
-    write(machine, put_step(lock, 2), guarded=[lock])
+    machine = bounded_machine(bytes_max=1_000)
+    lock = b"__db2__:lock"
+    write(machine, put_step(lock, ttl_ms=1), guarded=[lock])
+    write(machine, put_step(lock, ttl_ms=2), guarded=[lock])
     write(machine, steps.Expire((lock,), 3, steps.ALWAYS))
     machine = load(machine.snapshot())
-    write(machine, put_step(b"__db2__:cached", 9_000))
+
+    write(machine, put_step(b"__db2__:cached", ttl_ms=9_000))
     assert (stored_keys(machine), list(machine.full_databases())) == ([b"lock"], [2])
-    write(machine, put_step(lock, 9_000))  # unconditionally
+
+    write(machine, put_step(lock, ttl_ms=9_000))  # unconditionally
     assert stored_keys(machine) == []
 
 
 def test_lowered_size_limit_evicts_in_bounded_log_entries(monkeypatch):
     monkeypatch.setattr(eviction_policies, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
-    machine = bounded_machine(1_000, evict=0)
-    write(machine, *(put_step(b"__db2__:%d" % number, 1_000) for number in range(10)))
+    machine = bounded_machine(bytes_max=1_000, evict=0)
+    write(machine, *(put_step(b"__db2__:%d" % number, ttl_ms=1_000) for number in range(10)))
     assert (list(machine.full_databases()), machine.eviction_pending) == ([2], False)
+
     apply(machine, commands.set_setting("db2_evict", 1), clock_ms=0)
     assert (len(machine), machine.eviction_pending) == (6, True)
+
     apply(machine, commands.set_setting("db2_bytes_max", 0), clock_ms=0)
     assert (len(machine), machine.eviction_pending) == (6, False)

@@ -24,17 +24,21 @@ from tests.support.store.machines import (
     small_machine,
 )
 
+IDEMPOTENCY_KEYS_FRAME = 4  # the kind of their frames in a snapshot
+
 either_kind = pytest.mark.parametrize("value", [b"first", None])
 either_level = pytest.mark.parametrize("level", [EARLIEST_COPY, LEVEL])
 
 
 def copy_at(ms, value):
-    return hint_delete(b"k", ms, 0, b"name") if value is None else hint_put(b"k", value, ms, 0, b"name")
+    if value is None:
+        return hint_delete(b"k", ms, idempotency_key=b"name")
+    return hint_put(b"k", value, ms, idempotency_key=b"name")
 
 
 def after_late_copy(value, level=LEVEL):
     machine = new_machine(level)
-    apply_hints(machine, Origin("n1", 1, 0, 1), copy_at(30, value), at=30)
+    apply_hints(machine, Origin("n1", epoch=1, previous_epoch=0, first_sequence=1), copy_at(30, value), at=30)
     return machine
 
 
@@ -46,10 +50,11 @@ def status_of_next_write(machine, value):
     is_shown = overlay.visible_entry(machine, b"k") is not None
 
     before = machine.revision, machine.get(b"k")
-    apply_hints(machine, Origin("n2", 1, 0, 1), copy_at(10, value))
+    apply_hints(machine, Origin("n2", epoch=1, previous_epoch=0, first_sequence=1), copy_at(10, value))
     assert (machine.revision, machine.get(b"k")) == before
 
-    (result,) = apply_hints(load(machine.snapshot()), Origin("n2", 1, 0, 2), hint_put(b"k", b"second", 20))
+    origin = Origin("n2", epoch=1, previous_epoch=0, first_sequence=2)
+    (result,) = apply_hints(load(machine.snapshot()), origin, hint_put(b"k", b"second", ms=20))
     assert is_shown == (result.status == APPLIED)
     return result.status
 
@@ -66,12 +71,16 @@ def test_next_write_follows_a_late_copy_from_level_12(value, level, status):
 @either_level
 def test_later_copy_does_not_raise_the_stamp(value, level):
     machine = after_late_copy(value, level)
-    apply_hints(machine, Origin("n2", 1, 0, 1), copy_at(50, value))
+    apply_hints(machine, Origin("n2", epoch=1, previous_epoch=0, first_sequence=1), copy_at(50, value))
     assert machine.stamp_of(b"k").ms == 30
 
 
 @either_kind
-@pytest.mark.parametrize("later", [commands.put(b"k", b"v"), commands.delete(b"k"), commands.delete_range(b"", None)])
+@pytest.mark.parametrize(
+    "later",
+    [commands.put(b"k", b"v"), commands.delete(b"k"), commands.delete_range(b"", None)],
+    ids=["put", "delete", "delete range"],
+)
 @either_level
 def test_write_at_quorum_after_the_late_copy_keeps_its_stamp(value, later, level):
     machine = after_late_copy(value, level)
@@ -83,7 +92,7 @@ def test_write_at_quorum_after_the_late_copy_keeps_its_stamp(value, later, level
 @either_level
 def test_hint_after_the_late_copy_keeps_its_stamp(value, level):
     machine = after_late_copy(value, level)
-    apply_hints(machine, Origin("n3", 1, 0, 1), hint_put(b"k", b"other", 40))
+    apply_hints(machine, Origin("n3", epoch=1, previous_epoch=0, first_sequence=1), hint_put(b"k", b"other", ms=40))
     assert status_of_next_write(machine, value) == SUPERSEDED
 
 
@@ -96,7 +105,7 @@ def test_renewed_value_is_backdated_too(level):
 
 def test_copy_at_quorum_keeps_its_stamp():
     machine = new_machine()
-    apply(machine, commands.put(b"k", b"first", None, b"name"), at=30)
+    apply(machine, commands.put(b"k", b"first", idempotency_token=b"name"), at=30)
     assert status_of_next_write(machine, b"first") == SUPERSEDED
 
 
@@ -105,7 +114,7 @@ def test_another_request_under_the_same_name_is_no_copy():
 
 
 def hand_off(machine, node, *hints, at=0):
-    return apply_hints(machine, Origin(node, 1, 0, 1), *hints, at=at)
+    return apply_hints(machine, Origin(node, epoch=1, previous_epoch=0, first_sequence=1), *hints, at=at)
 
 
 @either_kind
@@ -119,9 +128,12 @@ def test_next_write_must_follow_the_write_that_the_late_copy_has_replaced(value,
 
 def test_next_write_follows_many_late_copies_of_its_client():
     machine = new_machine()
-    hand_off(machine, "n1", *(hint_put(b"k", b"v", 30, n, b"%d" % n) for n in range(50)))
+    hand_off(machine, "n1", *(hint_put(b"k", b"v", ms=30, counter=n, idempotency_key=b"%d" % n) for n in range(50)))
 
-    hints = [*(hint_put(b"k", b"v", 10, n, b"%d" % n) for n in range(50)), hint_put(b"k", b"last", 20)]
+    hints = [
+        *(hint_put(b"k", b"v", ms=10, counter=n, idempotency_key=b"%d" % n) for n in range(50)),
+        hint_put(b"k", b"last", ms=20),
+    ]
     overlay = Overlay()
     for position, hint in enumerate(hints, 1):
         stamp = Stamp(hint.ms, hint.counter, "n2", position)
@@ -134,9 +146,10 @@ def test_next_write_follows_many_late_copies_of_its_client():
 
 def test_replaced_write_still_counts_after_its_name_has_expired():
     machine = small_machine(idempotency_window_ms=100)
-    hand_off(machine, "n3", hint_put(b"k", b"replaced", 25, 0, b"other name"), at=25)
+    hand_off(machine, "n3", hint_put(b"k", b"replaced", ms=25, idempotency_key=b"other name"), at=25)
     hand_off(machine, "n1", copy_at(30, b"first"), at=100)
     apply(machine, commands.put(b"other", b""), at=150)
+
     assert not machine.has_idempotency_key(b"other name")
     assert status_of_next_write(machine, b"first") == SUPERSEDED
 
@@ -175,6 +188,7 @@ def test_delete_is_backdated_after_its_tombstone_is_dropped():
     hand_off(machine, "n1", copy_at(30, None))
     (lease,) = apply(machine, commands.grant(5_000))
     apply(machine, commands.PutLeased(b"other", b"", None, lease.revision), commands.Revoke(lease.revision))
+
     assert machine.inspect(b"k") == (0, 0)
     assert status_of_next_write(machine, None) == APPLIED
 
@@ -183,6 +197,7 @@ def test_expired_value_is_backdated_without_a_delete_mark():
     machine = after_late_copy(b"first")
     apply(machine, commands.atomic_batch((), [steps.Expire((b"k",), 5, steps.ALWAYS)]), at=40, clock_ms=1)
     apply(machine, commands.ExpireKeys(10), at=50, clock_ms=11)
+
     assert machine.get(b"k") is None
     assert status_of_next_write(machine, b"first") == APPLIED
     assert contents_of(machine.snapshot())["delete_marks"] == []
@@ -190,7 +205,7 @@ def test_expired_value_is_backdated_without_a_delete_mark():
 
 def test_copy_from_before_auth_was_enabled_backdates_that_of_a_user():
     machine = new_machine()
-    hand_off(machine, "n1", hint_put(b"k", b"first", 30, 0, user_scoped_key("app", b"name")))
+    hand_off(machine, "n1", hint_put(b"k", b"first", ms=30, idempotency_key=user_scoped_key("app", b"name")))
     assert status_of_next_write(machine, b"first") == APPLIED
 
 
@@ -203,7 +218,7 @@ def test_step_back_does_not_let_a_copy_backdate_a_write_at_quorum():
 
 def test_stamp_from_before_a_step_back_does_not_prevent_backdating():
     machine = new_machine()
-    hand_off(machine, "n3", hint_put(b"k", b"v", 9_000, 0, b"other name"), at=9_000)
+    hand_off(machine, "n3", hint_put(b"k", b"v", ms=9_000, idempotency_key=b"other name"), at=9_000)
     machine._contents.step_clock((15, 0, "n1", 0))
     hand_off(machine, "n1", copy_at(30, b"first"))
     assert status_of_next_write(machine, b"first") == APPLIED
@@ -214,7 +229,8 @@ def test_state_of_format_7_gets_stamps_and_format_8_when_the_level_rises():
     assert contents_of(machine.snapshot())["header"]["format"] == 7
 
     apply(machine, commands.set_setting(FEATURE_LEVEL, HINT_STAMPS), commands.put(b"other", b""), at=40)
-    hand_off(machine, "n3", hint_put(b"other", b"v", 50, 0, b"other name"))
+    hand_off(machine, "n3", hint_put(b"other", b"v", ms=50, idempotency_key=b"other name"))
+
     snapshot = contents_of(machine.snapshot())
     assert snapshot["header"]["format"] == 8
     assert [row[8:] for row in snapshot["idempotency_keys"]] == [
@@ -227,15 +243,16 @@ def test_state_of_format_7_gets_stamps_and_format_8_when_the_level_rises():
 def test_open_snapshot_does_not_see_later_stamps():
     machine = after_late_copy(b"first")
     frames = machine.snapshot()
-    hand_off(machine, "n3", hint_put(b"k", b"superseded", 25), copy_at(26, b"first"))
+    hand_off(machine, "n3", hint_put(b"k", b"superseded", ms=25), copy_at(26, b"first"))
     assert status_of_next_write(load(frames), b"first") == APPLIED
 
 
 @pytest.mark.parametrize("field", range(3))
-@pytest.mark.parametrize("wrong", [None, [-1, 0, "", 0], [0, 0, 0, 0]])
+@pytest.mark.parametrize("wrong", [None, [-1, 0, "", 0], [0, 0, 0, 0]], ids=str)
 def test_snapshot_with_a_malformed_stamp_is_refused(field, wrong):
     frames = dict(map(msgpack.unpackb, after_late_copy(b"first").snapshot()))
-    ((*_, stamps),) = frames[4]
+    ((*_, stamps),) = frames[IDEMPOTENCY_KEYS_FRAME]
     stamps[field] = wrong
+
     with pytest.raises(CorruptSnapshot):
         load(map(msgpack.packb, frames.items()))

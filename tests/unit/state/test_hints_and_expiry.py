@@ -12,8 +12,10 @@ from kvstore.state.snapshots.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, small_machine
 
 KEY = b"__db1__:k"
-WRITTEN_MS, REMOVED_MS = 1_000, 9_000
-WITH_DEADLINE = [commands.atomic_batch((), [steps.Put((KEY,), b"old", 5_000)])]
+WRITTEN_MS = 1_000
+REMOVED_MS = 9_000
+TOMBSTONES_FRAME = 2  # the kind of their frames in a snapshot
+WITH_DEADLINE = [commands.atomic_batch((), [steps.Put((KEY,), b"old", ttl_ms=5_000)])]
 WITH_LEASE = [commands.grant(5_000), commands.put(KEY, b"old", lease=1)]
 REMOVALS = {
     "deadline": (WITH_DEADLINE, [commands.expire_keys(10)]),
@@ -38,7 +40,8 @@ def after_removal(removal="deadline", **options):
 
 
 def status_of_hint(machine, ms):
-    return apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(KEY, b"new", ms))[0].status
+    origin = Origin("n2", epoch=7, previous_epoch=0, first_sequence=1)
+    return apply_hints(machine, origin, hint_put(KEY, b"new", ms))[0].status
 
 
 def step_log_time(machine, ms):
@@ -101,11 +104,13 @@ def test_snapshot_of_format_4_continues_as_format_5():
     assert status_of_hint(load(machine.snapshot()), WRITTEN_MS + 1) == APPLIED
 
 
-@pytest.mark.parametrize("rest", [[-1], ["soon"], [1, 2]])
+@pytest.mark.parametrize("rest", [[-1], ["soon"], [1, 2]], ids=["negative", "text", "two values"])
 def test_malformed_time_of_expiry_is_a_corrupt_snapshot(rest):
     row = [KEY, [WRITTEN_MS, 0, "n1", 0], 2, *rest]
     frames = [
-        msgpack.packb((2, [row])) if msgpack.unpackb(frame)[0] == 2 else frame for frame in after_removal().snapshot()
+        msgpack.packb((TOMBSTONES_FRAME, [row])) if msgpack.unpackb(frame)[0] == TOMBSTONES_FRAME else frame
+        for frame in after_removal().snapshot()
     ]
+
     with pytest.raises(CorruptSnapshot):
         load(frames)

@@ -56,8 +56,11 @@ def apply_copy(machine, copy):
         return
 
     name = None if copy.kind == "unnamed put" else copy.write.encode()
-    hint = hint_delete(KEY, copy.ms, 0, name) if copy.value is None else hint_put(KEY, copy.value, copy.ms, 0, name)
-    apply_hints(machine, Origin(f"n{copy.ms}", 1, 0, 1), hint)
+    if copy.value is None:
+        hint = hint_delete(KEY, copy.ms, idempotency_key=name)
+    else:
+        hint = hint_put(KEY, copy.value, copy.ms, idempotency_key=name)
+    apply_hints(machine, Origin(f"n{copy.ms}", epoch=1, previous_epoch=0, first_sequence=1), hint)
 
 
 def keeps_the_order(log, level=LEVEL, restarts=False):

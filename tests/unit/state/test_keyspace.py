@@ -48,7 +48,8 @@ def test_node_names_are_stored_in_full_once_the_name_table_is_full(monkeypatch: 
 @pytest.mark.parametrize("restored", long_except([False, True], [True]))
 def test_per_key_overhead_is_below_200_bytes(restored: bool) -> None:
     """The overhead includes the map. Each key is written in its own entry, as by a single client."""
-    machine, count = small_machine(history_revisions_max=100), 4_000
+    machine = small_machine(history_revisions_max=100)
+    count = 4_000
 
     def fill(into: Machine) -> Machine:
         for number in range(count):
@@ -62,5 +63,7 @@ def test_per_key_overhead_is_below_200_bytes(restored: bool) -> None:
         taken, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+
     assert len(filled) == count
-    assert taken / count - 118 < 200
+    key_and_value_bytes = 18 + 100
+    assert taken / count - key_and_value_bytes < 200

@@ -9,7 +9,21 @@ from typing import Any
 import pytest
 
 from kvstore.model import txn_steps
-from kvstore.model.commands import Command, Delete, Op, UnknownCommand, compact, decode, delete, grant, put
+from kvstore.model.commands import (
+    KIND_HINTS,
+    KIND_OPS,
+    MUST_BE_ABSENT,
+    MUST_EXIST,
+    Command,
+    Delete,
+    Op,
+    UnknownCommand,
+    compact,
+    decode,
+    delete,
+    grant,
+    put,
+)
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, INVALID, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results
@@ -25,7 +39,7 @@ def stamp(ms: int, node: str = "n1") -> Stamp:
 
 
 def apply(machine: Machine, *ops: Op, at: int = 0) -> list[OpResult]:
-    return machine.apply(machine.applied_index + 1, 1, decode(wire.entry(0, ops, stamp(at))))
+    return machine.apply(machine.applied_index + 1, 1, decode(wire.entry(KIND_OPS, ops, stamp(at))))
 
 
 def machine_after(*ops: Op) -> Machine:
@@ -43,13 +57,8 @@ def keys(machine: Machine, start: bytes = b"", end: bytes | None = None, **optio
 
 def test_new_machine_starts_after_the_first_no_op() -> None:
     machine = new_machine()
-    assert (machine.applied_index, machine.applied_term, machine.revision, machine.digest, len(machine)) == (
-        1,
-        0,
-        0,
-        0,
-        0,
-    )
+    assert (machine.applied_index, machine.applied_term) == (1, 0)
+    assert (machine.revision, machine.digest, len(machine)) == (0, 0, 0)
     assert machine.last_stamp == ZERO_STAMP
 
 
@@ -57,6 +66,7 @@ def test_a_put_creates_and_the_next_one_overwrites() -> None:
     machine = new_machine()
     assert apply(machine, put(b"k", b"a"), at=5) == [OpResult(APPLIED, 1, 1)]
     assert machine.get(b"k") == Record(b"a", 1, 1, 1, 0, stamp(5))
+
     assert apply(machine, put(b"x", b""), put(b"k", b"b"), at=9) == [OpResult(APPLIED, 2, 1), OpResult(APPLIED, 3, 2)]
     record = machine.get(b"k")
     assert record == Record(b"b", 1, 3, 2, 0, stamp(9))
@@ -77,6 +87,7 @@ def test_a_key_that_was_deleted_starts_again_at_version_1() -> None:
     assert apply(machine, delete(b"k")) == [OpResult(APPLIED, 3, 0)]
     assert machine.get(b"k") is None
     assert machine.tombstone_count == 1
+
     assert apply(machine, put(b"k", b"c")) == [OpResult(APPLIED, 4, 1)]
     assert machine.get(b"k") == Record(b"c", 4, 4, 1, 0, machine.last_stamp)
     assert machine.tombstone_count == 0
@@ -86,8 +97,10 @@ def test_last_change_revision_is_known_for_deleted_keys() -> None:
     machine = small_machine(tombstones_max=2)
     apply(machine, put(b"k", b"a"), put(b"other", b"b"))
     assert [machine.changed_at(key) for key in (b"k", b"other", b"never")] == [1, 2, 0]
+
     apply(machine, delete(b"k"))
     assert machine.changed_at(b"k") == 3
+
     for number in range(3):
         apply(machine, put(b"x%d" % number, b""), delete(b"x%d" % number))
     assert machine.changed_at(b"k") >= 3  # its tombstone is dropped
@@ -99,8 +112,10 @@ def test_compaction_is_no_change_of_an_absent_key(deletes) -> None:
     for number in range(deletes):
         apply(machine, put(b"x%d" % number, b""), delete(b"x%d" % number))
     watched_at = machine.revision
+
     for _ in range(3):
         apply(machine, put(b"other", b""))
+
     assert machine.changed_at(b"absent") <= watched_at
 
 
@@ -127,12 +142,12 @@ def test_deleting_absent_key_uses_no_revision_or_tombstone() -> None:
     ("present", "condition", "holds"),
     [
         (False, None, True),
-        (False, 0, True),
-        (False, -1, False),
+        (False, MUST_BE_ABSENT, True),
+        (False, MUST_EXIST, False),
         (False, 1, False),
         (True, None, True),
-        (True, 0, False),
-        (True, -1, True),
+        (True, MUST_BE_ABSENT, False),
+        (True, MUST_EXIST, True),
         (True, 2, True),
         (True, 1, False),
         (True, 3, False),
@@ -143,7 +158,9 @@ def test_conditions_compare_presence_and_mod_revision(present: bool, condition: 
         history = (put(b"k", b"a"), put(b"k", b"b")) if present else (put(b"x", b"a"), put(b"x", b"b"))
         machine = machine_after(*history)
         digest = machine.digest
+
         (result,) = apply(machine, op)
+
         if not holds:
             assert result == (OpResult(PRECONDITION_FAILED, 2, 2) if present else OpResult(PRECONDITION_FAILED, 0, 0))
             assert (machine.revision, machine.digest) == (2, digest)
@@ -156,7 +173,14 @@ def test_conditions_compare_presence_and_mod_revision(present: bool, condition: 
 
 def test_operations_of_one_envelope_see_each_other_in_order() -> None:
     machine = new_machine()
-    results = apply(machine, put(b"k", b"a", 0), put(b"k", b"b", 0), put(b"k", b"c", 1), delete(b"k", 2), delete(b"k"))
+    results = apply(
+        machine,
+        put(b"k", b"a", condition=MUST_BE_ABSENT),
+        put(b"k", b"b", condition=MUST_BE_ABSENT),
+        put(b"k", b"c", condition=1),
+        delete(b"k", condition=2),
+        delete(b"k"),
+    )
     assert results == [
         OpResult(APPLIED, 1, 1),
         OpResult(PRECONDITION_FAILED, 1, 1),
@@ -170,8 +194,9 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
     machine = new_machine()
     apply(machine, put(b"a", b"1"), put(b"b", b"1"), at=100)
     apply(machine, put(b"c", b"1"), at=100)
-    machine.apply(4, 2, Command(0, [put(b"d", b"1")], stamp(50, "n2")))
-    machine.apply(5, 2, Command(0, [], stamp(100, "n2")))
+    machine.apply(4, 2, Command(KIND_OPS, [put(b"d", b"1")], stamp(50, "n2")))
+    machine.apply(5, 2, Command(KIND_OPS, [], stamp(100, "n2")))
+
     stamps = [record.stamp for _, record in machine.range(b"", None, limit=9, bytes_max=PAGE_BYTES)[0]]
     assert stamps == [stamp(100), stamp(100), Stamp(100, 1, "n1", 0), Stamp(100, 2, "n2", 0)]
     assert machine.last_stamp == Stamp(100, 3, "n2", 0)
@@ -202,22 +227,24 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
         (3, -1),
         (3, b"1"),
         (4, 1),
-        put(b"k", b"v", None, (1, 1)),
-        put(b"k", b"v", None, (1, 1, 1, 1)),
-        put(b"k", b"v", None, (1, -1, 1)),
-        put(b"k", b"v", None, (1, 1, "1")),
-        put(b"k", b"v", None, (True, 1, 1)),
-        put(b"k", b"v", None, b""),
-        put(b"k", b"v", None, b"x" * 257),
-        put(b"k", b"v", None, "once"),
+        put(b"k", b"v", idempotency_token=(1, 1)),
+        put(b"k", b"v", idempotency_token=(1, 1, 1, 1)),
+        put(b"k", b"v", idempotency_token=(1, -1, 1)),
+        put(b"k", b"v", idempotency_token=(1, 1, "1")),
+        put(b"k", b"v", idempotency_token=(True, 1, 1)),
+        put(b"k", b"v", idempotency_token=b""),
+        put(b"k", b"v", idempotency_token=b"x" * 257),
+        put(b"k", b"v", idempotency_token="once"),
         (1, b"k", None, None),
         (1, b"k", None, b"once", b"once"),
         (13, 1, (18, (), [(0, [b"k"], b"v", -2)])),
         (16, 0, b"stream", ()),
     ],
+    ids=lambda op: str(op)[:80],
 )
 def test_invalid_operation_is_refused_and_the_rest_of_its_envelope_is_applied(op: Any) -> None:
-    machine, without = new_machine(), new_machine()
+    machine = new_machine()
+    without = new_machine()
     first, last = apply(without, put(b"k", b"v"), put(b"k", b"w"))
     assert apply(machine, put(b"k", b"v"), op, put(b"k", b"w")) == [first, OpResult(INVALID, 0, 0), last]
     assert list(machine.snapshot()) == list(without.snapshot())
@@ -241,30 +268,33 @@ def test_invalid_operation_is_refused_and_the_rest_of_its_envelope_is_applied(op
         (18, (), [(99, [b"k"])]),
         (18, (), [(19, [b"stream"], 5, ())]),
     ],
+    ids=str,
 )
 def test_unknown_kind_at_any_depth_rejects_its_whole_envelope(op: Any) -> None:
     machine = machine_after(put(b"k", b"v"))
     before = b"".join(machine.snapshot())
+
     with pytest.raises(UnknownCommand):
-        apply(machine, put(b"k", b"changed"), delete(b"k", -9), op)
+        apply(machine, put(b"k", b"changed"), delete(b"k", condition=-9), op)
     assert b"".join(machine.snapshot()) == before
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        wire.entry(1, [], stamp(1)),
-        wire.entry(0, [], stamp(1), session=("s", 1)),
-        wire.entry(0, [], stamp(1), origin="n2"),
-        wire.entry(0, 7, stamp(1)),
-        wire.entry(0, [], Stamp("1", 0, "n1", 0)),
-        wire.entry(0, [], Stamp(-1, 0, "n1", 0)),
-        wire.entry(0, [], Stamp(1, 0, b"n1", 0)),
+        pytest.param(wire.entry(KIND_HINTS, [], stamp(1)), id="hints without an origin"),
+        pytest.param(wire.entry(KIND_OPS, [], stamp(1), session=("s", 1)), id="session"),
+        pytest.param(wire.entry(KIND_OPS, [], stamp(1), origin="n2"), id="origin as text"),
+        pytest.param(wire.entry(KIND_OPS, 7, stamp(1)), id="operations as a number"),
+        pytest.param(wire.entry(KIND_OPS, [], Stamp("1", 0, "n1", 0)), id="time as text"),
+        pytest.param(wire.entry(KIND_OPS, [], Stamp(-1, 0, "n1", 0)), id="negative time"),
+        pytest.param(wire.entry(KIND_OPS, [], Stamp(1, 0, b"n1", 0)), id="node as bytes"),
     ],
 )
 def test_an_envelope_that_this_build_cannot_apply_changes_nothing(command: bytes) -> None:
     machine = machine_after(put(b"k", b"v"))
     before = b"".join(machine.snapshot())
+
     with pytest.raises(UnknownCommand):
         machine.apply(3, 1, decode(command))
     assert b"".join(machine.snapshot()) == before
@@ -273,18 +303,20 @@ def test_an_envelope_that_this_build_cannot_apply_changes_nothing(command: bytes
 def test_entries_out_of_order_are_refused() -> None:
     machine = machine_after(put(b"k", b"v"), put(b"k", b"w"))
     assert (machine.applied_index, machine.applied_term) == (3, 1)
+
     for index, term in ((3, 1), (5, 1), (1, 1), (4, 0)):
         with pytest.raises(OutOfOrder):
-            machine.apply(index, term, Command(0, [put(b"k", b"x")], stamp(9)))
+            machine.apply(index, term, Command(KIND_OPS, [put(b"k", b"x")], stamp(9)))
         with pytest.raises(OutOfOrder):
             machine.skip(index, term)
+
     assert (machine.applied_index, machine.revision) == (3, 2)
 
 
 def test_a_skipped_entry_counts_as_applied_and_changes_nothing_else() -> None:
     machine = machine_after(put(b"k", b"v"))
     before = (machine.revision, machine.digest, machine.last_stamp)
-    machine.skip(3, 7)
+    machine.skip(index=3, term=7)
     assert (machine.applied_index, machine.applied_term) == (3, 7)
     assert (machine.revision, machine.digest, machine.last_stamp) == before
 
@@ -324,22 +356,25 @@ def test_the_digest_covers_the_stamp_of_records_and_of_tombstones() -> None:
 def test_the_digest_does_not_depend_on_operations_that_changed_nothing() -> None:
     plain = machine_after(put(b"a", b"1"))
     noisy = new_machine()
-    apply(noisy, put(b"a", b"1"), put(b"a", b"2", 0), delete(b"b", -1), at=1)
-    noisy.skip(3, 1)
+    apply(noisy, put(b"a", b"1"), put(b"a", b"2", condition=MUST_BE_ABSENT), delete(b"b", condition=MUST_EXIST), at=1)
+    noisy.skip(index=3, term=1)
     assert noisy.digest == plain.digest
 
 
 def test_page_has_at_least_one_record_and_a_cursor() -> None:
     machine = machine_after(*(put(b"k%d" % number, b"x" * 100) for number in range(5)))
     assert machine.range(b"", None, limit=0, bytes_max=PAGE_BYTES) == ([], 5, None)
+
     page, count, more = machine.range(b"", None, limit=9, bytes_max=1)
     assert ([key for key, _ in page], count, more) == ([b"k0"], 5, b"k0")
     page, count, more = machine.range(b"", None, limit=9, bytes_max=204)
     assert ([key for key, _ in page], count, more) == ([b"k0", b"k1"], 5, b"k1")
+
     page, count, more = machine.range(b"k1", b"k4", limit=3, bytes_max=PAGE_BYTES)
     assert ([key for key, _ in page], count, more) == ([b"k1", b"k2", b"k3"], 3, None)
     page, count, more = machine.range(b"k1", b"k4", limit=2, bytes_max=PAGE_BYTES, reverse=True)
     assert ([key for key, _ in page], count, more) == ([b"k3", b"k2"], 3, b"k2")
+
     with pytest.raises(ValueError, match="negative"):
         machine.range(b"", None, limit=-1, bytes_max=1)
 
@@ -350,6 +385,7 @@ def test_range_honours_its_bounds() -> None:
     assert machine.range(b"b", b"a", limit=9, bytes_max=PAGE_BYTES)[1] == 0
     assert keys(machine, b"b") == [b"b", b"\xff", b"\xff\xff"]
     assert keys(machine, b"", b"\xff") == [b"a", b"a\x00", b"b"]
+
     assert keys(machine, b"", after=b"a") == [b"a\x00", b"b", b"\xff", b"\xff\xff"]
     assert keys(machine, b"a\x00", after=b"A") == [b"a\x00", b"b", b"\xff", b"\xff\xff"]
     assert keys(machine, b"", b"b", after=b"z") == []
@@ -362,8 +398,10 @@ def test_records_do_not_burden_the_garbage_collector() -> None:
     apply(machine, put(b"first", b"v"))
     gc.collect()
     before = len(gc.get_objects())
+
     for batch in range(0, 3000, 10):
         apply(machine, *(put(b"%d" % number, b"v") for number in range(batch, batch + 10)))
+
     # The collector untracks a tuple after its contents: the stamp in one collection, its records in the next.
     gc.collect()
     gc.collect()
@@ -403,10 +441,12 @@ def test_processes_with_different_hash_seeds_reach_the_same_bytes() -> None:
 def test_snapshot_matches_when_a_revision_drops_its_own_tombstones() -> None:
     machine = small_machine(tombstones_max=1)
     apply(machine, *(put(key, b"v") for key in (b"a", b"b", b"c")))
-    steps = (txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Put(b"d", b"w", 0))
+    steps = (txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Put(b"d", b"w", lease=0))
     apply(machine, transaction((), steps, ()))
+
     assert (machine.compacted, machine.changes(4, 10)) == (4, [])
     assert load(machine.snapshot()).digest == machine.digest
+
     apply(machine, put(b"d", b"x"))
     assert [change[:2] for change in machine.changes(4, 10)] == [(5, b"d")]
 
@@ -416,11 +456,14 @@ def test_revision_at_maps_time_to_revision() -> None:
     for at, op in ((1_000, put(b"a", b"1")), (2_000, delete(b"a")), (3_000, put(b"b", b"2")), (4_000, delete(b"b"))):
         apply(machine, op, at=at)
     apply(machine, grant(5_000), at=9_000)
+
     times = (0, 999, 1_000, 1_999, 2_000, 3_500, 4_000, 9_999)
     assert [machine.revision_at(ms) for ms in times] == [0, 0, 1, 1, 2, 3, 4, 4]
+
     apply(machine, put(b"a", b"3"), at=10_000)
     # The deletion's time is forgotten, so the earlier revision is returned until the next change.
     assert [machine.revision_at(ms) for ms in (1_999, 2_500, 3_000)] == [1, 1, 3]
+
     apply(machine, compact(2), at=11_000)
     assert machine.revision_at(3_000) == 3
     with pytest.raises(Compacted):
@@ -429,7 +472,9 @@ def test_revision_at_maps_time_to_revision() -> None:
 
 def test_deletions_of_compacted_revision_are_known_from_tombstones() -> None:
     steps = transaction(
-        (), [txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Delete(b"c"), txn_steps.Put(b"d", b"", 0)], ()
+        (),
+        [txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Delete(b"c"), txn_steps.Put(b"d", b"", lease=0)],
+        (),
     )
     machine = machine_after(put(b"a", b""), put(b"b", b""), put(b"c", b""), delete(b"c"), put(b"c", b""), steps)
     revision = machine.revision
@@ -437,10 +482,12 @@ def test_deletions_of_compacted_revision_are_known_from_tombstones() -> None:
     apply(machine, delete(b"b"))
     apply(machine, put(b"e", b""))
     apply(machine, delete(b"e"))
+
     apply(machine, compact(revision))
     for each in (machine, load(machine.snapshot())):
         assert each.deleted_at_compaction(b"", None) == [b"a", b"b", b"c"]
         assert each.deleted_at_compaction(b"b", b"c") == [b"b"]
+
     apply(machine, compact(revision + 1))
     assert machine.deleted_at_compaction(b"", None) == []
 
@@ -449,10 +496,13 @@ def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
     machine = small_machine(tombstones_max=2)
     for key in (b"a", b"b", b"c", b"d"):
         apply(machine, put(key, b""))
+
     apply(machine, transaction((), [txn_steps.Delete(key) for key in (b"a", b"b", b"c")], ()))
     assert machine.compacted == machine.revision
     assert machine.deleted_at_compaction(b"", None) is None
+
     apply(machine, delete(b"d"))
     assert machine.deleted_at_compaction(b"", None) is None
+
     apply(machine, compact(machine.revision))
     assert machine.deleted_at_compaction(b"", None) == [b"d"]

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS, VALUE_BYTES_MAX
-from kvstore.model.commands import Command, Op, delete, put
+from kvstore.model.commands import KIND_OPS, Command, Op, delete, put
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.settings import default_settings
@@ -20,7 +20,7 @@ from tests.support.store.machines import contents_of, header_of, load, new_machi
 
 def apply(machine: Machine, *ops: Op) -> None:
     index = machine.applied_index + 1
-    machine.apply(index, machine.applied_term or 1, Command(0, list(ops), Stamp(index, 0, "n1", 0)))
+    machine.apply(index, machine.applied_term or 1, Command(KIND_OPS, list(ops), Stamp(index, 0, "n1", 0)))
 
 
 def filled_machine(count: int, *, deleted: int = 0, level: int = LEVEL) -> Machine:
@@ -40,13 +40,16 @@ def size(key: bytes, value: bytes) -> int:
 def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
     machine = filled_machine(count, deleted=deleted)
     machine.skip(machine.applied_index + 1, 5)
+
     frames = list(machine.snapshot())
     restored = load(frames)
+
     assert list(restored.snapshot()) == frames
     for name in ("applied_index", "applied_term", "revision", "last_stamp", "stamp_floor", "settings", "digest"):
         assert getattr(restored, name) == getattr(machine, name), name
     whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
     assert restored.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
+
     for each in (machine, restored):
         apply(each, put(b"000000", b"next"), put(b"new", b""), delete(b"000001"))
     assert restored.digest == machine.digest
@@ -76,6 +79,7 @@ def test_frames_are_bounded_in_bytes() -> None:
     machine = new_machine()
     for number in range(13):
         apply(machine, put(b"%d" % number, b"x" * VALUE_BYTES_MAX))
+
     frames = list(machine.snapshot())
     assert max(map(len, frames)) <= SNAPSHOT_FRAME_BYTES_MAX
     assert len(frames) >= 5
@@ -86,6 +90,7 @@ def test_oversized_record_gets_its_own_frame() -> None:
     machine = new_machine()
     for number in range(3):
         apply(machine, put(b"%d" % number, b"x" * (SNAPSHOT_FRAME_BYTES_MAX + 1)))
+
     frames = list(machine.snapshot())
     assert records_per_frame(frames) == [1, 1, 1]
     assert load(frames).digest == machine.digest
@@ -94,12 +99,14 @@ def test_oversized_record_gets_its_own_frame() -> None:
 def test_snapshot_is_unaffected_by_concurrent_writes() -> None:
     machine = filled_machine(2000, deleted=600)
     expected = list(filled_machine(2000, deleted=600).snapshot())
+
     frames = machine.snapshot()
     apply(machine, put(b"000000", b"recreated"), put(b"000700", b"changed"), delete(b"002000"), put(b"9", b"new"))
     seen = [next(frames), next(frames)]
     apply(machine, *(delete(b"%06d" % number) for number in range(600, 2600)))
     apply(machine, *(put(b"%06d" % number, b"again") for number in range(300, 2000)))
     seen += frames
+
     restored = load(seen)
     assert restored.digest == load(expected).digest != machine.digest
     assert list(restored.snapshot()) == expected
@@ -144,15 +151,21 @@ def test_snapshot_iterator_keeps_old_values_only_until_it_has_passed_them() -> N
     for number in range(100):
         keyspace.put(b"%02d" % number, b"old")
     walk = keyspace.iterate_frozen()
+
     for number in range(0, 100, 2):
         keyspace.put(b"%02d" % number, b"new")
         keyspace.remove(b"%02d" % (number + 1))
     assert walk.saved_count == 150
-    assert walk.chunk(60, 1 << 20, size) == [(b"%02d" % number, b"old") for number in range(60)]
+
+    assert walk.chunk(count_max=60, bytes_max=1 << 20, size=size) == [
+        (b"%02d" % number, b"old") for number in range(60)
+    ]
     assert walk.saved_count == 60
+
     keyspace.put(b"00", b"newer")
     keyspace.remove(b"02")
     assert walk.saved_count == 60
+
     walk.close()
     assert walk.saved_count == 0
     keyspace.put(b"98", b"newer")
@@ -164,11 +177,13 @@ def test_snapshot_iterator_keeps_one_old_value_of_a_frequently_changed_key() -> 
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"k", b"old")
     walk = keyspace.iterate_frozen()
+
     for _ in range(9):
         keyspace.remove(b"k")
         keyspace.put(b"k", b"new")
+
     assert walk.saved_count == 2
-    assert walk.chunk(10, 100, size) == [(b"k", b"old")]
+    assert walk.chunk(count_max=10, bytes_max=100, size=size) == [(b"k", b"old")]
     assert walk.saved_count == 0
 
 
@@ -177,22 +192,26 @@ def test_snapshot_iterator_resumes_at_the_next_key() -> None:
     for key in (b"", b"a", b"a\x00", b"a\x00\x00"):
         keyspace.put(key, b"old")
     walk = keyspace.iterate_frozen()
+
     seen = []
     for key in (b"", b"a", b"a\x00", b"a\x00\x00"):
         keyspace.put(key, b"new")
-        seen += walk.chunk(1, 100, size)
+        seen += walk.chunk(count_max=1, bytes_max=100, size=size)
         keyspace.put(key, b"newer")
+
     assert seen == [(key, b"old") for key in (b"", b"a", b"a\x00", b"a\x00\x00")]
 
 
 def test_snapshot_iterator_does_not_retain_a_key_created_and_deleted_meanwhile() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     walk = keyspace.iterate_frozen()
+
     for number in range(50):
         keyspace.put(b"%02d" % number, b"")
         keyspace.remove(b"%02d" % number)
+
     assert walk.saved_count == 0
-    assert walk.chunk(10, 100, size) == []
+    assert walk.chunk(count_max=10, bytes_max=100, size=size) == []
     assert walk.done
 
 
@@ -202,9 +221,11 @@ def test_snapshot_iterator_skips_new_keys_in_bounded_steps() -> None:
     walk = keyspace.iterate_frozen()
     for number in range(25):
         keyspace.put(b"%02d" % number, b"young")
+
     steps = []
     while not walk.done:
-        steps.append(walk.chunk(10, 100, size))
+        steps.append(walk.chunk(count_max=10, bytes_max=100, size=size))
+
     assert steps == [[], [], [(b"z", b"old")]]
 
 
@@ -213,6 +234,7 @@ def test_second_snapshot_iterator_over_one_map_is_refused() -> None:
     walk = keyspace.iterate_frozen()
     with pytest.raises(RuntimeError):
         keyspace.iterate_frozen()
+
     walk.close()
     walk.close()
     keyspace.iterate_frozen().close()
@@ -221,16 +243,20 @@ def test_second_snapshot_iterator_over_one_map_is_refused() -> None:
 def test_missing_swapped_or_repeated_frame_is_refused() -> None:
     frames = list(filled_machine(1200, deleted=600).snapshot())
     assert len(frames) == 13
+
     for missing in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
             load(frames[:missing] + frames[missing + 1 :])
+
     for left in range(len(frames) - 1):
         swapped = [*frames[:left], frames[left + 1], frames[left], *frames[left + 2 :]]
         with pytest.raises(CorruptSnapshot):
             load(swapped)
+
     for twice in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
             load([*frames[: twice + 1], *frames[twice:]])
+
     with pytest.raises(CorruptSnapshot, match="no header"):
         load([])
 
@@ -252,7 +278,11 @@ def test_no_flipped_bit_changes_records_or_tombstones_undetected(level: int, str
             assert (level, list(loaded.snapshot())) == (LEVEL, frames)
 
 
-@pytest.mark.parametrize("frame", [b"", b"\xc1", b"junk", msgpack.packb(1), msgpack.packb((99, [])), b"\x91" * 5000])
+@pytest.mark.parametrize(
+    "frame",
+    [b"", b"\xc1", b"junk", msgpack.packb(1), msgpack.packb((99, [])), b"\x91" * 5000],
+    ids=["empty", "reserved byte", "junk", "number", "unknown kind", "deep nesting"],
+)
 def test_garbage_is_refused(frame: bytes) -> None:
     frames = list(filled_machine(2).snapshot())
     with pytest.raises(CorruptSnapshot):
@@ -262,36 +292,36 @@ def test_garbage_is_refused(frame: bytes) -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        {"format": 2},
-        {"format": 4},
-        {"unheard_of": 1},
-        {"sessions": 1},
-        {"sessions": [1]},
-        {"sessions_next": 0},
-        {"sessions_next": -1},
-        {"sessions_next": "1"},
-        {"idempotency_keys": 1},
-        {"origins": 1},
-        {"runs": 1},
-        {"history": 6},
-        {"history": [1]},
-        {"leases": 1},
-        {"leases_next": 0},
-        {"compaction_revision": 9},
-        {"records": 4},
-        {"tombstones": 0},
-        {"digest": 1},
-        {"revision": 1},
-        {"revision": -1},
-        {"index": "7"},
-        {"last_stamp": [1, 2, "n1"]},
-        {"last_stamp": [1, 2, 3, 4]},
-        {"stamp_floor": [-1, 0, "", 0]},
-        {"settings": {}},
-        {"settings": {"tombstones_max": 5}},
-        {"settings": default_settings() | {"tombstones_max": "many"}},
-        {"settings": default_settings() | {"tombstones_max": True}},
-        {"settings": default_settings() | {"tombstones_max": -1}},
+        pytest.param({"format": 2}, id="format 2"),
+        pytest.param({"format": 4}, id="format 4"),
+        pytest.param({"unheard_of": 1}, id="unknown field"),
+        pytest.param({"sessions": 1}, id="sessions"),
+        pytest.param({"sessions": [1]}, id="sessions as a list"),
+        pytest.param({"sessions_next": 0}, id="next session zero"),
+        pytest.param({"sessions_next": -1}, id="next session negative"),
+        pytest.param({"sessions_next": "1"}, id="next session as text"),
+        pytest.param({"idempotency_keys": 1}, id="idempotency keys"),
+        pytest.param({"origins": 1}, id="origins"),
+        pytest.param({"runs": 1}, id="runs"),
+        pytest.param({"history": 6}, id="history"),
+        pytest.param({"history": [1]}, id="history as a list"),
+        pytest.param({"leases": 1}, id="leases"),
+        pytest.param({"leases_next": 0}, id="next lease zero"),
+        pytest.param({"compaction_revision": 9}, id="compaction revision"),
+        pytest.param({"records": 4}, id="records"),
+        pytest.param({"tombstones": 0}, id="tombstones"),
+        pytest.param({"digest": 1}, id="digest"),
+        pytest.param({"revision": 1}, id="revision"),
+        pytest.param({"revision": -1}, id="negative revision"),
+        pytest.param({"index": "7"}, id="index as text"),
+        pytest.param({"last_stamp": [1, 2, "n1"]}, id="short stamp"),
+        pytest.param({"last_stamp": [1, 2, 3, 4]}, id="node as a number"),
+        pytest.param({"stamp_floor": [-1, 0, "", 0]}, id="negative floor"),
+        pytest.param({"settings": {}}, id="no settings"),
+        pytest.param({"settings": {"tombstones_max": 5}}, id="one setting"),
+        pytest.param({"settings": default_settings() | {"tombstones_max": "many"}}, id="setting as text"),
+        pytest.param({"settings": default_settings() | {"tombstones_max": True}}, id="setting as boolean"),
+        pytest.param({"settings": default_settings() | {"tombstones_max": -1}}, id="negative setting"),
     ],
 )
 def test_inconsistent_or_foreign_header_is_refused(changes: dict[str, Any]) -> None:
@@ -320,9 +350,11 @@ def test_dropping_tombstones_at_the_limit_raises_the_stamp_floor() -> None:
     machine = with_settings(filled_machine(6), tombstones_max=2)
     for number in (3, 5, 1):
         apply(machine, delete(b"%06d" % number))
+
     assert machine.tombstone_count == 2
     first_dropped = Stamp(machine.applied_index - 2, 0, "n1", 0)
     assert machine.stamp_floor == first_dropped
+
     # Tombstone age survives a restore: key 5 is dropped next, although it is not first in key order.
     for each in (machine, load(machine.snapshot())):
         apply(each, delete(b"000000"))

@@ -18,20 +18,28 @@ def key(number):
 @pytest.mark.parametrize("seed", range(6))
 def test_pages_at_a_past_revision_equal_those_read_at_that_time(seed, monkeypatch):
     monkeypatch.setattr(keyspace, "_CHUNK_KEYS", 3)
-    chance, machine = random.Random(seed), new_machine()
-    apply(machine, *(commands.put(key(number), b"old") for number in chance.sample(range(300), 25)))
+    rng = random.Random(seed)
+    machine = new_machine()
+    apply(machine, *(commands.put(key(number), b"old") for number in rng.sample(range(300), 25)))
+
     queries = [
-        {"start": key(chance.randrange(150)), "end": chance.choice([None, key(chance.randrange(300))])}
-        | {"after": chance.choice([None, key(chance.randrange(300))]), "reverse": chance.random() < 0.5}
-        | {"limit": chance.choice([0, 3, 100]), "bytes_max": 1 << 20}
+        {
+            "start": key(rng.randrange(150)),
+            "end": rng.choice([None, key(rng.randrange(300))]),
+            "after": rng.choice([None, key(rng.randrange(300))]),
+            "reverse": rng.random() < 0.5,
+            "limit": rng.choice([0, 3, 100]),
+            "bytes_max": 1 << 20,
+        }
         for _ in range(20)
     ]
-    then, expected = machine.revision, [machine.range(**query) for query in queries]
+    then = machine.revision
+    expected = [machine.range(**query) for query in queries]
+
     for _ in range(3):
-        changed = [key(chance.randrange(300)) for _ in range(200)]
-        apply(
-            machine, *(commands.put(each, b"") if chance.random() < 0.8 else commands.delete(each) for each in changed)
-        )
+        changed = [key(rng.randrange(300)) for _ in range(200)]
+        ops = [commands.put(each, b"") if rng.random() < 0.8 else commands.delete(each) for each in changed]
+        apply(machine, *ops)
         assert [machine.range(**query, overrides=machine.overrides_at(then)) for query in queries] == expected
 
 
@@ -41,7 +49,9 @@ def test_past_range_examines_few_of_the_keys_created_since(reverse):
     apply(machine, *(commands.put(key(number), b"") for number in (0, 2_500, 5_000)))
     apply(machine, *(commands.put(key(number), b"") for number in range(5_000)))
     overrides = machine.overrides_at(3)
+
     with mock.patch.object(PastOverrides, "get", side_effect=overrides.get) as examined:
         page, count, _ = machine.range(b"", None, limit=10, bytes_max=1 << 20, reverse=reverse, overrides=overrides)
+
     assert len(page) == count == 3
     assert examined.call_count < 1_000

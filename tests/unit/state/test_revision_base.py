@@ -37,6 +37,7 @@ def next_numbers(machine):
 def test_numbers_rise_whichever_backup_is_restored_next(level):
     clusters = [cluster_at(level)]
     last = next_numbers(clusters[0])
+
     for second, source in enumerate([0, 0, 2, 2, 4, 1, 0]):
         clusters.append(restored(clusters[source], NOW_MS + 1_000 * second))
         numbers = next_numbers(clusters[-1])
@@ -76,6 +77,7 @@ def test_leader_needs_no_user_to_commit_its_clock_and_no_client_may():
     backup = cluster_at(LINEAGE)
     apply(backup, auth(AUTH_ENABLE, bytes(32), b"record"))
     assert restored(backup, NOW_MS).revision > REVISIONS_SKIPPED
+
     op = set_setting(RESTORED_MS, NOW_MS)
     assert not OPERATIONS[type(op)].within_limits(op)
 

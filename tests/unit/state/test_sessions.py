@@ -1,10 +1,14 @@
-"""Client sessions, tested through the state machine (rules S1 to S7 of kvstore/state/retries/sessions.py)."""
+"""Client sessions, tested through the state machine (rules S1 to S7 of kvstore/state/retries/sessions.py).
+
+The token of a write in a session is (session, sequence, floor). The floor is the lowest sequence that the client still
+waits for.
+"""
 
 import random
 
 import pytest
 
-from kvstore.model.commands import Op, close_session, delete, open_session, put, set_setting
+from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, Op, close_session, delete, open_session, put, set_setting
 from kvstore.model.features import SESSION_EVICTION
 from kvstore.model.results import (
     APPLIED,
@@ -56,20 +60,24 @@ def test_session_expires_exactly_at_the_end_of_its_window() -> None:
 def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
     machine = small_machine(session_window_ms=100)
     session = new_session(machine, at=1_000)
+
     apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_090)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_180)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 2)), at=1_270)
-    assert apply(machine, put(b"k", b"w", idempotency_token=(session, 2, 2)), at=1_360) == [
-        OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
-    ]
+    results = apply(machine, put(b"k", b"w", idempotency_token=(session, 2, 2)), at=1_360)
+
+    assert results == [OpResult(IDEMPOTENCY_CONFLICT, 0, 0)]
     assert machine.sessions_open == 1
 
 
 def test_sessions_expire_in_order_of_last_use() -> None:
     machine = small_machine(session_window_ms=100)
-    first, second = new_session(machine, at=1_000), new_session(machine, at=1_010)
+    first = new_session(machine, at=1_000)
+    second = new_session(machine, at=1_010)
     apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1)), at=1_050)
+
     apply(machine, at=1_110)
+
     assert machine.sessions_open == 1
     assert apply(machine, put(b"k", b"v", idempotency_token=(second, 1, 1))) == EXPIRED_RESULTS
     assert apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
@@ -80,6 +88,7 @@ def test_shortened_window_applies_from_the_next_entry() -> None:
     new_session(machine, at=1_000)
     apply(machine, set_setting("session_window_ms", 60_000), at=61_000)
     assert machine.sessions_open == 1
+
     apply(machine, at=61_001)
     assert machine.sessions_open == 0
 
@@ -89,6 +98,7 @@ def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
     session = new_session(machine, at=1_000)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=10)
     assert machine.last_stamp.ms == 1_000
+
     apply(machine, at=1_099)
     assert machine.sessions_open == 1
     apply(machine, at=1_100)
@@ -99,13 +109,14 @@ def test_retry_gets_the_first_result_despite_later_changes() -> None:
     machine = new_machine()
     session = new_session(machine)
     writes = [
-        put(b"k", b"a", 0, (session, 1, 1)),
-        put(b"k", b"b", 0, (session, 2, 1)),
-        delete(b"k", 1, (session, 3, 1)),
-        delete(b"k", None, (session, 4, 1)),
+        put(b"k", b"a", condition=MUST_BE_ABSENT, idempotency_token=(session, 1, 1)),
+        put(b"k", b"b", condition=MUST_BE_ABSENT, idempotency_token=(session, 2, 1)),
+        delete(b"k", condition=1, idempotency_token=(session, 3, 1)),
+        delete(b"k", idempotency_token=(session, 4, 1)),
     ]
     first = apply(machine, *writes)
     assert [each.status for each in first] == [APPLIED, PRECONDITION_FAILED, APPLIED, NOT_FOUND]
+
     apply(machine, put(b"other", b"x"), put(b"k", b"y"))
     before = (machine.revision, machine.digest)
     assert apply(machine, *reversed(writes)) == first[::-1]
@@ -124,28 +135,27 @@ def test_reusing_a_sequence_number_for_another_request_is_a_conflict() -> None:
     machine = new_machine()
     session = new_session(machine)
     name = (session, 1, 1)
-    apply(machine, put(b"k", b"v", None, name))
+    apply(machine, put(b"k", b"v", idempotency_token=name))
+
     others = [
-        put(b"k", b"w", None, name),
-        put(b"kv", b"", None, name),
-        put(b"k", b"v", -1, name),
-        put(b"k", b"v", 1, name),
-        delete(b"k", None, name),
+        put(b"k", b"w", idempotency_token=name),
+        put(b"kv", b"", idempotency_token=name),
+        put(b"k", b"v", condition=MUST_EXIST, idempotency_token=name),
+        put(b"k", b"v", condition=1, idempotency_token=name),
+        delete(b"k", idempotency_token=name),
     ]
     assert apply(machine, *others) == [OpResult(IDEMPOTENCY_CONFLICT, 0, 0)] * len(others)
     assert machine.revision == 1
-    assert apply(machine, put(b"k", b"v", None, name)) == [OpResult(APPLIED, 1, 1)]
+    assert apply(machine, put(b"k", b"v", idempotency_token=name)) == [OpResult(APPLIED, 1, 1)]
 
 
 def test_sessions_do_not_share_sequences() -> None:
     machine = new_machine()
-    one, other = new_session(machine), new_session(machine)
-    assert apply(
-        machine, put(b"k", b"1", idempotency_token=(one, 1, 1)), put(b"k", b"2", idempotency_token=(other, 1, 1))
-    ) == [
-        OpResult(APPLIED, 1, 1),
-        OpResult(APPLIED, 2, 2),
-    ]
+    one = new_session(machine)
+    other = new_session(machine)
+
+    writes = [put(b"k", b"1", idempotency_token=(one, 1, 1)), put(b"k", b"2", idempotency_token=(other, 1, 1))]
+    assert apply(machine, *writes) == [OpResult(APPLIED, 1, 1), OpResult(APPLIED, 2, 2)]
 
 
 def test_sequence_numbers_above_the_session_floor_may_arrive_in_any_order() -> None:
@@ -164,11 +174,12 @@ def test_sequence_number_below_the_session_floor_is_never_executed(result_count:
     for sequence in range(1, result_count + 1):
         apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1)))
     assert machine.answers_kept == result_count
+
     floor = result_count - 1
-    assert apply(machine, put(b"k", b"v", idempotency_token=(session, result_count, floor))) == [
-        OpResult(APPLIED, result_count, result_count)
-    ]
+    retry = put(b"k", b"v", idempotency_token=(session, result_count, floor))
+    assert apply(machine, retry) == [OpResult(APPLIED, result_count, result_count)]
     assert machine.answers_kept == 2
+
     # The floor never decreases, and every sequence below it counts as answered.
     for sequence in (1, floor - 1):
         assert apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1))) == EXPIRED_RESULTS
@@ -186,22 +197,28 @@ def test_write_below_the_session_floor_that_it_declares_is_not_executed() -> Non
 
 def test_full_session_refuses_writes_without_evicting_results() -> None:
     machine = small_machine(session_answers_max=3)
-    one, other = new_session(machine), new_session(machine)
+    one = new_session(machine)
+    other = new_session(machine)
+
     writes = [put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3, 4)]
     first = apply(machine, *writes)
     assert [each.status for each in first] == [APPLIED, APPLIED, APPLIED, FULL]
     assert apply(machine, *writes) == first
     assert apply(machine, put(b"k", b"v", idempotency_token=(other, 1, 1)))[0].status == APPLIED
+
     # The refused write was not executed, so it succeeds once there is room.
     assert apply(machine, put(b"k", b"v", idempotency_token=(one, 4, 2))) == [OpResult(APPLIED, 5, 5)]
 
 
 def test_total_stored_results_are_bounded() -> None:
     machine = small_machine(answers_max=3)
-    one, other = new_session(machine), new_session(machine)
+    one = new_session(machine)
+    other = new_session(machine)
     apply(machine, *(put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3)))
+
     assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
+
     apply(machine, close_session(one))
     assert machine.answers_kept == 0
     assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [OpResult(APPLIED, 4, 4)]
@@ -217,6 +234,7 @@ def test_results_of_expired_sessions_are_freed() -> None:
         at=1_000,
     )
     young = new_session(machine, at=1_050)
+
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_100)[0].status == APPLIED
     assert machine.answers_kept == 1
@@ -224,8 +242,10 @@ def test_results_of_expired_sessions_are_freed() -> None:
 
 def test_unused_session_is_evicted_for_a_new_one() -> None:
     machine = small_machine(sessions_max=2)
-    used, unused = new_session(machine), new_session(machine)
+    used = new_session(machine)
+    unused = new_session(machine)
     apply(machine, put(b"k", b"v", idempotency_token=(used, 1, 1)))
+
     assert new_session(machine) == 3
     assert apply(machine, put(b"k", b"v", idempotency_token=(unused, 1, 1)))[0].status == EXPIRED
     assert apply(machine, put(b"k", b"v", idempotency_token=(used, 2, 2)))[0].status == APPLIED
@@ -233,56 +253,65 @@ def test_unused_session_is_evicted_for_a_new_one() -> None:
 
 def test_greedy_sessions_cannot_use_up_the_shared_result_limit() -> None:
     machine = small_machine(answers_max=64, session_answers_max=32)
+
+    def count_applied(session: int, writes: int) -> int:
+        puts = [put(b"k", b"v", idempotency_token=(session, sequence, 1)) for sequence in range(1, writes + 1)]
+        return [apply(machine, op)[0].status for op in puts].count(APPLIED)
+
     greedy = new_session(machine)
-    held = [apply(machine, put(b"k", b"v", idempotency_token=(greedy, number, 1)))[0].status for number in range(1, 41)]
-    assert held.count(APPLIED) == 32
+    assert count_applied(greedy, writes=40) == 32
+
     others = [new_session(machine) for _ in range(3)]
-    got = [
-        [
-            apply(machine, put(b"k", b"v", idempotency_token=(other, number, 1)))[0].status for number in range(1, 33)
-        ].count(APPLIED)
-        for other in others
-    ]
-    assert got == [16, 16, 0]
+    assert [count_applied(other, writes=32) for other in others] == [16, 16, 0]
 
 
 def test_the_number_of_sessions_is_bounded() -> None:
     machine = small_machine(sessions_max=2, session_window_ms=100)
-    first, second = new_session(machine, at=1_000), new_session(machine, at=1_050)
+    first = new_session(machine, at=1_000)
+    second = new_session(machine, at=1_050)
     assert apply(
         machine,
         put(b"k", b"v", idempotency_token=(first, 1, 1)),
         put(b"k", b"v", idempotency_token=(second, 1, 1)),
         at=1_055,
     )
+
     assert apply(machine, open_session(), at=1_060) == [bound_reached("sessions_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(first, 2, 2)))[0].status == APPLIED
     assert apply(machine, close_session(second), open_session()) == [OpResult(APPLIED, 3, 0), OpResult(APPLIED, 3, 0)]
+
     # The first session's window restarted with its use at 1,060.
     assert new_session(machine, at=1_160) == 4
 
 
 @pytest.mark.long
 def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
-    """Five seconds of log time with the default settings, in entries of 100 writes. One write in 50 is sent again, one
-    or two entries later.
+    """Five seconds of log time with the default settings, in entries of 100 writes.
+
+    One write in 50 is sent again, one or two entries later.
     """
-    machine, rng = new_machine(), random.Random(5)
+    machine = new_machine()
+    rng = random.Random(5)
     sessions = [new_session(machine) for _ in range(4)]
-    again: dict[int, list[tuple[Op, OpResult]]] = {}
-    kept_max = repeated = 0
+    retries_by_entry: dict[int, list[tuple[Op, OpResult]]] = {}
+    kept_max = 0
+    repeated = 0
+
     for entry in range(1_000):
         turn, index = divmod(entry, len(sessions))
-        session, floor = sessions[index], 100 * turn + 1
+        session = sessions[index]
+        floor = 100 * turn + 1
         writes = [put(b"count/%d" % session, b"", idempotency_token=(session, floor + k, floor)) for k in range(100)]
         results = apply(machine, *writes, at=5 * entry)
         assert {result.status for result in results} == {APPLIED}
         kept_max = max(kept_max, machine.answers_kept)
-        for op, result in again.pop(entry, ()):
+
+        for op, result in retries_by_entry.pop(entry, ()):
             repeated += 1
             assert apply(machine, op, at=5 * entry) == [result]
         for k in rng.sample(range(100), 2):
-            again.setdefault(entry + rng.choice((1, 2)), []).append((writes[k], results[k]))
+            retries_by_entry.setdefault(entry + rng.choice((1, 2)), []).append((writes[k], results[k]))
+
     assert repeated > 1_900
     assert [machine.get(b"count/%d" % session).version for session in sessions] == [25_000] * len(sessions)
     assert kept_max <= 100 * len(sessions)
@@ -290,28 +319,31 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
 
 def test_idempotency_keys_are_refused_once_their_table_is_full() -> None:
     machine = small_machine(idempotency_keys_max=950)
-    taken = sum(
-        result.status == APPLIED
-        for entry in range(11)
-        for result in apply(
-            machine, *(put(b"k", b"", idempotency_token=b"%d/%d" % (entry, k)) for k in range(100)), at=5_000
-        )
-    )
+
+    taken = 0
+    for entry in range(11):
+        writes = [put(b"k", b"", idempotency_token=b"%d/%d" % (entry, number)) for number in range(100)]
+        taken += sum(result.status == APPLIED for result in apply(machine, *writes, at=5_000))
+
     assert taken == machine.settings["idempotency_keys_max"]
 
 
 def test_session_keeps_its_owner_across_snapshots() -> None:
     machine = new_machine()
-    (mine,), (shared,) = apply(machine, open_session("ann")), apply(machine, open_session())
-    written = put(b"k", b"v", None, (mine.revision, 1, 1))
+    (mine,) = apply(machine, open_session("ann"))
+    (shared,) = apply(machine, open_session())
+    written = put(b"k", b"v", idempotency_token=(mine.revision, 1, 1))
     results = apply(machine, written)
     assert machine.session_user(3) is None
+
     for each in (machine, load(machine.snapshot())):
         assert (each.session_user(mine.revision), each.session_user(shared.revision)) == ("ann", "")
         assert each.answers_kept == 1
         assert apply(each, written) == results
-    apply(machine, put(b"k", b"v", None, (mine.revision, 9, 9)), close_session(shared.revision))
+
+    apply(machine, put(b"k", b"v", idempotency_token=(mine.revision, 9, 9)), close_session(shared.revision))
     assert load(machine.snapshot()).session_user(mine.revision) == "ann"
+
     apply(machine, close_session(mine.revision))
     assert machine.session_user(mine.revision) == ""
 
@@ -321,8 +353,10 @@ def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
     (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
     sessions = [of_node, new_session(machine), new_session(machine)]
     apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions), at=1_000)
+
     assert apply(machine, open_session(), at=5_999) == [bound_reached("sessions_max")]  # it may still be retrying
     assert new_session(machine, at=6_000) == 4
+
     retries = apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions))
     assert [result.status for result in retries] == [APPLIED, EXPIRED, APPLIED]
     assert machine.get(b"k").version == 3
@@ -332,6 +366,7 @@ def test_results_of_idle_sessions_do_not_restrict_an_active_one() -> None:
     machine = small_machine(answers_max=64, session_answers_max=31)
     for session in [new_session(machine, at=1_000) for _ in range(4)]:
         apply(machine, *(put(b"k", b"v", idempotency_token=(session, number, 1)) for number in range(1, 17)))
+
     active = new_session(machine, at=6_000)
     results = apply(machine, *(put(b"k", b"v", idempotency_token=(active, number, 1)) for number in range(1, 32)))
     assert {result.status for result in results} == {APPLIED}

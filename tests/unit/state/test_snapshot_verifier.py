@@ -31,6 +31,7 @@ def test_only_a_single_row_exceeds_the_size_of_a_frame(name, monkeypatch):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_BYTES_MAX", 500)
     machine = grown(name, 70)
     frames = list(machine.snapshot())
+
     for frame in frames[1:]:
         kind, payload = msgpack.unpackb(frame)
         rows = payload[0] if kind == 1 and machine.feature_level >= 9 else payload
@@ -93,6 +94,7 @@ def test_frame_with_many_elements_is_verified_in_slices():
     for first in range(0, 5_000, 500):
         words = tuple(map(word, range(first, first + 500)))
         run(machine, [push(ONE, *words), batch(steps.SetAdd((b"set",), words))])
+
     verifier = SnapshotVerifier()
     assert max(len(list(verifier.add_in_slices(frame))) for frame in machine.snapshot()) >= 10
     verifier.finish()
@@ -110,6 +112,7 @@ def test_large_session_is_split_over_frames():
     machine = machine_with_a_large_session(SPLIT_SESSIONS)
     frames = list(machine.snapshot())
     assert max(map(len, frames)) <= SNAPSHOT_FRAME_BYTES_MAX
+
     loaded = load(frames)
     assert (loaded.session_user(1), loaded.answers_kept) == ("app", 100)
     assert loaded.memory_by_table() == machine.memory_by_table()

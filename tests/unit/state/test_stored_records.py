@@ -23,7 +23,7 @@ def machine_with_every_layout(level=9):
         apply(machine, commands.put(prefix + b"once", b"violet"), commands.put(prefix + b"twice", b"1"))
         apply(machine, commands.put(prefix + b"twice", b""), commands.put(prefix + b"large", bytes(5_000)), node="n2")
         apply(machine, *(commands.put(prefix + b"leased%d" % size, bytes(size), lease=1) for size in (1, 5_000)))
-    apply_hints(machine, Origin("n3", 7, 0, 1), hint_put(b"hint", b"v", 1))
+    apply_hints(machine, Origin("n3", epoch=7, previous_epoch=0, first_sequence=1), hint_put(b"hint", b"v", ms=1))
     return machine
 
 
@@ -47,6 +47,7 @@ def test_range_without_stamps_differs_only_in_them():
     page, count, _ = machine.range(b"", None, limit=100, bytes_max=1 << 20)
     assert len(page) == count
     assert all(record.stamp != ZERO_STAMP for _, record in page)
+
     expected = [(key, record._replace(stamp=ZERO_STAMP)) for key, record in page]
     assert machine.range(b"", None, limit=count, bytes_max=1 << 20, needs_stamps=False) == (expected, count, None)
 
@@ -56,6 +57,7 @@ def test_records_stay_rows_below_level_9_and_are_converted_with_the_level():
     frames = list(machine.snapshot())
     rows = msgpack.unpackb(frames[1])[1]
     assert rows[0][:2] == [b"Alarge", bytes(5_000)]
+
     upgraded = load(frames, rehash=False)
     apply(upgraded, commands.set_setting(FEATURE_LEVEL, 9))
     assert contents_of(load(upgraded.snapshot(), rehash=False).snapshot())["records"] == rows
@@ -64,10 +66,13 @@ def test_records_stay_rows_below_level_9_and_are_converted_with_the_level():
 @pytest.mark.parametrize("table_is_full", [False, True])
 def test_process_that_numbers_nodes_differently_loads_the_same_stamps(monkeypatch, table_is_full):
     machine = machine_with_every_layout()
-    frames, expected = list(machine.snapshot()), described(machine)
+    frames = list(machine.snapshot())
+    expected = described(machine)
+
     taken = range(records._NODES_MAX) if table_is_full else [records._NODE_NUMBERS["n1"]]
     monkeypatch.setattr(records, "_NODE_NAMES", dict.fromkeys(taken, "another"))
     monkeypatch.setattr(records, "_NODE_NUMBERS", {})
+
     assert described(load(frames, rehash=False)) == expected
 
 
@@ -75,5 +80,6 @@ def test_changed_value_fails_the_load_or_its_hash():
     frames = [frame.replace(b"violet", b"violin", 1) for frame in machine_with_every_layout().snapshot()]
     with pytest.raises(CorruptSnapshot, match="digest"):
         load(frames)
+
     loaded = load(frames, rehash=False)
     assert [key for key in loaded.string_names(b"", None) if not loaded.matches_hash(key)] == [b"Aonce"]
