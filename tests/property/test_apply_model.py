@@ -1,6 +1,7 @@
-"""Two operators, each with a copy of the directory, run every `kv cluster` command while hosts fail, commands are
-interrupted, files are lost, and time passes. No change is undone unasked, no majority is stopped, no dropped CA is
-trusted, `--hold` lifts no hold, and "ready" and "on hold" are true.
+"""Two operators, each with a copy of the directory, run every `kv cluster` command.
+
+Meanwhile hosts fail, commands are interrupted, files are lost, and time passes. No change is undone unasked, no
+majority is stopped, no dropped CA is trusted, `--hold` lifts no hold, and "ready" and "on hold" are true.
 """
 
 import itertools
@@ -45,13 +46,19 @@ def files_of(directory: Path) -> list[Path]:
 class Operators(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.folder, self.monkeypatch = Path(tempfile.mkdtemp()), pytest.MonkeyPatch()
+        self.folder = Path(tempfile.mkdtemp())
+        self.monkeypatch = pytest.MonkeyPatch()
         self.site = ModelSite(self.folder / "first", self.monkeypatch)
+
         # No command asks for the same value twice, so a host that returns to a value has had a change undone.
         self.numbers = itertools.count(100)
         self.values = defaultdict(list)
-        self.asked_to_drop, self.trusted, self.dropped = set(), defaultdict(set), defaultdict(set)
-        self.request, self.held, self.changes_left = None, set(), None
+        self.asked_to_drop = set()
+        self.trusted = defaultdict(set)
+        self.dropped = defaultdict(set)
+        self.request = None
+        self.held = set()
+        self.changes_left = None
 
     def teardown(self) -> None:
         self.monkeypatch.undo()
@@ -80,6 +87,7 @@ class Operators(RuleBasedStateMachine):
             self.check_nothing_is_undone(host)
             self.check_hold(host)
             self.check_authorities(host)
+
         if self.changes_left is not None:
             self.changes_left -= 1
             if not self.changes_left:
@@ -111,7 +119,8 @@ class Operators(RuleBasedStateMachine):
         }
 
     def check_authorities(self, host: ModelHost) -> None:
-        name, trusted = host.address, authorities_of(host)
+        name = host.address
+        trusted = authorities_of(host)
         self.dropped[name] |= (self.trusted[name] - trusted) & self.asked_to_drop
         self.trusted[name] = trusted
         assert not trusted & self.dropped[name], "a dropped CA is trusted"
@@ -129,6 +138,7 @@ class Operators(RuleBasedStateMachine):
         assert self.site.clusters[directory.plan.token].voters == directory.plan.members.keys()
         if any("is on hold" in line for line in self.site.printed):
             assert self.effective_holds() >= {member.data_id for member in directory.plan.members.values()}
+
         for name in directory.plan.members:
             host = self.site.hosts[name]
             assert host.is_ready()
@@ -142,7 +152,9 @@ class Operators(RuleBasedStateMachine):
 
     @contextmanager
     def command(self, copy: str, interruption: int | None = None):
-        self.site.path, self.changes_left, self.refusal = self.folder / copy, interruption, ""
+        self.site.path = self.folder / copy
+        self.changes_left = interruption
+        self.refusal = ""
         try:
             with suppress(Interrupted):
                 yield
@@ -154,20 +166,24 @@ class Operators(RuleBasedStateMachine):
         if then == "nothing":
             return
         self.run_apply(copy, request, then if isinstance(then, int) else None)
+
         advice = re.search(r"Update it with: kv cluster adopt (kv.*) --dir", self.refusal)
         if advice and then == "update and apply":
             with self.command(copy):
                 self.site.adopt(*advice[1].split())
             if not self.refusal:
-                self.run_apply(copy, request, None)
+                self.run_apply(copy, request, interruption=None)
                 assert "is based on generation" not in self.refusal, "the suggested command has not updated the copy"
 
     def run_apply(self, copy: str, request: str | None, interruption: int | None) -> None:
-        self.request, holds = request, self.effective_holds()
+        self.request = request
+        holds = self.effective_holds()
+
         with self.command(copy, interruption):
             self.site.apply(request=request)
             self.check_ready()
         self.request = None
+
         self.check_majority()
         if request == "hold":
             remaining = {host.installed.data_id for host in self.site.hosts.values() if host.installed.settings}
@@ -180,7 +196,7 @@ class Operators(RuleBasedStateMachine):
     @rule(copy=COPIES, first=st.sampled_from(REQUESTS), step=st.integers(1, 20), second=st.sampled_from(REQUESTS))
     def repeat_with_other_flag(self, copy, first, step, second):
         self.run_apply(copy, first, step)
-        self.run_apply(copy, second, None)
+        self.run_apply(copy, second, interruption=None)
 
     @rule(copy=COPIES, name=st.sampled_from(SETTINGS), down=st.sets(HOSTS, max_size=1), then=THEN)
     def change_setting(self, copy, name, down, then):
@@ -232,9 +248,10 @@ class Operators(RuleBasedStateMachine):
         if (self.site.path / "cluster.json").exists():
             self.replace_copy("new", copy)
         shutil.rmtree(self.folder / "new", ignore_errors=True)
+
         if drops:
             self.follow_up(copy, "apply")
-            self.renew(copy, True, "apply")
+            self.renew(copy, drop_old_ca=True, then="apply")
 
     @rule(copy=COPIES)
     def share(self, copy):
@@ -307,11 +324,11 @@ def run(operators: Operators, command: str, copy: str, then: str | int) -> None:
 @pytest.mark.parametrize(("first", "second"), list(itertools.product(COMMANDS, repeat=2)))
 def test_after_every_pair_of_commands_both_copies_can_go_on(first: str, second: str, faults: str) -> None:
     with three_hosts_to_upgrade() as operators:
-        for command, copy, (down, without_ssh) in zip(
-            (first, second), ("first", "second"), FAULTS[faults], strict=True
-        ):
+        turns = zip((first, second), ("first", "second"), FAULTS[faults], strict=True)
+        for command, copy, (down, without_ssh) in turns:
             operators.change_faults(down=down, without_ssh=without_ssh)
             run(operators, command, copy, "update and apply")
+
         operators.change_faults(down=(), without_ssh=())
         for copy in ("first", "second", "first"):
             operators.follow_up(copy, "update and apply")
@@ -324,9 +341,10 @@ def test_apply_can_be_repeated_after_an_interruption_at_every_step(command: str)
     for step in itertools.count(1):
         with three_hosts_to_upgrade() as operators:
             run(operators, command, "first", step)
-            if operators.changes_left:
+            if operators.changes_left:  # the command ended before this step
                 assert step > 1
                 return
+
             operators.follow_up("first", "apply")
             assert not operators.refusal
 
@@ -340,8 +358,9 @@ def test_an_interrupted_apply_can_be_repeated_with_every_other_flag(first, secon
             if is_held:
                 operators.follow_up("first", "apply", "hold")
             operators.follow_up("first", step, first)
-            if operators.changes_left:
+            if operators.changes_left:  # the command ended before this step
                 return
+
             can_go_back = bool(operators.effective_holds())
             operators.follow_up("first", "apply", second)
             if second == "hold":
@@ -349,6 +368,7 @@ def test_an_interrupted_apply_can_be_repeated_with_every_other_flag(first, secon
                 operators.follow_up("first", "apply", "rollback")
             if second in ("hold", "rollback"):
                 assert bool(operators.refusal) != can_go_back
+
             operators.follow_up("first", "apply")
             assert not operators.refusal
 
@@ -362,18 +382,21 @@ def test_the_loss_of_any_file_leaves_the_upgrade_as_it_is(stage: str, command: s
             site = operators.site
             for request in ("hold", stage):
                 operators.follow_up("first", "apply", request)
-            files, kv1 = files_of(site.path), site.hosts["kv1"]
+            files = files_of(site.path)
+            kv1 = site.hosts["kv1"]
             if number == len(files):
                 return
             before = kv1.installed.wheel_digest, kv1.announced_level()
+
             print(f"without {files[number]}")
             operators.lose_file("first", number, "nothing")
             if command != "apply":
                 run(operators, command, "first", "nothing")
             operators.follow_up("first", "apply")
+
             if files[number].name != "ca-key.pem":  # no host has that
                 if operators.refusal:
                     assert "kv cluster adopt" in operators.refusal
-                    operators.adopt("first", "kv1", None, "apply")
+                    operators.adopt("first", "kv1", interruption=None, then="apply")
                 assert not operators.refusal
             assert (kv1.installed.wheel_digest, kv1.announced_level()) == before

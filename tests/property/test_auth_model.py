@@ -62,7 +62,8 @@ def test_rights_match_a_key_by_key_check(
     held = [span for verbs, span in permissions if includes(verbs, verb)]
     for key in KEYS:
         assert rights.on_key(verb, key) == any(in_range(key, span) for span in held)
-    # Every bound there is, and one key behind each, decides about a range as all keys of it would.
+
+    # Only at a bound can the answer change, so these points stand for all keys of a range.
     points = {
         b"",
         requested[0],
@@ -84,11 +85,12 @@ class AuthAgainstModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine, self.replica = new_machine(), new_machine()
+        self.machine = new_machine()
+        self.replica = new_machine()
         self.enabled = False
         self.users: dict[str, tuple[bytes, set[str]]] = {}
         self.roles: dict[str, dict[tuple[bytes, bytes | None], int]] = {}
-        self.old = 0
+        self.revision_before_change = 0
 
     def apply(self, op: commands.Op) -> Any:
         results = []
@@ -99,8 +101,8 @@ class AuthAgainstModel(RuleBasedStateMachine):
         return results[0][0]
 
     def change(self, action: int, *arguments: Any, accepted: bool) -> bool:
-        self.old = self.machine.auth.revision
-        result = self.apply(checked(commands.auth(action, *arguments), self.old))
+        self.revision_before_change = self.machine.auth.revision
+        result = self.apply(checked(commands.auth(action, *arguments), self.revision_before_change))
         assert (result.status == APPLIED) == accepted, (action, arguments, result)
         return accepted
 
@@ -168,10 +170,10 @@ class AuthAgainstModel(RuleBasedStateMachine):
 
     @rule(how=st.sampled_from(["now", "before", "never"]), key=st.sampled_from(KEYS))
     def write(self, how: str, key: bytes) -> None:
-        present = self.machine.auth.revision
-        at = {"now": present, "before": self.old, "never": 0}[how]
-        result = self.apply(checked(put(key, b"v"), at))
-        accepted = at == present if at else not self.enabled
+        current = self.machine.auth.revision
+        checked_at = {"now": current, "before": self.revision_before_change, "never": 0}[how]
+        result = self.apply(checked(put(key, b"v"), checked_at))
+        accepted = checked_at == current if checked_at else not self.enabled
         assert result.status == (APPLIED if accepted else AUTH_OLD)
 
     @rule()
@@ -184,6 +186,7 @@ class AuthAgainstModel(RuleBasedStateMachine):
         auth = self.machine.auth
         assert auth.enabled == self.enabled
         assert {name: (user.password, set(user.roles)) for name, user in auth.users.items()} == self.users
+
         for name, (_, held) in self.users.items():
             rights = auth.rights(name)
             for verb in (READ, 32):
@@ -260,6 +263,7 @@ def test_a_password_out_of_bounds_is_refused() -> None:
     for wrong in ("", "short", "x" * 257):
         with pytest.raises(BadRequest):
             hash_password(wrong)
+
     record = hash_password("long enough")
     assert record != hash_password("long enough")
     assert verify_password(record, "long enough")

@@ -54,13 +54,18 @@ class TestZones:
         states = zone_states(zones, p, zone_p)
         rules = {level: is_served(level, pinned=False) for level in ("one", "quorum", "all")}
         rules |= {"raft": rules["quorum"], "documented": lambda up: 2 * up.count(False) <= len(up)}
+
         for name, served in rules.items():
             exact = sum(probability for up, probability in states if served(up))
             assert row[name] == pytest.approx(float(exact), rel=1e-11, abs=0)
             assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - exact) * YEAR_S, rel=1e-11, abs=0)
         assert row["survives_zone_failure"] == all(sum(zones) - size > size for size in zones)
 
-    @pytest.mark.parametrize("arguments", [([], 0, 0), ([2, 0], 0, 0), ([1], 2, 0), ([1], 0, 2), ([999, 1], 0, 0)])
+    @pytest.mark.parametrize(
+        "arguments",
+        [([], 0, 0), ([2, 0], 0, 0), ([1], 2, 0), ([1], 0, 2), ([999, 1], 0, 0)],
+        ids=["no zones", "empty zone", "p above one", "zone_p above one", "too many nodes"],
+    )
     def test_impossible_arguments_are_refused(self, arguments):
         with pytest.raises(ValueError, match="must"):
             layout_row(*arguments)
@@ -82,7 +87,8 @@ class TestSurvival:
     def test_level_availability_and_its_complement_sum_to_one(
         self, level: str, n: int, p: float, client: Client
     ) -> None:
-        served, lost = level_availability(level, n, p, client), level_unavailability(level, n, p, client)
+        served = level_availability(level, n, p, client)
+        lost = level_unavailability(level, n, p, client)
         assert served + lost == pytest.approx(1, abs=ROUNDING)
         assert 0 <= served <= 1 + ROUNDING
         assert 0 <= lost <= 1 + ROUNDING
@@ -92,9 +98,9 @@ class TestSurvival:
         self, level: str, n: int, p: float, q: float, client: Client
     ) -> None:
         low, high = sorted((p, q))
-        assert level_unavailability(level, n, low, client) <= level_unavailability(level, n, high, client) * (
-            1 + ROUNDING
-        )
+        with_reliable_nodes = level_unavailability(level, n, low, client)
+        with_unreliable_nodes = level_unavailability(level, n, high, client)
+        assert with_reliable_nodes <= with_unreliable_nodes * (1 + ROUNDING)
         assert documented_failure(n, low) <= documented_failure(n, high) * (1 + ROUNDING)
 
     @given(NODES, PROBABILITIES)
@@ -124,9 +130,7 @@ class TestSurvival:
 
     @given(st.integers(1, 50), PROBABILITIES)
     def test_next_smaller_odd_cluster_lies_between_both_formulas(self, half: int, p: float) -> None:
-        """For any p, 2k nodes are no more available than 2k - 1 under Raft, but at least as available by the documented
-        formula.
-        """
+        """Under Raft, 2k nodes are no more available than 2k - 1. By the documented formula, they are no less."""
         below = raft_failure(2 * half - 1, p)
         assert documented_failure(2 * half, p) * (1 - ROUNDING) <= below <= raft_failure(2 * half, p) * (1 + ROUNDING)
 
@@ -137,6 +141,7 @@ class TestSurvival:
         p = 1 - steady_state_availability(mttf_s, mttr_s)
         assume(level_unavailability(level, n, p, client) > 1e-250)
         assume(level_availability(level, n, p, client) > 1e-250)
+
         found = outages(level, n, mttf_s, mttr_s, client)
         assert found.per_second * found.mean_s == pytest.approx(found.unavailability, rel=1e-9)
         between_s = (1 - found.unavailability) / found.per_second
@@ -190,6 +195,7 @@ class TestIntervals:
         intervals = [clopper_pearson(x, trials, confidence) for x in range(trials + 1)]
         bounds = [bound for interval in intervals for bound in interval]
         truths = [*np.linspace(0, 1, 101), *bounds, *(np.nextafter(b, 0) for b in bounds)]
+
         for p in truths:
             chances = failure_count_distribution(trials, Fraction(float(p)))
             covered = sum(chance for chance, (low, high) in zip(chances, intervals, strict=True) if low <= p <= high)
@@ -201,6 +207,7 @@ class TestIntervals:
         for p in np.linspace(0.0025, 0.9975, 200):
             chances = failure_count_distribution(20, Fraction(float(p)))
             covered.append(float(sum(c for c, (low, high) in zip(chances, intervals, strict=True) if low <= p <= high)))
+
         assert sum(covered) / len(covered) == pytest.approx(0.95, abs=0.01)
         assert min(covered) < 0.9
 
@@ -216,10 +223,15 @@ class TestIntervals:
 
     @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30), st.floats(0.01, 1)), min_size=1, max_size=6))
     def test_stratified_estimate_lies_within_its_interval(self, cells: list[tuple[int, int, float]]) -> None:
-        assume(any(x + y for x, y, _ in cells))
+        assume(any(successes + failures for successes, failures, _ in cells))
         weights = np.array([weight for _, _, weight in cells])
         weights /= weights.sum()
-        found = post_stratified(list(weights), [x for x, _, _ in cells], [x + y for x, y, _ in cells])
+
+        found = post_stratified(
+            list(weights),
+            [successes for successes, _, _ in cells],
+            [successes + failures for successes, failures, _ in cells],
+        )
         assert found.interval.low <= found.estimate <= found.interval.high
         assert found.interval.high - found.interval.low >= found.unreached - 1e-12
 

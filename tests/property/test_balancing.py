@@ -54,7 +54,8 @@ def test_drained_or_dead_node_is_chosen_only_as_last_resort(name: str, histories
 @pytest.mark.parametrize("name", ALGORITHMS)
 @given(histories=st.lists(clusters(), min_size=1, max_size=12))
 def test_the_same_history_gives_the_same_choices(name: str, histories: list[list[Node]]) -> None:
-    one, other = new_balancer(name), new_balancer(name)
+    one = new_balancer(name)
+    other = new_balancer(name)
     assert [one.choose(nodes) for nodes in histories] == [other.choose(nodes) for nodes in histories]
 
 
@@ -77,6 +78,7 @@ def test_round_robin_keeps_its_position_across_a_node_failure() -> None:
     balancer = RoundRobin()
     nodes = [Node(name) for name in "abcd"]
     without_b = [node._replace(alive=node.name != "b") for node in nodes]
+
     assert choose_many(balancer, nodes, 1) == [0]
     assert choose_many(balancer, without_b, 3) == [2, 3, 0]
     assert choose_many(balancer, nodes, 4) == [1, 2, 3, 0]
@@ -87,6 +89,7 @@ def test_smooth_weighted_is_exact_over_every_period(nodes: list[Node], periods: 
     nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
     chosen = choose_many(SmoothWeighted(), nodes, periods * total)
+
     for begin in range(0, len(chosen), total):
         period = Counter(chosen[begin : begin + total])
         assert {place: period[place] for place in range(len(nodes))} == {
@@ -103,10 +106,11 @@ def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[
     """
     nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
-    had: Counter[int] = Counter()
+
+    times_chosen: Counter[int] = Counter()
     for turn, place in enumerate(choose_many(SmoothWeighted(), nodes, 2 * total), 1):
-        had[place] += 1
-        assert had[place] * total < turn * nodes[place].weight + total
+        times_chosen[place] += 1
+        assert times_chosen[place] * total < turn * nodes[place].weight + total
 
 
 @settings(max_examples=examples(30), deadline=None)
@@ -115,9 +119,11 @@ def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[
     balancer = SmoothWeighted()
     for before in histories:
         balancer.choose(before)
+
     nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
-    # What is left of the credit of before is worth some turns, once; then the shares are those of the weights.
+
+    # Credit from the earlier clusters distorts the first turns, so skip them.
     choose_many(balancer, nodes, 20 * total)
     seen = Counter(choose_many(balancer, nodes, total))
     for place, node in enumerate(nodes):
@@ -130,9 +136,11 @@ def test_least_connections_keeps_connections_in_proportion_to_weights(weights: l
     """No node exceeds its share by more than its most recent connection."""
     nodes = [Node(f"n{place}", weight) for place, weight in enumerate(weights)]
     balancer = LeastConnections()
+
     for _ in range(requests):
         place = balancer.choose(nodes)
         nodes[place] = nodes[place]._replace(connections=nodes[place].connections + 1)
+
     for one in nodes:
         for other in nodes:
             assert one.connections / one.weight <= (other.connections + 1) / other.weight + 1e-9
@@ -147,7 +155,8 @@ def test_rendezvous_moves_keys_only_to_an_added_node(nodes: list[Node], newcomer
     nodes = [node._replace(alive=True, weight=max(node.weight, 1)) for node in nodes]
     grown = [Node(newcomer, 2), *nodes]
     for address in addresses:
-        before, after = nodes[rendezvous(nodes, address)].name, grown[rendezvous(grown, address)].name
+        before = nodes[rendezvous(nodes, address)].name
+        after = grown[rendezvous(grown, address)].name
         assert after in (before, newcomer)
 
 

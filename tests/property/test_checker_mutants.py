@@ -80,7 +80,9 @@ def failing_checkers(history: History) -> set[str]:
 
 def assert_no_false_positives(seeds: Iterable[int]) -> None:
     judged: Counter[str] = Counter()
-    undecided = keys = 0
+    undecided = 0
+    keys = 0
+
     for seed in seeds:
         history = run(seed)
         results = {name: check(history) for name, check in CHECKS.items()}
@@ -92,6 +94,7 @@ def assert_no_false_positives(seeds: Iterable[int]) -> None:
         judged.update(name for name, result in results.items() if result.verdict is Verdict.VALID)
         undecided += results["revisions"].undecided
         keys += results["revisions"].keys
+
     # A checker that has nothing to say would never accuse either.
     assert set(judged) == set(CHECKS)
     print(f"\nno bug: {judged.total()} verdicts, none wrong; {undecided} of {keys} keys undecided by revisions")
@@ -128,12 +131,15 @@ def test_correct_store_has_no_violations_over_many_seeds() -> None:
 @pytest.mark.parametrize("bug", BUGS)
 def test_each_bug_is_detected_often_enough(bug: str) -> None:
     by_checker: Counter[str] = Counter()
-    rightly = at_all = 0
+    by_expected = 0
+    by_any = 0
+
     for seed in MANY_SEEDS:
         found = failing_checkers(run(seed, bug))
         by_checker.update(found)
-        rightly += bool(found & EXPECTED_CHECKERS[bug])
-        at_all += bool(found)
+        by_expected += bool(found & EXPECTED_CHECKERS[bug])
+        by_any += bool(found)
+
     summary = ", ".join(f"{name} {count}" for name, count in by_checker.most_common())
-    print(f"\n{bug}: caught {at_all} of {len(MANY_SEEDS)}, by the right checker {rightly} ({summary})")
-    assert rightly >= len(MANY_SEEDS) // 40
+    print(f"\n{bug}: caught {by_any} of {len(MANY_SEEDS)}, by the right checker {by_expected} ({summary})")
+    assert by_expected >= len(MANY_SEEDS) // 40

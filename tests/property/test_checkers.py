@@ -33,11 +33,13 @@ def format_operations(operations: list[Operation]) -> str:
 
 
 def compare_with_oracle(seeds: range) -> None:
-    """Assert that the search agrees with the oracle, that the revision checker contradicts neither, and that every
-    verdict occurs.
+    """Assert that the search agrees with the oracle, and that the revision checker contradicts neither.
+
+    Both verdicts must occur.
     """
     seen = {True: 0, False: 0}
     decided = 0
+
     for seed in seeds:
         versions = seed % 2 == 1
         operations = random_history(seed, ops_max=7 if seed % 20 < 2 else 6, versions=versions)
@@ -47,10 +49,14 @@ def compare_with_oracle(seeds: range) -> None:
             f"seed {seed}:\n{format_operations(operations)}"
         )
         seen[expected] += 1
+
         if versions:
-            second = check_key(operations).verdict
-            assert second in (found, Verdict.UNKNOWN), f"seed {seed}: {second}\n{format_operations(operations)}"
-            decided += second is not Verdict.UNKNOWN
+            by_revisions = check_key(operations).verdict
+            assert by_revisions in (found, Verdict.UNKNOWN), (
+                f"seed {seed}: {by_revisions}\n{format_operations(operations)}"
+            )
+            decided += by_revisions is not Verdict.UNKNOWN
+
     assert min(seen.values()) > len(seeds) // 10
     assert decided > 0.9 * len(seeds) / 2
 
@@ -70,11 +76,13 @@ def plain_search(calls: list[Call]) -> bool:
     first, step = initial_state_and_step(calls)
     seen = set()
     stack: list[tuple[frozenset[int], State]] = [(frozenset(), first)]
+
     while stack:
         done, state = stack.pop()
         left = [call for call in calls if call.i not in done]
         if not any(call.required for call in left):
             return True
+
         moment = min(call.ended for call in left if call.required)
         for call in left:
             after = step(state, call)
@@ -97,9 +105,10 @@ def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max:
 @given(st.randoms(use_true_random=False), st.integers(1, 25))
 def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
     operations = random_history(rng, ops_max=ops_max, versions=True)
-    first, second = search(to_calls(operations, KV_MODEL)).verdict, check_key(operations).verdict
-    assert first is not Verdict.UNKNOWN
-    assert second in (first, Verdict.UNKNOWN), format_operations(operations)
+    by_search = search(to_calls(operations, KV_MODEL)).verdict
+    by_revisions = check_key(operations).verdict
+    assert by_search is not Verdict.UNKNOWN
+    assert by_revisions in (by_search, Verdict.UNKNOWN), format_operations(operations)
 
 
 @settings(max_examples=examples(200), deadline=None)
@@ -110,21 +119,24 @@ def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, version
     outcome = search(calls)
     if outcome.verdict is Verdict.VALID:
         return
+
     needed = {call.i for call in find_witness(calls, outcome.reached)}
     assert needed
-    # Counts of versions belong to it only if what had happened by then does not fail without them.
-    plain = [call._replace(version=None) for call in calls]
-    counted = search(history_prefix(plain, outcome.reached)).verdict is Verdict.VALID
+
+    # Versions are part of the witness only if the history up to the failure is valid without them.
+    without_versions = [call._replace(version=None) for call in calls]
+    needs_versions = search(history_prefix(without_versions, outcome.reached)).verdict is Verdict.VALID
+
     for left_out in [None, *needed]:
         kept = needed - {left_out}
         trial = [
             call if call.i in kept else with_unknown_outcome(call)
-            for call in (calls if counted else plain)
+            for call in (calls if needs_versions else without_versions)
             if call.i in kept or not call.is_read_only
         ]
         if left_out is None:
             assert search(trial).verdict is Verdict.INVALID
-        elif not counted:
+        elif not needs_versions:
             assert search(trial).verdict is Verdict.VALID
 
 
@@ -135,14 +147,21 @@ def test_less_information_never_creates_a_violation(rng: random.Random, versions
     operations = random_history(rng, ops_max=12, versions=versions)
     if search(to_calls(operations, KV_MODEL)).verdict is Verdict.INVALID:
         return
+
     forgotten = rng.choice(operations)
     if forgotten.outcome == "ok":
-        forgotten.outcome, forgotten.ended = "info", NEVER
-        forgotten.revision = forgotten.version = None
+        forgotten.outcome = "info"
+        forgotten.ended = NEVER
+        forgotten.revision = None
+        forgotten.version = None
     assert search(to_calls(operations, KV_MODEL)).verdict is Verdict.VALID
+
     cut_at = rng.randint(0, 30)
     known = [op for op in operations if op.i <= cut_at]
     for op in known:
         if op.ended > cut_at:
-            op.outcome, op.ended, op.revision, op.version = "info", NEVER, None, None
+            op.outcome = "info"
+            op.ended = NEVER
+            op.revision = None
+            op.version = None
     assert search(to_calls(known, KV_MODEL)).verdict is Verdict.VALID

@@ -93,14 +93,17 @@ class FaultyTransport:
             await asyncio.sleep(0)
         fault = self.faults.pop() if self.faults else "fine"
         self.injected[fault] += 1
+
         if fault == "not sent":
             raise NotSent("connection refused")
         if fault == "refused":
             return _problem(NoLeader("electing"))
+
         if request.path == "/v1/batch":
             return self._batch(request, fault, min(total_s, idle_s))
         if request.method == "GET":
             return self._read(request)
+
         op = _op(request)
         if fault == "lost before":
             raise Broken("reset")
@@ -110,12 +113,14 @@ class FaultyTransport:
                 self.clock_s += min(total_s, idle_s)
                 raise TimedOut("silence")
             return _problem(DeadlineExceeded("not committed in time"))
+
         if fault == "overtaken":
             self.deliver_delayed()
         if fault == "expired":
             self.jumped_ms += self.machine.settings[SESSION_WINDOW_MS] + 1
         if fault == "snapshot":
             self._reload_from_snapshot()
+
         result = self._apply(op)
         if fault == "twice":
             again = self._apply(op)
@@ -131,23 +136,26 @@ class FaultyTransport:
         body = batch._decoded(request.body or b"", request.headers["Content-Type"])
         operations = [batch._op(op, body, Level.QUORUM) for op in body.ops]
         ops = [op.op for op in operations if isinstance(op, BatchItem) and op.op is not None]
+
         if fault == "lost before":
             raise Broken("reset")
         if fault in ("late", "late, with an error"):
             self.late += ops
-            self.clock_s += timeout_s if fault == "late" else 0.0
             if fault == "late":
+                self.clock_s += timeout_s
                 raise TimedOut("silence")
             errors = [DeadlineExceeded("not committed in time") for _ in operations]
             return _batch_reply(
                 body.ops, [error if op.op is not None else None for error, op in zip(errors, operations, strict=True)]
             )
+
         if fault == "overtaken":
             self.deliver_delayed()
         if fault == "expired":
             self.jumped_ms += self.machine.settings[SESSION_WINDOW_MS] + 1
         if fault == "snapshot":
             self._reload_from_snapshot()
+
         results = [self._batch_result(op, fault) for op in operations]
         if fault == "twice":
             again = [self._batch_result(op, fault) for op in operations]
@@ -159,14 +167,15 @@ class FaultyTransport:
     def _batch_result(self, op: BatchItem, fault: str) -> BatchResult | None:
         if op.op is None:
             return self.machine.get(op.key)
-        own = self.rng.choice(("fine", "refused", "late", "unknown")) if fault == "in part" else fault
-        if own == "refused":
+        own_fault = self.rng.choice(("fine", "refused", "late", "unknown")) if fault == "in part" else fault
+        if own_fault == "refused":
             return NoLeader("electing")
-        if own == "late":
+        if own_fault == "late":
             self.late.append(op.op)
             return DeadlineExceeded("not committed in time")
+
         result = self._apply(op.op)
-        if own in ("unknown", "refused after"):
+        if own_fault in ("unknown", "refused after"):
             return DeadlineExceeded("the leader is gone")
         if result.status in _REFUSALS:
             return _REFUSALS[result.status]()
@@ -181,7 +190,8 @@ class FaultyTransport:
 
     def deliver_delayed(self) -> None:
         """Deliver the delayed attempts in any order, some of them twice."""
-        late, self.late = self.late, []
+        late = self.late
+        self.late = []
         self.rng.shuffle(late)
         for op in late:
             for _ in range(self.rng.choice((1, 1, 2))):
@@ -226,6 +236,7 @@ def _op(request: Request) -> Op:
         return commands.open_session()
     if request.path.startswith("/v1/sessions/"):
         return commands.close_session(parse.number_of(request.path.removeprefix("/v1/sessions/"), "session"))
+
     headers = {name: [value] for name, value in request.headers.items()}
     deleting = request.method == "DELETE"
     condition = parse.write_condition(headers.get("If-Match", ()), headers.get("If-None-Match", ()), deleting=deleting)
@@ -290,11 +301,17 @@ class CounterRun:
             AsyncClient(endpoints, timeout_s=4.0, batching=self.batching, transport=self.transport, pacing=pacing)
             for _ in range(clients)
         ]
+
         await asyncio.gather(
-            *(self._increment(one, KEYS[task % len(KEYS)], increments) for one in instances for task in range(tasks))
+            *(
+                self._increment(client, KEYS[task % len(KEYS)], increments)
+                for client in instances
+                for task in range(tasks)
+            )
         )
-        for one in instances:
-            await one.close()
+
+        for client in instances:
+            await client.close()
         self.transport.deliver_delayed()
 
     async def _increment(self, client: AsyncClient, key: bytes, increments: int) -> None:
@@ -303,6 +320,7 @@ class CounterRun:
                 record = await client.get(key)
             except (KvError, CannotConnect):
                 continue
+
             counted = 1 if record is None else int(record.value.split()[0]) + 1
             self._tokens += 1
             value = b"%d %d" % (counted, self._tokens)
@@ -333,7 +351,10 @@ class CounterRun:
             raise AssertionError("every name belongs to one write") from None
         except (ConnectionLost, CannotConnect, KvError) as error:
             fate = "unknown" if isinstance(error, ConnectionLost) else getattr(error, "outcome", "not_applied")
-            (self.unknown if fate == "unknown" else self.refused).append(token)
+            if fate == "unknown":
+                self.unknown.append(token)
+            else:
+                self.refused.append(token)
         else:
             self.acknowledged[token] = result.revision
 
@@ -344,9 +365,10 @@ class CounterRun:
         for token, revision in self.acknowledged.items():
             assert executed[token] == [revision], token
         assert [token for token in self.refused if executed[token]] == []
+
         for key in KEYS:
             record = self.transport.machine.get(key)
-            applied = sum(1 for value, of in self.keys.items() if of == key and executed[value])
+            applied = sum(1 for value, written_key in self.keys.items() if written_key == key and executed[value])
             assert (0 if record is None else int(record.value.split()[0])) == applied
 
 
@@ -378,15 +400,16 @@ def many_faults(seed: int) -> list[str]:
 @pytest.mark.long
 @pytest.mark.parametrize("batching", [False, True])
 def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
-    met: Counter[str] = Counter()
-    ends: Counter[str] = Counter()
+    injected: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
     for seed in range(60):
         done = run(many_faults(seed), seed, batching=batching)
-        met += done.transport.injected
-        ends += Counter(acknowledged=len(done.acknowledged), refused=len(done.refused), unknown=len(done.unknown))
-    assert min(met[fault] for fault in FAULTS) > 50
-    assert min(ends["acknowledged"], ends["refused"]) > 200
-    assert ends["unknown"] > 10
+        injected += done.transport.injected
+        outcomes += Counter(acknowledged=len(done.acknowledged), refused=len(done.refused), unknown=len(done.unknown))
+
+    assert min(injected[fault] for fault in FAULTS) > 50
+    assert min(outcomes["acknowledged"], outcomes["refused"]) > 200
+    assert outcomes["unknown"] > 10
 
 
 @pytest.mark.parametrize("batching", [False, pytest.param(True, marks=pytest.mark.long)])
@@ -405,6 +428,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
         elif "KV-Session" in headers:
             session, sequence, floor = headers["KV-Session"].split("/")
             headers["KV-Session"] = f"{session}/{int(sequence) + 1_000 * self.injected.total()}/{floor}"
+
         body = request.body
         if request.path == "/v1/batch":
             decoded = msgspec.msgpack.decode(body or b"")
@@ -414,6 +438,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
                 elif "sequence" in op:
                     op["sequence"] += 1_000 * self.injected.total()
             body = msgspec.msgpack.encode(decoded)
+
         request = request._replace(headers=headers, body=body)
         return await send(self, endpoint, request, total_s=total_s, idle_s=idle_s)
 
@@ -423,6 +448,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
         monkeypatch.setattr(History, "final_error", lambda history: history._problem or final_error(history))
     else:
         monkeypatch.setattr(FaultyTransport, "send", altered)
+
     # Runs with fewer attempts expose a bug less often, but a few runs suffice for each.
     for seed in range(400):
         try:

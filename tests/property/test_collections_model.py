@@ -53,8 +53,12 @@ def random_step(rng, machine):
     def flat(values):
         return tuple(part for member in some(ELEMENTS) for part in (member, pick(values)))
 
-    one, two, flag, element = (pick(NAMES),), (pick(NAMES), pick(NAMES)), rng.randrange(2), pick(ELEMENTS)
+    one = (pick(NAMES),)
+    two = (pick(NAMES), pick(NAMES))
+    flag = rng.randrange(2)
+    element = pick(ELEMENTS)
     leases = some([*machine.leases, 0])
+
     return pick(
         [
             steps.Put(one, element, pick((0, -1, 5_000))),
@@ -77,10 +81,10 @@ def random_step(rng, machine):
             steps.Remove(one, pick((HASH, SET, SORTED_SET)), some(ELEMENTS)),
             steps.RemoveRanks(one, pick(INTEGERS), pick(INTEGERS)),
             steps.RemoveScores(one, pick(SCORES), flag, pick(SCORES), rng.randrange(2)),
-            steps.change_stream(*one, stream_actions.Add(b"", EVENT, None, 0)),
-            steps.change_stream(*one, stream_actions.CreateGroup(b"g", streams.FIRST_ID, -1, flag)),
+            steps.change_stream(*one, stream_actions.Add(b"", EVENT, trim=None, must_exist=0)),
+            steps.change_stream(*one, stream_actions.CreateGroup(b"g", streams.FIRST_ID, read=-1, create_stream=flag)),
             steps.change_stream(*one, stream_actions.Remove()),
-            steps.consume(*one, stream_actions.ReadNew(b"g", b"c", 2, 1_000, 0)),
+            steps.consume(*one, stream_actions.ReadNew(b"g", b"c", count=2, bytes_max=1_000, no_ack=0)),
             steps.Publish(one, element),
             pick((steps.Release, steps.Return))((), leases),
         ]
@@ -88,11 +92,13 @@ def random_step(rng, machine):
 
 
 def random_op(rng, machine, guards):
-    name, lease = rng.choice(NAMES), rng.choice([*machine.leases, 1])
+    name = rng.choice(NAMES)
+    lease = rng.choice([*machine.leases, 1])
     if rng.random() < 0.8:
         chosen = [random_step(rng, machine) for _ in range(rng.randint(1, 4))]
         return commands.atomic_batch(rng.sample(guards, rng.random() < 0.2), chosen)
-    add = commands.stream(name, stream_actions.Add(b"", EVENT, None, 0))
+
+    add = commands.stream(name, stream_actions.Add(b"", EVENT, trim=None, must_exist=0))
     return rng.choice(
         [
             commands.put(name, b"v"),
@@ -118,31 +124,39 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(collection_types, "_HASHED_PREFIX_BYTES", 1)
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 + 100 * seed)
     monkeypatch.setattr(collection_types, "_SINGLE_DELETES_MAX", seed % 3)
-    rng, machine = random.Random(seed), new_machine()
+
+    rng = random.Random(seed)
+    machine = new_machine()
     for _ in range(12):
         guards = [machine.guard_of(name) for name in NAMES]
         # The state keeps changing while the snapshot is read.
-        frames, log = [], []
+        frames = []
+        log = []
         for frame in machine.snapshot():
             frames.append(frame)
             op = random_op(rng, machine, guards)
             log.append((op, apply(machine, op), machine.digest))
+
         replica = load_snapshot(frames)
         for op, results, digest in log:
             assert (apply(replica, op), replica.digest) == (results, digest), op
         assert list(replica.snapshot()) == list(machine.snapshot())
         assert load_snapshot(machine.snapshot()).data_bytes == machine.data_bytes
+
         for name in NAMES:
             others = machine.get(name) is not None or machine.streams.get(name) is not None
             assert machine.collections.get(name) is None or not others
+
     apply(machine, commands.expire(1, list(machine.leases)))
     apply_batch(machine, *[steps.Delete((name,)) for name in NAMES * 2])
     assert (machine.collections.digest, machine.collections.bytes, len(machine.leases)) == (0, 0, 0)
 
 
 def test_every_valid_batch_applies_without_an_exception():
-    rng, machine = random.Random(0), new_machine()
+    rng = random.Random(0)
+    machine = new_machine()
     strange = (None, True, -1, 1 << 63, 0.5, math.nan, "text", b"", (), (b"a",), (b"a", math.nan), ((),), (1,), {})
+
     refused = 0
     for _ in range(4_000):
         step = list(wire.as_tuples(random_step(rng, machine)))
@@ -152,6 +166,7 @@ def test_every_valid_batch_applies_without_an_exception():
             apply(machine, wire.typed(op))
         else:
             refused += 1
+
     assert 2_000 < refused < 4_000
     assert load_snapshot(machine.snapshot()).digest == machine.digest
 
@@ -160,7 +175,7 @@ def test_the_order_of_a_list_counts_in_the_digest():
     digests = set()
     for elements in ((b"a", b"b", b"c"), (b"a", b"c", b"b"), (b"b", b"a", b"c")):
         machine = new_machine()
-        apply_batch(machine, steps.Push((b"q",), 0, elements, 0))
+        apply_batch(machine, steps.Push((b"q",), left=0, elements=elements, only_if_present=0))
         digests.add(machine.digest)
     assert len(digests) == 3
 
@@ -168,22 +183,21 @@ def test_the_order_of_a_list_counts_in_the_digest():
 @pytest.fixture
 def machine_with_queue():
     machine = new_machine()
-    apply_batch(machine, steps.Push((b"q",), 0, (b"a", b"b", b"c"), 0))
+    apply_batch(machine, steps.Push((b"q",), left=0, elements=(b"a", b"b", b"c"), only_if_present=0))
     return machine
 
 
 def pop_with_lease(machine):
-    ((_, _, lease),) = apply_batch(machine, steps.Pop((b"q",), LIST, 1, 1, 10_000))
+    ((_, _, lease),) = apply_batch(machine, steps.Pop((b"q",), LIST, left=1, count=1, hold_ms=10_000))
     return lease
 
 
 def test_leased_element_is_released_or_returns_to_its_end_of_the_list(machine_with_queue):
-    first, second, third = (
-        pop_with_lease(machine_with_queue),
-        pop_with_lease(machine_with_queue),
-        pop_with_lease(machine_with_queue),
-    )
+    first = pop_with_lease(machine_with_queue)
+    second = pop_with_lease(machine_with_queue)
+    third = pop_with_lease(machine_with_queue)
     assert (machine_with_queue.kind_of(b"q"), machine_with_queue.lease_keys(third)) == (None, [b"q"])
+
     assert apply_batch(machine_with_queue, steps.Release((), (second, second))) == [1]
     apply(machine_with_queue, commands.expire(1, [second, third]))
     assert apply_batch(machine_with_queue, steps.Return((), (first, third))) == [1]
@@ -196,27 +210,34 @@ def test_deleting_a_queue_discards_its_leased_elements(machine_with_queue):
 
 
 def test_batch_guard_detects_a_collection_that_was_created_and_deleted(machine_with_queue):
-    absent, present = machine_with_queue.guard_of(b"other"), machine_with_queue.guard_of(b"q")
+    absent = machine_with_queue.guard_of(b"other")
+    present = machine_with_queue.guard_of(b"q")
     apply_batch(machine_with_queue, steps.SetAdd((b"other",), (b"m",)), steps.Delete((b"other",)))
+
     assert apply_batch(machine_with_queue, steps.Delete((b"q",)), guards=[absent]) is None
     assert apply_batch(machine_with_queue, steps.Delete((b"q",)), guards=[present]) == [1]
 
 
 def test_only_an_atomic_batch_replaces_a_collection_by_a_string(machine_with_queue):
-    puts = [commands.put(b"q", b"v"), commands.put(b"q", b"v", 0), commands.put(b"q", b"v", ttl_ms=5_000)]
+    puts = [
+        commands.put(b"q", b"v"),
+        commands.put(b"q", b"v", commands.MUST_BE_ABSENT),
+        commands.put(b"q", b"v", ttl_ms=5_000),
+    ]
     assert {result.status for result in apply(machine_with_queue, *puts)} == {WRONG_TYPE}
-    hint = commands.HintedPut(b"q", b"v", 99, 0, None)
-    entry = Command(
-        commands.KIND_HINTS, (), Stamp(99, 0, "n1", 0), hints=[hint], origin=commands.Origin("n2", 7, 0, 1, 99)
-    )
+
+    hint = commands.HintedPut(b"q", b"v", ms=99, counter=0, idempotency_key=None)
+    origin = commands.Origin("n2", epoch=7, previous_epoch=0, first_sequence=1, wall_ms=99)
+    entry = Command(commands.KIND_HINTS, (), Stamp(99, 0, "n1", 0), hints=[hint], origin=origin)
     assert machine_with_queue.apply(machine_with_queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
-    apply_batch(machine_with_queue, steps.Put((b"q",), b"v", 0))
+
+    apply_batch(machine_with_queue, steps.Put((b"q",), b"v", ttl_ms=0))
     assert (machine_with_queue.get(b"q").value, len(machine_with_queue.collections)) == (b"v", 0)
 
 
 def test_retried_batch_applies_once_even_if_its_results_were_not_kept(machine_with_queue):
-    apply_batch(machine_with_queue, steps.Push((b"q",), 1, (bytes(100_000),), 0))
-    pop = commands.atomic_batch((), [steps.Pop((b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
+    apply_batch(machine_with_queue, steps.Push((b"q",), left=1, elements=(bytes(100_000),), only_if_present=0))
+    pop = commands.atomic_batch((), [steps.Pop((b"q",), LIST, left=1, count=1, hold_ms=0)], idempotency_token=b"once")
     assert [result.status for result in apply(machine_with_queue, pop, pop)] == [APPLIED, EXPIRED]
     assert len(machine_with_queue.collections.get(b"q")) == 3
 
@@ -224,12 +245,11 @@ def test_retried_batch_applies_once_even_if_its_results_were_not_kept(machine_wi
 def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(machine_with_queue):
     apply(machine_with_queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
     op = commands.atomic_batch((), [steps.Delete((b"q",)), steps.Put((b"k",), b"v", 5_000)])
-    assert (
-        machine_with_queue.apply(
-            machine_with_queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0))
-        )[0].status
-        == FULL
-    )
+    entry = Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0))
+
+    (result,) = machine_with_queue.apply(machine_with_queue.applied_index + 1, 1, entry)
+
+    assert result.status == FULL
     assert pop_with_lease(machine_with_queue)
 
 

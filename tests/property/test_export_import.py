@@ -43,11 +43,19 @@ def step(kind, *arguments):
 
 @st.composite
 def stream(draw):
-    name, zero = draw(names), st.just(0)
+    name = draw(names)
+    zero = st.just(0)
     packed = flat_lists(data, data).map(streams.pack_fields)
-    changes = [stream_actions.Add(each, draw(packed), None, 0) for each in sorted(draw(st.sets(ids, max_size=8)))]
+    changes = [
+        stream_actions.Add(each, draw(packed), trim=None, must_exist=0)
+        for each in sorted(draw(st.sets(ids, max_size=8)))
+    ]
     cursors = ids | st.just(streams.FIRST_ID)
-    changes += [stream_actions.CreateGroup(group, draw(cursors), -1, 1) for group in sorted(draw(st.sets(groups)))]
+    changes += [
+        stream_actions.CreateGroup(group, draw(cursors), read=-1, create_stream=1)
+        for group in sorted(draw(st.sets(groups)))
+    ]
+
     read = st.builds(stream_actions.ReadNew, groups, data, st.integers(1, 5), st.just(1 << 20), zero)
     later = st.one_of(
         st.builds(stream_actions.Delete, flat_lists(ids)),
@@ -55,6 +63,7 @@ def stream(draw):
         st.builds(stream_actions.Ack, groups, st.tuples(ids)),
         st.builds(stream_actions.SetBounds, st.integers(0, 9), zero, zero, st.integers(0, 1)),
     )
+
     return [
         *(commands.stream(name, action) for action in changes),
         *(commands.consume(name, request) for request in draw(st.lists(read, max_size=3))),
@@ -69,9 +78,7 @@ writes = st.one_of(
     step(steps.SetAdd, flat_lists(data)),
     step(steps.Score, flat_lists(data, scores), st.just(0)),
     step(steps.Expire, ttls, st.just(steps.ALWAYS)),
-    st.builds(
-        lambda key, value, ttl_ms: [commands.put(key, value, None, None, 0, ttl_ms)], names, data, st.just(DAY_MS)
-    ),
+    st.builds(lambda key, value, ttl_ms: [commands.put(key, value, ttl_ms=ttl_ms)], names, data, st.just(DAY_MS)),
     stream(),
 )
 stores = st.lists(writes, max_size=14)
@@ -87,11 +94,12 @@ def build_store(operations, deadlines: bool) -> MemoryStore:
 async def export_and_import(source: MemoryStore, target: MemoryStore, form: str) -> None:
     async with serving(source) as reader, serving(target) as writer:
         exporter = Exporter(form, b"", strict=True)
-        file = (
-            b"".join([exporter.encode(part) async for part in exporter.parts(reader, b"", "quorum")]) + exporter.end()
-        )
+        parts = [exporter.encode(part) async for part in exporter.parts(reader, b"", "quorum")]
+        file = b"".join(parts) + exporter.end()
+
         importer = Importer(writer, level="quorum", in_flight=4, give_up_s=60, progress=Progress("imported"))
         summary = await importer.run(from_file(io.BytesIO(file), "export"))
+
     assert (summary.problems, summary.exit_code, exporter.messages()) == ([], 0, [])
     assert summary.keys == exporter.keys == len(contents(source.machine))
 
@@ -107,13 +115,17 @@ def test_export_and_import_give_an_equal_store(examples: int) -> None:
         st.sampled_from([60, 1 << 20]),
     )
     def check(operations, deadlines, form, elements_max, bytes_max):
-        source, target = build_store(operations, deadlines), new_store()
+        source = build_store(operations, deadlines)
+        target = new_store()
         source.now_ms += DAY_MS // 2 * deadlines
         apply(source, commands.expire_keys(0))
         target.advance_log_time(DAY_MS)  # no delivery lies in its future
+
         with patch.multiple(limits, DUMP_ELEMENTS_MAX=elements_max, DUMP_BYTES_MAX=bytes_max):
             asyncio.run(export_and_import(source, target, form))
-        original, copied = contents(source.machine), contents(target.machine)
+
+        original = contents(source.machine)
+        copied = contents(target.machine)
         assert copied.keys() == original.keys()
         for key, (value, ttl_ms) in original.items():
             assert copied[key] == (value, ttl_ms and pytest.approx(ttl_ms, abs=ELAPSED_MS_MAX)), key

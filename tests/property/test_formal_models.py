@@ -29,6 +29,7 @@ def verify(directory: Path, model: str, *definitions: str, depth_max: int = 10_0
     ):
         built = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         assert built.returncode == 0, built.stdout + built.stderr
+
     # Its exit code is 0 whatever it finds.
     run = subprocess.run(["./pan", f"-m{depth_max}"], cwd=directory, capture_output=True, text=True, check=False)
     return f"{directory}\n{run.stdout}{run.stderr}"
@@ -43,15 +44,16 @@ def is_exhaustive(report: str) -> bool:
 @pytest.mark.parametrize(
     ("model", "bounds"),
     [
-        ("level_one", ()),
-        ("expiry_clock", ()),
-        ("expiry_clock", ("OUTAGES=1", "RESTARTS=3")),
+        pytest.param("level_one", (), id="level_one"),
+        pytest.param("expiry_clock", (), id="expiry_clock"),
+        pytest.param("expiry_clock", ("OUTAGES=1", "RESTARTS=3"), id="expiry_clock with restarts"),
     ],
 )
 def test_model_has_no_violation_in_any_state(tmp_path, model, bounds):
     report = verify(tmp_path, model, *bounds)
     assert is_exhaustive(report), report
     assert re.search(r"\berrors: 0\b", report), report
+
     # A check in a step that is never taken would hold for nothing. Only the ends of the endless loops are unreached.
     unreached = re.findall(r'\.pml:\d+, state \d+, "(.*)"', report)
     assert set(unreached) == {"-end-"}, report

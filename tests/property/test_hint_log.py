@@ -78,13 +78,16 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         ]
         for patch in self.patches:
             patch.start()
+
         self.segment_bytes = segment_bytes
         self.disk = node_disk()
         self.wall = ManualClock(1_000)
         self.starts = 0
+
         self.written: list[ModelHint] = []
         self.waiting: list[Any] = []
-        self.dropped = self.synced = 0
+        self.dropped = 0
+        self.synced = 0
         self.marks = [(0, 0)]
         self.highest = (0, 0)
         self._open()
@@ -93,13 +96,14 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         for patch in self.patches:
             patch.stop()
 
-    # -- what happens to it while it lives
+    # -- events while the process runs
 
     @rule(key=KEYS, value=VALUES, idempotency_key=IDEMPOTENCY_KEYS)
     def add(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
         pending = self.written[self.dropped : self.synced]
         known = [each for each in pending if idempotency_key is not None and each.idempotency_key == idempotency_key]
         count = len(self.log)
+
         try:
             future = self.opened.submit(key, value, idempotency_key)
         except IdempotencyConflict:
@@ -124,7 +128,9 @@ class HintLogCrashMachine(RuleBasedStateMachine):
     def sync(self) -> None:
         wakes = self.opened.wakes
         self.opened.loop.turn()
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
+
         if waiting and waiting[0].exception() is not None:
             assert self.disk.capacity_bytes < UNLIMITED
             assert all(isinstance(future.exception(), StorageFull) for future in waiting)
@@ -180,7 +186,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         """
         self._settle(self.log.epoch + ahead, mark)
 
-    # -- ends and starts
+    # -- crashes and restarts
 
     @rule(data=st.data(), fate=FAILURES, act=st.sampled_from(["nothing", "sync", "sync", "settle", "move"]))
     def lose_power(self, data: st.DataObject, fate: Fate | None, act: str) -> None:
@@ -191,7 +197,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             if act == "sync":
                 self.opened.loop.turn()
             elif act == "settle" and self.dropped < self.synced:
-                # What drops much compacts much.
+                # Dropping everything makes a compaction likely.
                 last = self.written[self.synced - 1]
                 self.marks.append((last.epoch, last.sequence))
                 self.opened.settle(last.epoch, last.sequence)
@@ -202,6 +208,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
                 self.opened.settle(foreign, 1)
         except PowerLoss:
             pass
+
         self.dropped = self._covered_count(self.dropped)
         self.written += moved
         acknowledged = [future for future in self.waiting if future.done() and future.exception() is None]
@@ -236,9 +243,11 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             return
         self._record_queued(b"a", b"1", None)
         self.waiting.append(future)
+
         self.disk.failing[operation] = errno.EIO
         self.opened.loop.turn()
         self.disk.failing.clear()
+
         if not self.opened.failures:
             assert all(isinstance(each.exception(), StorageFull) for each in self.waiting)
         else:
@@ -246,33 +255,37 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             assert all(each.cancelled() for each in self.waiting)
         self._restart(self.disk.after_crash(data.draw(st.randoms()).randrange), data)
 
-    # -- what must be true after each of them
+    # -- invariants
 
     @invariant()
     def matches_model(self) -> None:
         type(self).steps += 1
         if not hasattr(self, "opened"):
             return
-        log, pending = self.log, self.written[self.dropped : self.synced]
+
+        log = self.log
+        pending = self.written[self.dropped : self.synced]
         assert [ModelHint.from_hint(hint) for hint in self.opened.pending()] == pending
         assert len(log) == len(self.written) - self.dropped
         positions = [hint.position for hint in self.opened.pending()]
         assert positions == sorted(set(positions))
+
         batch = log.batch()
         assert [ModelHint.from_hint(hint) for hint in batch] == pending[: len(batch)]
         assert bool(batch) == bool(pending)
         for place, each in enumerate(self.written[: self.synced][-30:], max(self.synced - 30, 0)):
             assert log.is_pending(each.epoch, each.sequence) == (place >= self.dropped)
+
         newest = {each.key: each for each in pending}
-        assert {key: (of_key[-1].value, of_key[-1].stamp[:2]) for key, of_key in log.overlay._keys.items()} == {
-            key: (each.value, each.stamp) for key, each in newest.items()
-        }
+        shown = {key: (entries[-1].value, entries[-1].stamp[:2]) for key, entries in log.overlay._keys.items()}
+        assert shown == {key: (each.value, each.stamp) for key, each in newest.items()}
         assert sum(map(len, log.overlay._keys.values())) == len(pending)
+
         assert self.opened.clock.highest()[:2] >= self.highest
         assert log.last_position <= log.drained_position or pending
         assert not self.opened.failures
 
-    # -- the parts
+    # -- helpers
 
     @property
     def log(self) -> Any:
@@ -282,13 +295,13 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         return sum(len(each.key) + len(each.value or b"") + 64 for each in self.written[self.dropped :])
 
     def _record_queued(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
-        here = [each for each in self.written if each.epoch == self.log.epoch]
+        in_epoch = [each for each in self.written if each.epoch == self.log.epoch]
         stamp = self.opened.clock.highest()[:2]
         assert stamp > self.highest
         assert stamp > max((each.stamp for each in self.written), default=(0, 0))
-        self.written.append(
-            ModelHint(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, idempotency_key)
-        )
+
+        sequence = in_epoch[-1].sequence + 1 if in_epoch else 1
+        self.written.append(ModelHint(self.log.epoch, sequence, key, value, stamp, idempotency_key))
 
     def _record_acknowledged(self, waiting: list[Any]) -> None:
         results = [ModelHint.from_hint(future.result()) for future in waiting]
@@ -317,13 +330,16 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         return [each._replace(epoch=0, sequence=place) for place, each in enumerate(own, 1)]
 
     def _settle(self, epoch: int, mark: int) -> None:
-        before, moved = self.log.epoch, self._renumber_own_writes(epoch)
+        before = self.log.epoch
+        moved = self._renumber_own_writes(epoch)
         self.marks.append((epoch, mark))
         self.opened.settle(epoch, mark)
+
         # Waiting writes are synced and acknowledged before a new epoch starts, and also by a compaction.
         if epoch > before or (self.waiting and self.waiting[0].done()):
             self._record_acknowledged(self.waiting)
             self.waiting = []
+
         if epoch > before:
             self.opened.loop.turn()
             assert self.log.epoch > epoch
@@ -349,14 +365,17 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         self.recovered = self.marks[data.draw(st.integers(max(len(self.marks) - 4, 0), len(self.marks) - 1))]
         self.waiting = []
         self._open()
+
         found = [ModelHint.from_hint(hint) for hint in self.opened.pending()]
         self._check_recovered(found)
         assert self.log.epoch > max([self.recovered[0], *(each.epoch for each in found)])
+
         self.opened.settle(*self.recovered)
         assert [ModelHint.from_hint(each) for each in self.opened.pending()] == [
             each for each in found if each[:2] > self.recovered
         ]
-        # The rest of the log comes back: now it is known again how far everything had come.
+
+        # The state catches up with the rest of the Raft log.
         self.opened.settle(*self.marks[-1])
         self.dropped = self._covered_count(self.dropped)
 
@@ -370,28 +389,31 @@ class HintLogCrashMachine(RuleBasedStateMachine):
                 self.synced -= place < self.synced
 
     def _check_recovered(self, found: list[ModelHint]) -> None:
-        """Assert that all acknowledged, undropped records were recovered. Dropped ones may precede them, unsynced ones
-        follow.
+        """Assert that every acknowledged record was recovered, unless it had been dropped.
+
+        Dropped records may precede them, and unsynced ones may follow.
         """
-        whole = self.written
-        if any(each.epoch == 0 for each in whole):
-            # Power was lost while these were moved: only the disk knows the name that they got.
-            names = {each.epoch for each in found} - {each.epoch for each in whole}
-            assert len(names) <= 1
-            name = names.pop() if names else 0
-            whole = self.written = [each._replace(epoch=name) if each.epoch == 0 else each for each in whole]
+        if any(each.epoch == 0 for each in self.written):
+            # Power was lost while these were renumbered, so only the disk knows their new epoch.
+            new_epochs = {each.epoch for each in found} - {each.epoch for each in self.written}
+            assert len(new_epochs) <= 1
+            epoch = new_epochs.pop() if new_epochs else 0
+            self.written = [each._replace(epoch=epoch) if each.epoch == 0 else each for each in self.written]
+
         if found:
-            self._forget_renumbered(whole.index(found[-1]) + 1)
-            ends = whole.index(found[-1]) + 1
-            first = ends - len(found)
+            self._forget_renumbered(self.written.index(found[-1]) + 1)
+            end = self.written.index(found[-1]) + 1
+            first = end - len(found)
             assert first >= 0
-            assert found == whole[first:ends], "in order, each once, with its stamp, and nothing else"
+            assert found == self.written[first:end], "in order, each once, with its stamp, and nothing else"
             assert first <= self.dropped, "nothing is missing in front"
         else:
-            ends = min(self.synced, self.dropped)
-        assert ends >= self.synced, "everything that was acknowledged is there"
-        del whole[ends:]
-        self.synced, self.dropped = ends, min(self.dropped, ends)
+            end = min(self.synced, self.dropped)
+        assert end >= self.synced, "everything that was acknowledged is there"
+
+        del self.written[end:]
+        self.synced = end
+        self.dropped = min(self.dropped, end)
         self.highest = max([self.highest, *(each.stamp for each in found)])
 
 

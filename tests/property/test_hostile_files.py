@@ -1,5 +1,8 @@
-"""Arbitrary bytes in a segment, snapshot or backup, plain or encrypted, with valid or invalid checksums, raise
-CorruptData or WrongKey and use little memory, whatever a length field claims."""
+"""Arbitrary bytes in a segment, snapshot or backup raise CorruptData or WrongKey.
+
+That holds for plain and encrypted files, with valid or invalid checksums. Reading takes little memory, whatever a
+length field claims.
+"""
 
 import random
 import struct
@@ -55,8 +58,8 @@ def assert_bounded_memory() -> Iterator[None]:
 
 @contextmanager
 def temporary_directory() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as mutated:
-        yield Path(mutated)
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as directory:
+        yield Path(directory)
 
 
 @cache
@@ -95,10 +98,12 @@ def read_snapshot(data: bytes, keys: Vault) -> None:
         path = directory / "snapshots" / f"{900:020d}-{4:020d}.snap"
         path.parent.mkdir()
         path.write_bytes(data)
+
         with suppress(CorruptData, WrongKey):
             check_if_encrypted(OsDisk(), str(path))
         with suppress(CorruptData, WrongKey):
             verify(OsDisk(), str(path), keys)
+
         store = SnapshotStore(OsDisk(), str(path.parent), keys)
         info = store.latest()
         assert info is not None
@@ -117,23 +122,26 @@ def mutate(data: bytes, rng: random.Random) -> bytes:
     used = len(data.rstrip(b"\0"))
     for _ in range(rng.randint(1, 3)):
         at = rng.choice([rng.randrange(120), rng.randrange(used), min(used - 1, 8192 + rng.randrange(300))])
-        what = rng.randrange(6)
+        damage = rng.randrange(6)
         at = min(at, len(mutated) - 1)
         if at < 0:
             break
-        if what == 0:
+
+        if damage == 0:
             mutated[at] ^= 1 << rng.randrange(8)
-        elif what == 1:
+        elif damage == 1:
             mutated[at : at + 4] = rng.choice([b"\xff\xff\xff\xff", b"\0\0\0\0", b"\xff\xff\xff\x7f", rng.randbytes(4)])
-        elif what == 2:
+        elif damage == 2:
             del mutated[at:]
-        elif what == 3:
-            much = rng.randrange(200)
-            mutated[at:at] = mutated[rng.randrange(used) :][:much]
-        elif what == 4:
+        elif damage == 3:
+            count = rng.randrange(200)
+            mutated[at:at] = mutated[rng.randrange(used) :][:count]
+        elif damage == 4:
             mutated[at : at + rng.randrange(40)] = rng.randbytes(rng.randrange(40))
         else:
             mutated[at : at + 8] = b"\xff" * 8
+
+    # Repair the checksum of the header, and that of a segment's first record.
     length = struct.unpack_from("<I", mutated, 12)[0] if len(mutated) >= 16 else 0
     if rng.random() < 0.7 and 16 <= length <= len(mutated):
         mutated[8:12] = struct.pack("<I", google_crc32c.value(bytes(mutated[12:length])))
@@ -165,12 +173,13 @@ def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, mode: str) -> No
 
 
 def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
-    """A strategy for headers with valid checksums and arbitrary configurations."""
+    """Headers with valid checksums and malformed configurations, each with the function that reads it."""
     odd: list[Any] = [None, 1, [], [1], [1, 2], [0, [[1]]], [0, [["a"] * 5]], {"a": 1}, [-1, []], b"x", [1 << 63, []]]
     for wire in odd:
         body = struct.pack("<HHIQQ", 1, 0, 0, 900, 4) + msgpack.packb(wire)
         rest = struct.pack("<I", 16 + len(body)) + body
         yield read_snapshot, b"kvsnap\r\n" + struct.pack("<I", google_crc32c.value(rest)) + rest
+
         fixed = struct.pack("<HHIIQ8sQQQQQ", 1, 1, 0, 8192, 1, b"12345678", 0, 1, 0, 0, 1)
         for tail in ([None, wire], wire, [wire, [0, []]]):
             body = fixed + msgpack.packb(tail)
@@ -193,27 +202,33 @@ def test_record_group_that_claims_later_data_is_durable_is_refused(mode: str, ma
     group = bytearray(data[8192 : 8192 + 33])
     group[25:33] = struct.pack("<Q", mark)
     group[:4] = struct.pack("<I", google_crc32c.value(bytes(group[4:])))
+
     with pytest.raises(CorruptData, match="another segment or offset"):
         read_segment(data[:8192] + bytes(group) + data[8225:], KEYS[mode])
 
 
 def test_lengths_of_4_gib_take_no_memory() -> None:
-    most = b"\xff\xff\xff\xff"
+    largest_length = b"\xff\xff\xff\xff"
     for mode in KEYS:
         data = snapshot(mode)
         (length,) = struct.unpack_from("<I", data, 12)
         for at in (12, length, length + 4, length + 8):
-            assert_read_or_refused(read_snapshot, data[:at] + most + data[at + 4 :], KEYS[mode])
-            # A file that is as long as it says, but for holes.
+            assert_read_or_refused(read_snapshot, data[:at] + largest_length + data[at + 4 :], KEYS[mode])
+
+            # A sparse file that really is as long as the field claims.
             with temporary_directory() as directory, assert_bounded_memory():
                 path = directory / "backup"
-                path.write_bytes(data[:at] + most + data[at + 4 :])
+                path.write_bytes(data[:at] + largest_length + data[at + 4 :])
                 with path.open("ab") as file:
                     file.truncate(6 << 30)
                 with pytest.raises((CorruptData, WrongKey)):
                     verify(OsDisk(), str(path), KEYS[mode])
+
         for at in (12, 8192 + 4):
-            assert_read_or_refused(read_segment, segment(mode)[:at] + most + segment(mode)[at + 4 :], KEYS[mode])
+            assert_read_or_refused(
+                read_segment, segment(mode)[:at] + largest_length + segment(mode)[at + 4 :], KEYS[mode]
+            )
+
         with temporary_directory() as directory, assert_bounded_memory():
             (directory / "j").mkdir()
             with (directory / "j" / f"{1:016d}.seg").open("wb") as file:
@@ -234,18 +249,19 @@ def test_an_odd_value_anywhere_in_a_backup_is_refused_or_leaves_the_keys_intact(
     """Some values are valid, for example a counter of 0, and the digest covers only the data."""
     rng = random.Random(seed)
     frames = msgpack.unpackb(msgpack.packb(FRAMES))
-    where: Any = rng.choice(frames)
+
+    container: Any = rng.choice(frames)
     for _ in range(rng.randint(0, 4)):
-        inner = [
-            each for each in (where.values() if isinstance(where, dict) else where) if isinstance(each, list | dict)
-        ]
+        children = container.values() if isinstance(container, dict) else container
+        inner = [child for child in children if isinstance(child, list | dict)]
         if not inner:
             break
-        where = rng.choice(inner)
-    if isinstance(where, dict):
-        where[rng.choice(sorted(where))] = odd
-    elif where:
-        where[rng.randrange(len(where))] = odd
+        container = rng.choice(inner)
+    if isinstance(container, dict):
+        container[rng.choice(sorted(container))] = odd
+    elif container:
+        container[rng.randrange(len(container))] = odd
+
     try:
         loaded = contents_of(verify_frames(frames).snapshot())
     except (CorruptData, UnknownFeatureLevel):
@@ -265,10 +281,12 @@ def verify_frames(frames: list[Any]) -> Machine:
 
 def test_a_backup_with_right_checksums_and_wrong_contents_is_refused() -> None:
     assert contents_of(verify_frames(FRAMES).snapshot()) == CONTENTS
+
     missing = [FRAMES[:at] + FRAMES[at + 1 :] for at in range(len(FRAMES))]
     repeated = [FRAMES[: at + 1] + FRAMES[at:] for at in range(len(FRAMES))]
     edits = {b"v699": b"v000", b"0699": b"0700", b"0003": b"000!"}  # a value, a key and a tombstone
     edited = [msgpack.unpackb(msgpack.packb(FRAMES).replace(*edit)) for edit in edits.items()]
+
     for frames in (*missing, *repeated, *edited):
         with pytest.raises(CorruptData):
             verify_frames(frames)

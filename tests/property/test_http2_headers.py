@@ -28,13 +28,17 @@ requests = st.lists(st.tuples(names, values), max_size=6, unique_by=lambda field
 def test_block_decodes_the_same_with_and_without_the_cache(blocks, first_size):
     cache = HeaderCache()
     for _ in range(2):  # two connections that share what is remembered
-        encoder, ours, library = Encoder(), HeaderDecoder(cache), Decoder()
+        encoder = Encoder()
+        ours = HeaderDecoder(cache)
+        library = Decoder()
         encoder.header_table_size = first_size
+
         for fields, huffman, table_size in blocks:
             if not first_size:
                 encoder.header_table_size = table_size
             block = encoder.encode([*REQUEST_HEADERS, *fields], huffman=huffman)
             expected = dict(library.decode(block, raw=True))
+
             try:
                 found, timeout = ours.request(block)
             except MalformedRequest:
@@ -48,12 +52,15 @@ def test_block_decodes_the_same_with_and_without_the_cache(blocks, first_size):
 @given(st.lists(st.one_of(st.binary(max_size=40), st.sampled_from([b" ", *ENCODED_TIMEOUTS])), max_size=5))
 def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
     cache = HeaderCache()
-    ours, library = HeaderDecoder(cache), Decoder()
+    ours = HeaderDecoder(cache)
+    library = Decoder()
+
     for block in (b" ", *parts, *parts):
         try:
             expected = list(library.decode(block, raw=True))
         except Exception:
             expected = None
+
         try:
             found = dict(ours.request(block))
         except MalformedRequest:

@@ -35,17 +35,19 @@ def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: i
     disk, model = run_until_crash(crash_at)
     if model is None:
         for fate in crash_outcomes():
-            found = disk.after_crash(fate)
-            assert Journal.open(found, DIRECTORY, segment_bytes=SEGMENT_BYTES).entries == [(b"\x01", 1, 0)]
+            crashed = disk.after_crash(fate)
+            assert Journal.open(crashed, DIRECTORY, segment_bytes=SEGMENT_BYTES).entries == [(b"\x01", 1, 0)]
         return
-    kept = model.save_states()
+
+    states = model.save_states()
     for fate in crash_outcomes():
-        model.restore_states(kept)
-        found = disk.after_crash(fate)
-        model.reopen(found)
+        model.restore_states(states)
+        crashed = disk.after_crash(fate)
+        model.reopen(crashed)
+
         model.append(b"\0goes on")
         model.sync()
-        model.reopen(found.after_crash(LOST))
+        model.reopen(crashed.after_crash(LOST))
 
 
 @pytest.mark.parametrize("crash_at", long_except(range(1, DISK_OPERATIONS + 2), range(1, DISK_OPERATIONS + 2, 3)))
@@ -63,14 +65,15 @@ def test_power_lost_again_during_recovery_loses_nothing_either(crash_at: int) ->
     disk, model = run_until_crash(crash_at)
     if model is None:
         return
-    kept = model.save_states()
+
+    states = model.save_states()
     for seed in SEEDS:
         fate = random.Random(seed).randrange
         once = disk.after_crash(fate)
         for again_at in range(1, 40):
             twice = once.copy()
             twice.crash_at = again_at
-            model.restore_states(kept)
+            model.restore_states(states)
             try:
                 model.reopen(twice)
                 break

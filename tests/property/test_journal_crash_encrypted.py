@@ -41,18 +41,20 @@ DISK_OPERATIONS = run_until_crash(None)[0].operations
 def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     if model is None:
-        found = disk.after_crash(KEPT)
-        journal = Journal.open(found, DIRECTORY, segment_bytes=SEGMENT_BYTES, vault=vault(7))
+        crashed = disk.after_crash(KEPT)
+        journal = Journal.open(crashed, DIRECTORY, segment_bytes=SEGMENT_BYTES, vault=vault(7))
         assert journal.entries == [(b"\x01", 1, 0)]
         return
-    kept = model.save_states()
+
+    states = model.save_states()
     for fate in crash_outcomes()[:4]:
-        model.restore_states(kept)
-        found = disk.after_crash(fate)
-        model.reopen(found)
+        model.restore_states(states)
+        crashed = disk.after_crash(fate)
+        model.reopen(crashed)
+
         model.append(b"\0goes on")
         model.sync()
-        model.reopen(found.after_crash(LOST))
+        model.reopen(crashed.after_crash(LOST))
 
 
 class EncryptedJournalOnABadDisk(JournalCrashMachine):
@@ -83,9 +85,11 @@ def test_no_plaintext_reaches_the_disk() -> None:
     disk = node_disk()
     model = JournalModel(disk, SEGMENT_BYTES, vault(3))
     marker = random.Random(1).randbytes(40)
+
     model.append(b"\0" + marker)
     model.sync()
     model.journal.close()
+
     found = b"".join(disk.open(f"{DIRECTORY}/{name}").pread(1 << 20, 0) for name in disk.list(DIRECTORY))
     assert marker not in found
     assert len(found) > SEGMENT_BYTES

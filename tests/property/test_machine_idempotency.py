@@ -60,7 +60,7 @@ EPOCHS_KEPT = 3
 RESULTS_PER_SESSION_WHEN_SCARCE = 2
 NODES = ["n1", "n2", "n3", "n4"]
 FORGING_NODE = "n4"
-"""The node that goes back to old epochs. Whoever can name the present one is believed, so that it has no promise."""
+"""The node that replays old epochs. It names the current one as their predecessor, so its hints may apply twice."""
 
 Request = tuple[int, bytes, bytes, int | None]
 
@@ -100,15 +100,18 @@ class Model:
 
     def apply(self, command: Entry) -> list[OpResult]:
         self.index += 1
-        last, wanted = self.last_stamp, command.stamp
+        last = self.last_stamp
+        wanted = command.stamp
         self.last_stamp = wanted if wanted > last else Stamp(last.ms, last.counter + 1, wanted.node, 0)
         entry = self.last_stamp
+
         self.sessions = [
             each for each in self.sessions if entry.ms - each["used_ms"] < SMALL_LIMITS["session_window_ms"]
         ]
         self.keys = [each for each in self.keys if entry.ms - each["ms"] < SMALL_LIMITS["idempotency_window_ms"]]
         named = {each["request"][1] for each in self.keys if each["one"]}
         self.recent_writes = {key: self.recent_writes[key] for key in named}
+
         if command.origin is None:
             return [self._apply_client_op(op, entry) for op in command.ops]
         return self._apply_hints(command.origin, list(command.ops), entry)
@@ -125,11 +128,13 @@ class Model:
             self.sessions.append({"number": self.next_session, "used_ms": entry.ms, "floor": 1, "answers": {}})
             self.next_session += 1
             return OpResult(APPLIED, self.next_session - 1, 0)
+
         if op[0] == commands.OP_CLOSE_SESSION:
             left = [each for each in self.sessions if each["number"] != op[1]]
             closed = len(left) < len(self.sessions)
             self.sessions = left
             return OpResult(APPLIED if closed else NOT_FOUND, self.revision, 0)
+
         request, idempotency_token = split_request_and_token(op)
         if idempotency_token is None:
             return self._execute(request, entry)
@@ -142,23 +147,27 @@ class Model:
         found = [each for each in self.sessions if each["number"] == number]
         if not found:
             return OpResult(EXPIRED, 0, 0)
+
         (session,) = found
         session["used_ms"] = entry.ms
         self.sessions.remove(session)
         self.sessions.append(session)
         session["floor"] = max(session["floor"], floor)
         session["answers"] = {each: kept for each, kept in session["answers"].items() if each >= session["floor"]}
+
         if sequence < session["floor"]:
             return OpResult(EXPIRED, 0, 0)
         if sequence in session["answers"]:
             first, result = session["answers"][sequence]
             return result if first == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
+
         share = SMALL_LIMITS["session_answers_max"]
         if 2 * self.stored_result_count() >= SMALL_LIMITS["answers_max"]:
             share = RESULTS_PER_SESSION_WHEN_SCARCE
         if len(session["answers"]) >= share or self.stored_result_count() == SMALL_LIMITS["answers_max"]:
             own = len(session["answers"]) >= SMALL_LIMITS["session_answers_max"]
             return OpResult(FULL, 0, 0, b"session_answers_max" if own else b"answers_max")
+
         result = self._execute(request, entry)
         session["answers"][sequence] = (request, result)
         return result
@@ -169,6 +178,7 @@ class Model:
                 return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         if len([each for each in self.keys if not each["one"]]) >= SMALL_LIMITS["idempotency_keys_max"]:
             return OpResult(FULL, 0, 0, b"idempotency_keys_max")
+
         result = self._execute(request, entry)
         self.keys.append({"key": key, "ms": entry.ms, "request": request, "result": result, "one": False})
         return result
@@ -177,20 +187,22 @@ class Model:
         kind, key, value, condition = request
         old = self.records.get(key)
         if condition is not None:
-            if condition == 0:
+            if condition == commands.MUST_BE_ABSENT:
                 holds = old is None
-            elif condition == -1:
+            elif condition == commands.MUST_EXIST:
                 holds = old is not None
             else:
                 holds = old is not None and old.mod_revision == condition
             if not holds:
                 return OpResult(PRECONDITION_FAILED, old.mod_revision if old else 0, old.version if old else 0)
+
         if kind == commands.OP_PUT:
             kept = old and self.value_stamps.get(key, (old.stamp, old.mod_revision))
             result = self._write(key, value, stamp)
             if old and (condition, value) == (old.mod_revision, old.value):
                 self.value_stamps[key] = kept
             return result
+
         self._mark(key, stamp)
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
@@ -211,14 +223,17 @@ class Model:
                     self.origins.pop(0)
                 known = {"node": origin.node, "results": {}}
                 self.origins.append(known)
-            known["epoch"], known["mark"] = origin.epoch, 0
+            known["epoch"] = origin.epoch
+            known["mark"] = 0
             known["results"].pop(origin.epoch, None)
             known["results"][origin.epoch] = []
+
         assert known is not None
         self.origins.remove(known)
         self.origins.append(known)
         if origin.first_sequence > known["mark"] + 1:
             return [OpResult(GAP, known["mark"], 0)] * len(ops)
+
         results = []
         for sequence, op in enumerate(ops, origin.first_sequence):
             if sequence <= known["mark"]:
@@ -232,12 +247,15 @@ class Model:
         return results
 
     def _hint(self, op: WireOp, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
-        kind, key, ms, counter, idempotency_token = op[0], op[1], op[-3], op[-2], op[-1]
+        kind, key = op[:2]
+        ms, counter, idempotency_token = op[-3:]
         request: Request = (kind, key, op[2] if kind == commands.OP_PUT else b"", None)
-        # Of those that are bounded, and so share one time, the node's own order decides.
+
+        # Hints that are capped share one time, so their sequence decides their order.
         bound = max((wall_ms + SMALL_LIMITS["clock_drift_ms_max"], 0), (entry.ms, entry.counter))
         ms, counter = min((ms, counter), bound)
         stamp = Stamp(ms, counter, node, sequence)
+
         for each in self.keys:
             if idempotency_token is not None and each["key"] == idempotency_token:
                 if each["request"] != request:
@@ -245,6 +263,7 @@ class Model:
                 if each["one"] and stamp < each["stamp"]:
                     self._backdate(key, each, stamp)
                 return each["result"]
+
         self.last_stamp = max(self.last_stamp, stamp)
         previous = self._last_written(key)
         if stamp < previous:
@@ -254,6 +273,7 @@ class Model:
         else:
             self._mark(key, stamp)
             result = self._delete(key, stamp)
+
         if idempotency_token is not None:
             write = {"key": idempotency_token, "ms": entry.ms, "request": request, "result": result, "one": True}
             write["stamp"] = stamp
@@ -312,7 +332,7 @@ class Model:
         if len(self.marks) > SMALL_LIMITS["tombstones_max"]:
             del self.marks[next(iter(self.marks))]
 
-    # To look at
+    # Queries
 
     def stamp_of(self, key: bytes) -> Stamp:
         if key in self.value_stamps:
@@ -357,9 +377,11 @@ def later_run_counts(results: list[OpResult]) -> list[int]:
 
     A run is a sequence of results with the same status and, if applied, consecutive revisions.
     """
-    behind, runs = [0] * len(results), 0
+    behind = [0] * len(results)
+    runs = 0
     for place in range(len(results) - 2, -1, -1):
-        this, after = results[place], results[place + 1]
+        this = results[place]
+        after = results[place + 1]
         one_run = this.status == after.status and (this.status != APPLIED or this.revision + 1 == after.revision)
         runs += not one_run
         behind[place] = runs
@@ -406,15 +428,13 @@ HINTS = st.lists(
 
 
 class IdempotencyMachine(RuleBasedStateMachine):
-    """Applies random commands to the model and to two state machines: `machine` gets them as objects, `replica` as
-    bytes.
-    """
+    """Applies random commands to the model and to two state machines, `machine` and `replica`."""
 
     steps = 0
 
     def __init__(self) -> None:
         super().__init__()
-        # Frames of few rows, so that little makes many.
+        # Small frames, so that a small state needs many of them.
         self.patches = [
             mock.patch.object(snapshot_module, "SNAPSHOT_FRAME_RECORDS", 20),
             mock.patch.object(origins_module, "_HINT_EPOCHS_KEPT", EPOCHS_KEPT),
@@ -422,6 +442,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         ]
         for each in self.patches:
             each.start()
+
         self.machine = small_machine(**SMALL_LIMITS)
         self.replica = small_machine(**SMALL_LIMITS)
         self.model = Model()
@@ -434,14 +455,14 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.epochs_made = 0
         self.draining: Generator[bytes, None, None] | None = None
         self.drained: list[bytes] = []
-        self.moment = self.model
+        self.model_at_snapshot = self.model
         self.executed: dict[tuple[Any, ...], int] = {}
 
     def teardown(self) -> None:
         for each in self.patches:
             each.stop()
 
-    # -- what happens
+    # -- rules
 
     @rule(drawn=CLIENT_OPS, wait=CLOCK_STEPS_MS, leader=st.sampled_from(NODES))
     def apply_client_operations(self, drawn: list[tuple[Any, ...]], wait: int, leader: str) -> None:
@@ -471,18 +492,19 @@ class IdempotencyMachine(RuleBasedStateMachine):
         if not self.epochs[node]:
             self._begin_epoch(node, 0)
         known = self.epochs[node]
-        number, named = {"current": known[-1], "older": known[-2:][0], "oldest": known[0], "unheard of": (99, 98)}[
-            epoch
-        ]
-        named = {"true": named, "none": 0, "its own": number}[previous]
+        epochs = {"current": known[-1], "older": known[-2:][0], "oldest": known[0], "unheard of": (99, 98)}
+        number, true_predecessor = epochs[epoch]
+        predecessor = {"true": true_predecessor, "none": 0, "its own": number}[previous]
+
         current, mark = self.model.hint_progress(node)
         first = max(1, (mark if current == number else 0) + 1 + place)
         log = self.hints.setdefault((node, number), [])
         count = len(drawn)
         while len(log) < first + count - 1:
             log.append(self._hint(*drawn[len(log) % count]))
+
         stamp = self._stamp(wait, "n1")
-        origin = Origin(node, number, named, first, max(0, stamp.ms + behind))
+        origin = Origin(node, number, predecessor, first, max(0, stamp.ms + behind))
         ops = log[first - 1 : first - 1 + count]
         self._apply(Entry(commands.KIND_HINTS, ops, stamp, origin))
 
@@ -503,6 +525,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         ]
         if not epochs:
             return
+
         number = epochs[place % len(epochs)]
         ops = self.hints[FORGING_NODE, number][:2]
         origin = Origin(FORGING_NODE, number, current, 1)
@@ -526,9 +549,11 @@ class IdempotencyMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.draining is None)
     @rule()
     def begin_snapshot(self) -> None:
-        self.moment = copy.deepcopy(self.model)
-        self.draining, self.drained = self.machine.snapshot(), []
-        self.entries, self.results = [], []
+        self.model_at_snapshot = copy.deepcopy(self.model)
+        self.draining = self.machine.snapshot()
+        self.drained = []
+        self.entries = []
+        self.results = []
 
     @precondition(lambda self: self.draining is not None)
     @rule(frames=st.integers(1, 5))
@@ -563,6 +588,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
                 behind = later_run_counts(results)
                 younger = list(known["results"].values())[list(known["results"]).index(epoch) + 1 :]
                 later = sum(max(later_run_counts(others), default=-1) + 1 for others in younger)
+
                 for sequence, result in enumerate(results, 1):
                     found = self.machine.hint_result(known["node"], epoch, sequence)
                     assert found == self.replica.hint_result(known["node"], epoch, sequence)
@@ -574,11 +600,12 @@ class IdempotencyMachine(RuleBasedStateMachine):
                         assert epoch in epochs[-EPOCHS_KEPT:]
                         assert behind[sequence - 1] < SMALL_LIMITS["receipt_runs_max"] + RECEIPT_RUNS_SLACK
                 assert self.machine.hint_result(known["node"], epoch, len(results) + 1) is None
+
         for node in NODES:
             if self.model.origin(node) is None:
                 assert self.machine.hint_result(node, self.epochs_made, 1) is None
 
-    # -- what must be true after each of them
+    # -- invariants
 
     @invariant()
     def matches_model(self) -> None:
@@ -586,23 +613,20 @@ class IdempotencyMachine(RuleBasedStateMachine):
         model = self.model
         digest = model.digest()
         for each in (self.machine, self.replica):
-            assert (each.applied_index, each.revision, each.last_stamp, each.stamp_floor) == (
-                model.index,
-                model.revision,
-                model.last_stamp,
-                model.floor,
-            )
+            assert (each.applied_index, each.revision) == (model.index, model.revision)
+            assert (each.last_stamp, each.stamp_floor) == (model.last_stamp, model.floor)
             assert each.digest == digest
             assert each.sessions_open == len(model.sessions) <= SMALL_LIMITS["sessions_max"]
             assert each.answers_kept == model.stored_result_count() + len(model.keys)
             assert (len(each), each.tombstone_count) == (len(model.records), len(model.tombstones))
+
         for node in NODES:
             assert self.machine.hint_progress(node) == self.replica.hint_progress(node) == model.hint_progress(node)
         for key in (b"a", b"b", b"c", b"d", b"e"):
             assert self.machine.get(key) == self.replica.get(key) == model.records.get(key)
             assert self.machine.stamp_of(key) == self.replica.stamp_of(key) == model.stamp_of(key)
 
-    # -- the parts
+    # -- helpers
 
     def _stamp(self, wait: int, leader: str) -> Stamp:
         self.now_ms = max(0, self.now_ms + wait)
@@ -616,19 +640,21 @@ class IdempotencyMachine(RuleBasedStateMachine):
             return close_session(max(0, self.model.next_session - 1 - drawn[1]))
         if kind == "again":
             return self.sent[-1 - drawn[1] % len(self.sent)] if self.sent else open_session()
-        _, key, value, condition, *name = drawn
+
+        _, key, value, condition, *token_parts = drawn
         idempotency_token: Any = None
         if kind == "keyed":
-            idempotency_token = name[0]
+            (idempotency_token,) = token_parts
         elif kind == "session":
-            number = max(0, self.model.next_session - 1 - name[0])
-            floors = [each["floor"] for each in self.model.sessions if each["number"] == number] or [1]
-            idempotency_token = (number, max(0, floors[0] + name[1]), floors[0] + name[2])
-        op = (
-            delete(key, condition, idempotency_token)
-            if value is None
-            else put(key, value, condition, idempotency_token)
-        )
+            below_youngest, above_floor, floor_rise = token_parts
+            number = max(0, self.model.next_session - 1 - below_youngest)
+            floor = next((each["floor"] for each in self.model.sessions if each["number"] == number), 1)
+            idempotency_token = (number, max(0, floor + above_floor), floor + floor_rise)
+
+        if value is None:
+            op = delete(key, condition, idempotency_token)
+        else:
+            op = put(key, value, condition, idempotency_token)
         if idempotency_token is not None:
             self.sent.append(op)
         return op
@@ -637,11 +663,9 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self, key: bytes, value: bytes | None, offset: int, counter: int, idempotency_token: bytes | None
     ) -> WireOp:
         ms = max(0, self.now_ms + offset)
-        return (
-            (1, key, ms, counter, idempotency_token)
-            if value is None
-            else (0, key, value, ms, counter, idempotency_token)
-        )
+        if value is None:
+            return (commands.OP_DELETE, key, ms, counter, idempotency_token)
+        return (commands.OP_PUT, key, value, ms, counter, idempotency_token)
 
     def _begin_epoch(self, node: str, previous: int) -> None:
         self.epochs_made += 1
@@ -650,21 +674,21 @@ class IdempotencyMachine(RuleBasedStateMachine):
     def _apply(self, command: Entry) -> None:
         before = (self.machine.revision, self.machine.digest)
         forgotten = {each["node"] for each in self.model.origins}
+
         data = wire.entry(command.kind, command.ops, command.stamp, None, command.origin)
         expected = self.model.apply(command)
         assert self.machine.apply(self.machine.applied_index + 1, 1, commands.decode(data)) == expected
         assert self.replica.apply(self.replica.applied_index + 1, 1, commands.decode(data)) == expected
         self.entries.append(data)
         self.results.append(expected)
+
         forgotten -= {each["node"] for each in self.model.origins}
         # O5: of a node that was forgotten nothing is known any more.
         self.executed = {name: done for name, done in self.executed.items() if name[0] not in forgotten}
         self._check_exactly_once(command, expected, *before)
 
     def _check_exactly_once(self, command: Entry, results: list[OpResult], revision: int, digest: int) -> None:
-        """Check, without the model, that each revision comes from one request, and that no request creates two
-        revisions.
-        """
+        """Check without the model that each revision comes from one request, and no request creates two."""
         now_ms = self.machine.last_stamp.ms
         last = revision
         for place, (op, result) in enumerate(zip(command.ops, results, strict=True)):
@@ -673,6 +697,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
                 continue
             last += 1
             assert result.revision == last
+
             name = self._request_id(command, op, place)
             if name is None:
                 continue
@@ -681,6 +706,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
                 assert name[0] == "key"
                 assert now_ms - self.executed[name] >= SMALL_LIMITS["idempotency_window_ms"]
             self.executed[name] = now_ms
+
         assert last == self.machine.revision
         may_have_changed_stamps = any(result.status in (APPLIED, NOT_FOUND) for result in results)
         if last == revision and not may_have_changed_stamps:  # `matches_model` checks those
@@ -691,18 +717,18 @@ class IdempotencyMachine(RuleBasedStateMachine):
             if command.origin.node == FORGING_NODE:
                 return None
             return (command.origin.node, command.origin.epoch, command.origin.first_sequence + place)
+
         idempotency_token = split_request_and_token(op)[1]
         if idempotency_token is None:
             return None
-        return (
-            ("key", idempotency_token)
-            if isinstance(idempotency_token, bytes)
-            else ("session", idempotency_token[0], idempotency_token[1])
-        )
+        if isinstance(idempotency_token, bytes):
+            return ("key", idempotency_token)
+        session, sequence, _ = idempotency_token
+        return ("session", session, sequence)
 
     def _catch_up(self) -> None:
         """Rebuild the replica from the snapshot and the later entries."""
-        assert_contents(self.drained, self.moment)
+        assert_contents(self.drained, self.model_at_snapshot)
         self.replica = load(self.drained)
         for data, expected in zip(self.entries, self.results, strict=True):
             index = self.replica.applied_index + 1
@@ -725,13 +751,16 @@ def assert_contents(frames: list[bytes], model: Model) -> None:
     ]
     assert all(len(each) <= SMALL_LIMITS["session_answers_max"] for each in answers)
     assert sum(map(len, answers)) <= SMALL_LIMITS["answers_max"]
+
     without_stamps = [row[:8] for row in found["idempotency_keys"]]
     assert [(key, ms, OpResult(*result), one) for key, ms, _, *result, one in without_stamps] == [
         (each["key"], each["ms"], each["result"], each["one"]) for each in model.keys
     ]
+
     assert found["origins"] == [[each["node"], each["epoch"], each["mark"]] for each in model.origins]
     assert len(found["origins"]) <= SMALL_LIMITS["origins_max"]
     assert len(found["tombstones"]) <= SMALL_LIMITS["tombstones_max"]
+
     runs: dict[tuple[str, int], int] = {}
     for node, epoch, *_ in found["runs"]:
         runs[node, epoch] = runs.get((node, epoch), 0) + 1

@@ -10,7 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from kvstore.model.commands import Command, Op, Put, delete, put
+from kvstore.model.commands import KIND_OPS, MUST_BE_ABSENT, MUST_EXIST, Command, Op, Put, delete, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.state.base.digest import hash_bytes, raw_stamp, tombstone_hasher
@@ -27,7 +27,7 @@ KEYS = st.sampled_from([bytes(key) for key in (b"a", b"a\x00", b"aa", b"ab", b"b
     st.text("abc", min_size=1, max_size=2).map(str.encode)
 )
 BOUNDS = KEYS | st.just(b"")
-CONDITIONS = st.sampled_from([None, None, None, 0, -1]) | st.integers(1, 40)
+CONDITIONS = st.sampled_from([None, None, None, MUST_BE_ABSENT, MUST_EXIST]) | st.integers(1, 40)
 # Deletes are rarely refused, so that tombstones come to their bound.
 OPS = st.builds(put, KEYS, st.binary(max_size=6), CONDITIONS) | st.builds(delete, KEYS, st.none() | CONDITIONS)
 STAMPS = st.builds(Stamp, st.integers(0, 50), st.integers(0, 2), st.sampled_from(["n1", "n2"]), st.just(0))
@@ -53,28 +53,34 @@ class Model:
         return [self._apply_one(op) for op in ops]
 
     def _apply_one(self, op: Op) -> OpResult:
-        key, condition, old = op.key, op.condition, self.records.get(op.key)
+        key = op.key
+        condition = op.condition
+        old = self.records.get(op.key)
         holds = (
             condition is None
-            or (condition == 0 and old is None)
-            or (condition == -1 and old is not None)
+            or (condition == MUST_BE_ABSENT and old is None)
+            or (condition == MUST_EXIST and old is not None)
             or (condition > 0 and old is not None and old.mod_revision == condition)
         )
         if not holds:
             return OpResult(PRECONDITION_FAILED, old.mod_revision if old else 0, old.version if old else 0)
+
         if isinstance(op, Put) and old and (condition, op.value) == (old.mod_revision, old.value):
             self.value_stamps.setdefault(key, (old.stamp, old.mod_revision))
         else:
             self.value_stamps.pop(key, None)
+
         if isinstance(op, Put):
             self.revision += 1
             created, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
             self.records[key] = Record(op.value, created, self.revision, version, 0, self.last_stamp)
             self.tombstones.pop(key, None)
             return OpResult(APPLIED, self.revision, version)
+
         self._mark(key, self.last_stamp)
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
+
         self.revision += 1
         del self.records[key]
         self.tombstones[key] = (self.last_stamp, self.revision)
@@ -150,7 +156,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(ops=st.lists(OPS, max_size=6), wanted=STAMPS)
     def apply(self, ops: list[Op], wanted: Stamp) -> None:
-        results = self.machine.apply(self.machine.applied_index + 1, 1, Command(0, ops, wanted))
+        results = self.machine.apply(self.machine.applied_index + 1, 1, Command(KIND_OPS, ops, wanted))
         assert results == self.model.apply(ops, wanted)
 
     @rule()
@@ -175,10 +181,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
         wanted = inside[::-1] if reverse else inside
         if after is not None:
             wanted = [row for row in wanted if (row[0] < after if reverse else row[0] > after)]
+
         page, count, more = self.machine.range(start, end, after=after, reverse=reverse, **bounds)
+
         assert count == len(inside)
         assert page == wanted[: len(page)]
         assert len(page) <= bounds["limit"]
+
         sizes = [len(key) + len(record.value) for key, record in wanted[: len(page) + 1]]
         assert sum(sizes[: len(page)]) <= bounds["bytes_max"] or len(page) <= 1
         if len(page) == len(wanted) or bounds["limit"] == 0:
@@ -196,6 +205,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             rows += page
             if after is None:
                 break
+
         inside = self.model.records_in_range(start, end)
         assert rows == (inside[::-1] if reverse else inside)
 
@@ -203,7 +213,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule()
     def begin_snapshot(self) -> None:
         self.model_at_snapshot = copy.deepcopy(self.model)
-        self.draining, self.drained = self.machine.snapshot(), []
+        self.draining = self.machine.snapshot()
+        self.drained = []
 
     @precondition(lambda self: self.draining is not None)
     @rule(frames=st.integers(1, 4))

@@ -14,6 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvstore.model import txn_steps
 from kvstore.model.commands import (
+    KEEP_LEASE,
     OP_DELETE,
     OP_DELETE_RANGE,
     OP_PUT,
@@ -60,12 +61,16 @@ RANGE_ENDS = st.none() | st.sampled_from([b"a\x00", b"b", b"c", b"\xff"])
 VALUES = st.sampled_from([b"", b"1", b"2", b"x" * 150])
 LEASES = st.sampled_from([0, 0, -1, 1, 2, 3, 4, 5, 6])
 
-STEP_GET, STEP_RANGE = 20, 21  # the model reads transactions as the log holds them
+# The model reads transactions as the log holds them.
+STEP_GET = 20
+STEP_RANGE = 21
+TARGET_VALUE = 0
+TARGET_EXISTS = 5
 
 COMPARISONS = st.one_of(
-    st.tuples(st.just(0), KEYS, st.integers(0, 3), VALUES),
+    st.tuples(st.just(TARGET_VALUE), KEYS, st.integers(0, 3), VALUES),
     st.tuples(st.sampled_from([1, 2, 3, 4]), KEYS, st.integers(0, 3), st.integers(0, 6)),
-    st.tuples(st.just(5), KEYS, st.integers(0, 1), st.integers(0, 1)),
+    st.tuples(st.just(TARGET_EXISTS), KEYS, st.integers(0, 1), st.integers(0, 1)),
 )
 STEPS = st.one_of(
     st.tuples(st.just(OP_PUT), KEYS, VALUES, LEASES),
@@ -112,13 +117,16 @@ class Model:
         deletes = {key for key in deletes if key in self.now}
         if not puts and not deletes:
             return
-        revision, state = self.revision + 1, dict(self.now)
+
+        revision = self.revision + 1
+        state = dict(self.now)
         for key, (value, lease) in puts.items():
-            _, created, _, version, had = state.get(key, (b"", revision, 0, 0, 0))
-            state[key] = (value, created, revision, version + 1, had if lease == -1 else lease)
+            _, created, _, version, old_lease = state.get(key, (b"", revision, 0, 0, 0))
+            state[key] = (value, created, revision, version + 1, old_lease if lease == KEEP_LEASE else lease)
         for key in deletes:
             del state[key]
         self.states.append(state)
+
         for lease in [lease for lease in self.own if not self.keys_of_lease(lease)]:
             self.own.remove(lease)
             del self.leases[lease]
@@ -145,13 +153,15 @@ class Model:
         return OpResult(APPLIED, self.revision, self.now[key][3])
 
     def put_ttl(self, key: bytes, value: bytes, ttl_ms: int, absent: bool) -> OpResult:
-        had = self.now.get(key, (b"", 0, 0, 0, 0))
+        _, _, modified, version, old_lease = self.now.get(key, (b"", 0, 0, 0, 0))
         if absent and key in self.now:
-            return OpResult(PRECONDITION_FAILED, had[2], had[3])
-        freed = had[4] in self.own and self.keys_of_lease(had[4]) == [key]
+            return OpResult(PRECONDITION_FAILED, modified, version)
+        freed = old_lease in self.own and self.keys_of_lease(old_lease) == [key]
         if len(self.leases) - freed == SMALL_LIMITS["leases_max"]:
             return OpResult(FULL, 0, 0, b"leases_max")
-        lease, self.next_lease = self.next_lease, self.next_lease + 1
+
+        lease = self.next_lease
+        self.next_lease += 1
         self.leases[lease] = ttl_ms
         self.change({key: (value, lease)}, set())
         self.own.add(lease)
@@ -181,17 +191,17 @@ class Model:
     def comparison_holds(self, comparison: Any) -> bool:
         target, key, relation, to = comparison
         record = self.now.get(key)
-        if target == 5:
+        if target == TARGET_EXISTS:
             return (record is not None) == bool(to) if relation == 0 else (record is not None) != bool(to)
-        if target == 0 and record is None:
+        if target == TARGET_VALUE and record is None:
             return False
+
         value, created, modified, version, lease = record or (b"", 0, 0, 0, 0)
         present: Any = [value, version, created, modified, lease][target]
         return bool([present == to, present != to, present < to, present > to][relation])
 
     def transact(self, parts: Any) -> tuple[OpResult | None, Any]:
-        """Apply a transaction, and return its result and its responses without stamps (see
-        `kvstore.model.transactions`).
+        """Apply a transaction. Return its result, and its responses (`kvstore.model.transactions`) without stamps.
 
         If it must be refused, return None and the reasons.
         """
@@ -206,6 +216,7 @@ class Model:
                 deletes |= {step[1]} & set(self.now)
             elif step[0] == OP_DELETE_RANGE:
                 deletes |= set(self.keys_in_range(step[1], step[2]))
+
         attached = {lease: len(self.keys_of_lease(lease)) for lease in self.leases}
         refusals = []
         for _, lease in puts.values():
@@ -221,14 +232,17 @@ class Model:
             refusals.append(TOO_LARGE)
         if refusals:
             return None, refusals
+
         answers = self.branch_responses(chosen, puts)
         self.change(puts, deletes)
         return OpResult(APPLIED, self.revision, int(chosen[0])), answers
 
     def choose_branch(self, parts: Any, taken: list[Any]) -> Any:
-        succeeded = all(self.comparison_holds(each) for each in parts[0])
+        comparisons, then, otherwise = parts
+        succeeded = all(self.comparison_holds(each) for each in comparisons)
+
         steps = []
-        for step in parts[1] if succeeded else parts[2]:
+        for step in then if succeeded else otherwise:
             if step[0] == OP_TXN:
                 steps.append(self.choose_branch(step[1:], taken))
             else:
@@ -266,10 +280,12 @@ class Model:
         if kind == STEP_GET:
             record = self.now.get(step[1])
             return None if record is None else list(record)
-        keys = self.keys_in_range(step[1], step[2])
-        ordered = keys[::-1] if step[4] else keys
-        overrides = ordered[: step[3]] if step[3] else ordered
-        return [len(keys), [[key, *self.now[key]] for key in overrides], len(overrides) < len(keys)]
+
+        _, start, end, limit, reverse = step
+        keys = self.keys_in_range(start, end)
+        ordered = keys[::-1] if reverse else keys
+        page = ordered[:limit] if limit else ordered
+        return [len(keys), [[key, *self.now[key]] for key in page], len(page) < len(keys)]
 
 
 def without_stamps(answers: Any) -> Any:
@@ -310,7 +326,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
     @rule(keys=st.lists(KEYS, min_size=2, max_size=5, unique=True), value=VALUES)
     def put_many(self, keys: list[bytes], value: bytes) -> None:
         """Put several keys, not in key order."""
-        steps = tuple(txn_steps.Put(key, value, 0) for key in keys)
+        steps = tuple(txn_steps.Put(key, value, lease=0) for key in keys)
         assert self.apply(transaction((), steps, ())).status == APPLIED
         self.model.change(dict.fromkeys(keys, (value, 0)), set())
 
@@ -383,10 +399,12 @@ class MachineAgainstStates(RuleBasedStateMachine):
 
     @invariant()
     def retained_revisions_match_model(self) -> None:
-        machine, model = self.machine, self.model
+        machine = self.machine
+        model = self.model
         assert machine.revision == model.revision
         # What may be forgotten is bounded: revisions beyond the setting, and those whose tombstones were dropped.
         assert machine.revision - machine.compacted <= SMALL_LIMITS["history_revisions_max"]
+
         for revision in range(machine.compacted, model.revision + 1):
             state = model.states[revision]
             for key in (b"a", b"a\x00", b"ab", b"b", b"c", b"\xff", b"never"):
@@ -395,6 +413,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
             page, count, more = machine.range(b"", None, limit=100, bytes_max=1 << 20, overrides=overrides)
             assert {key: as_model_record(record) for key, record in page} == state
             assert (count, more) == (len(state), None)
+
         if machine.compacted:
             self.assert_compacted(lambda at: machine.get_at(b"a", at))
             self.assert_compacted(machine.overrides_at)
@@ -407,9 +426,11 @@ class MachineAgainstStates(RuleBasedStateMachine):
 
     @invariant()
     def changes_link_successive_revisions(self) -> None:
-        machine, model = self.machine, self.model
+        machine = self.machine
+        model = self.model
         begin = machine.compacted
         changes = machine.changes(begin, 1_000)
+
         assert [change[:2] for change in changes] == sorted(
             (revision, key)
             for revision in range(begin + 1, model.revision + 1)
@@ -419,8 +440,10 @@ class MachineAgainstStates(RuleBasedStateMachine):
         for revision, key, after, before, _ in changes:
             assert as_model_record(after and record_of(after)) == model.states[revision].get(key)
             assert as_model_record(before and record_of(before)) == model.states[revision - 1].get(key)
+
         for limit in (1, 2, 3):
-            walked, at = [], begin
+            walked = []
+            at = begin
             while page := machine.changes(at, limit):
                 walked += page
                 at = page[-1][0]
@@ -445,11 +468,12 @@ TestMachineAgainstStates = MachineAgainstStates.TestCase
 
 
 def test_machines_loaded_from_one_snapshot_share_no_state() -> None:
-    """Two machines that came from one snapshot do not share anything."""
     machine = new_machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1))
     frames = list(machine.snapshot())
-    one, two = load(frames), load(frames)
+    one = load(frames)
+    two = load(frames)
+
     apply(one, revoke(1))
     assert (one.get(b"k"), two.leases.keys(1)) == (None, [b"k"])
 
@@ -458,9 +482,11 @@ def test_implicit_lease_ends_with_its_last_key_but_granted_one_stays() -> None:
     machine = new_machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1), put(b"k", b"v", ttl_ms=7))
     assert (list(machine.leases), machine.leases.keys(2)) == ([1, 2], [b"k"])
-    # It changes its key in one transaction, and is the other one's from then on.
-    apply(machine, transaction((), (txn_steps.Put(b"k", b"v", 0), txn_steps.Put(b"z", b"v", 2)), ()))
+
+    # One transaction moves the implicit lease from k to z.
+    apply(machine, transaction((), (txn_steps.Put(b"k", b"v", lease=0), txn_steps.Put(b"z", b"v", lease=2)), ()))
     assert machine.leases.keys(2) == [b"z"]
+
     machine = load(machine.snapshot())
     apply(machine, put(b"z", b"v"))
     assert list(machine.leases) == [1]

@@ -68,8 +68,8 @@ class StoreFixture:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.store = MemoryStore()
-        lane = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
-        self.executor = Executor(self.store, loop, lane)
+        batcher = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
+        self.executor = Executor(self.store, loop, batcher)
 
     def content(self) -> dict[bytes, tuple[bytes, int | None]]:
         """The value and the time to live of each key."""
@@ -100,8 +100,10 @@ def test_transaction_matches_sequential_execution(before: list[list[bytes]], com
         apart, replies = await run_sequentially(before + commands)
         together, results = await run_sequentially(before)
         revision = together.store.revision
+
         calls = [to_call(command) for command in commands]
         results += await together.executor.lock_and_commit([b"a", b"b", b"c"], calls, Level.QUORUM, {})
+
         assert results == replies
         assert together.content() == apart.content()
         assert together.store.revision <= revision + 1
@@ -117,6 +119,7 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
         fixture = StoreFixture()
         calls = [to_call(command) for command in commands]
         results = await asyncio.gather(*(fixture.executor.commit_in_group(b"a", call, Level.QUORUM) for call in calls))
+
         assert results == replies
         assert fixture.content() == apart.content()
         assert fixture.store.revision <= 1

@@ -1,5 +1,8 @@
-"""Arbitrary bytes on a TLS port, in any chunks: the handshake is refused with a reason or keeps waiting within its
-bounds. No exception is raised, and no data reaches the protocol above."""
+"""Arbitrary bytes arrive on a TLS port, in any chunks.
+
+The handshake is refused with a reason, or keeps waiting within its bounds. No exception is raised, and no data reaches
+the protocol above.
+"""
 
 import asyncio
 import ssl
@@ -95,9 +98,9 @@ def client_hello() -> bytes:
     """The first bytes that a valid client sends."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
-    line = client.wrap_bio(ssl.MemoryBIO(), out, server_hostname="n1")
+    connection = client.wrap_bio(ssl.MemoryBIO(), out, server_hostname="n1")
     with pytest.raises(ssl.SSLWantReadError):
-        line.do_handshake()
+        connection.do_handshake()
     return out.read()
 
 
@@ -106,13 +109,16 @@ BYTE_CHANGES = st.lists(st.tuples(st.integers(0, len(CLIENT_HELLO) - 1), st.inte
 
 
 async def feed_tls_stream(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[HandshakeRecorder, FakeTransport]:
-    handshakes, raw = HandshakeRecorder(), FakeTransport()
+    handshakes = HandshakeRecorder()
+    raw = FakeTransport()
     stream = TlsStream(lambda: context, handshakes, server_side=True, plain_answer=lambda: b"this is TLS")
     stream.connection_made(raw)
+
     for piece in pieces:
         if raw.closed:
             break
         stream.data_received(piece)
+
     if not raw.closed:
         stream.eof_received()
     stream.connection_lost(None)
@@ -142,7 +148,9 @@ def test_damaged_client_hello_never_completes_the_handshake(
     for at, value in changes:
         if at < len(data):
             data[at] = value
+
     handshakes, raw = uvloop.run(feed_tls_stream(context, split_at(bytes(data) + behind, cuts)))
+
     assert handshakes.finished == 0
     assert set(handshakes.reasons) <= set(REASONS)
     assert len(handshakes.reasons) <= 1
@@ -158,7 +166,7 @@ def test_damaged_client_hello_never_completes_the_handshake(
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
     handshakes, raw = uvloop.run(feed_tls_stream(context, split_at(data, cuts)))
     assert handshakes.finished == 0
-    if data[0] != 0x16:
+    if data[0] != 0x16:  # the type of a handshake record
         assert handshakes.reasons == ["not_tls"]
         assert raw.sent == b"this is TLS"
 

@@ -11,7 +11,8 @@ KEYS = [bytes([letter]) for letter in b"abcdefgh"]
 
 def random_range(rng):
     """It may be empty or reversed."""
-    start, end = rng.choice(KEYS), rng.choice([*KEYS, None])
+    start = rng.choice(KEYS)
+    end = rng.choice([*KEYS, None])
     return DeleteRange(start, end) if rng.random() < 0.6 else Range(start, end, 0, 0)
 
 
@@ -21,11 +22,13 @@ def conflict(earlier, later):
 
 
 def test_transaction_is_invalid_exactly_if_a_step_overlaps_an_earlier_write():
-    rng, valid = random.Random(1), 0
+    rng = random.Random(1)
+    valid = 0
     for _ in range(5_000):
         groups = [[random_range(rng) for _ in range(rng.randint(1, 2))] for _ in range(rng.randint(2, 5))]
         steps = [Nested((), (first,), tuple(rest)) if rest else first for first, *rest in groups]
         expected = not any(conflict(*pair) for two in combinations(groups, 2) for pair in product(*two))
         assert transactions.is_valid(transactions.transaction((), steps, ())) == expected, steps
         valid += expected
+
     assert 1_000 < valid < 4_000

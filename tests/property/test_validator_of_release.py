@@ -59,7 +59,8 @@ def entries() -> list[bytes]:
     samples = json.loads((ROOT / "tests/golden/releases/0.11.0/frames.json").read_bytes())["envelopes"]
     mutated = []
     for _, _, data in samples:
-        version, kind, ops, *rest = envelope = msgpack.unpackb(bytes.fromhex(data))
+        envelope = msgpack.unpackb(bytes.fromhex(data))
+        version, kind, ops, *rest = envelope
         if kind != commands.KIND_OPS or envelope[6:]:
             mutated += mutations(envelope)
         elif len(ops) == 1:
@@ -70,9 +71,11 @@ def entries() -> list[bytes]:
 def level(data: bytes) -> int | None:
     """The feature level that an entry needs. None if it is refused, or is never sent to release 0.11.0."""
     try:
-        operations.check_command(command := commands.decode(data))
+        command = commands.decode(data)
+        operations.check_command(command)
     except (commands.UnknownCommand, UnknownFeatureLevel):
         return None
+
     needed = max(map(operations.required_level, command.ops), default=1)
     raised_to = [op.value for op in command.ops if type(op) is commands.SetSetting and op.name == FEATURE_LEVEL]
     return needed if max([needed, *raised_to]) <= ITS_FEATURE_LEVEL else None
@@ -111,8 +114,10 @@ def test_both_versions_accept_the_same_entries_at_the_same_feature_level(tmp_pat
         stdout=subprocess.PIPE,
         check=True,
     )
+
     levels = msgpack.unpackb(old.stdout)
     assert min(levels.count(None), len(levels) - levels.count(None)) > 5_000
+
     different = [data for data, expected in zip(inputs, levels, strict=True) if level(data) != expected]
     unexplained = [data for data in different if level(data) is not None or not was_accepted_by_accident(data)]
     assert [*map(msgpack.unpackb, unexplained)] == []

@@ -114,14 +114,17 @@ def test_after_a_damaged_byte_only_the_messages_before_it_arrive(sent: list[m.Me
     stream = bytearray(b"".join(frames))
     position = draw.draw(st.integers(0, len(stream) - 1))
     stream[position] ^= draw.draw(st.integers(1, 255))
-    whole, end = 0, 0
+
+    intact = 0
+    end = 0
     for one in frames:
         end += len(one)
         if end > position:
             break
-        whole += 1
+        intact += 1
+
     found, _ = read([bytes(stream)])
-    assert found == sent[:whole]
+    assert found == sent[:intact]
 
 
 @given(
@@ -139,6 +142,7 @@ def test_damaged_payload_with_valid_checksum_raises_only_bad_message(
         payload = bytearray(lz4.frame.compress(bytes(payload)))
     for position, value in changes:
         payload[position % len(payload)] = value
+
     found, rejected = read(split_at(frame(bytes(payload), flags), positions))
     assert len(found) + rejected == 1
 
@@ -150,7 +154,7 @@ def test_damaged_payload_with_valid_checksum_raises_only_bad_message(
 @settings(deadline=None)
 def test_allocation_is_proportional_to_input_length(tail: bytes) -> None:
     for payload in (tail, b"\x94\x0a\x01\xa1m" + tail, b"\x98\x01\x01\x01\x01\x01\x01\xc2" + tail):
-        stream = [frame(payload, 0), tail]
+        stream = [frame(payload, flags=0), tail]
         tracemalloc.start()
         read(stream)
         peak = tracemalloc.get_traced_memory()[1]
