@@ -136,6 +136,7 @@ def test_list_of_exempted_blocks_is_up_to_date() -> None:
 def test_example_settings_files_are_valid(tmp_path: Path) -> None:
     shown = [block.text for block in blocks("docs/reference/configuration.md") if block.language == "toml"]
     assert len(shown) >= 2
+
     file = tmp_path / "kv.toml"
     for text in shown:
         file.write_text(text)

@@ -58,6 +58,7 @@ def test_pages_cited_by_code_and_deployment_files_exist() -> None:
         if file.suffix in (".py", ".yml", ".service", ".cfg", ".js", ".json", ".sh")
         for citation in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text(encoding="utf-8"))
     }
+
     assert ("docs/runbooks/alerts.md", "kvfsyncslow") in citations
     assert [page for page, _ in citations if not (ROOT / page).is_file()] == []
     assert [(page, anchor) for page, anchor in citations if anchor and anchor not in anchors(ROOT / page)] == []

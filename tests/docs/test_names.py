@@ -51,19 +51,20 @@ def find_unknown_argument(command: str) -> str | None:
             return None
         if found.name == "deploy" and word.startswith("-") and word not in ("-h", "--help"):
             found = found.commands["new"]  # this word may be left out
+
         if word.startswith("-") and not re.fullmatch(r"-\d*", word):
-            name, _, given = word.partition("=")
+            name, _, inline_value = word.partition("=")
             options = [each for each in found.get_params(CONTEXT) if name in (*each.opts, *each.secondary_opts)]
             if not options:
                 return f"{found.name} has no {name}"
-            takes = isinstance(options[0], click.Option) and not options[0].is_flag and not options[0].count
-            if takes and not given and words:
+            takes_value = isinstance(options[0], click.Option) and not options[0].is_flag and not options[0].count
+            if takes_value and not inline_value and words:
                 words.pop(0)
         elif isinstance(found, click.Group) and not PLACEHOLDER.fullmatch(word):
-            inner = found.get_command(CONTEXT, word)
-            if inner is None:
+            subcommand = found.get_command(CONTEXT, word)
+            if subcommand is None:
                 return f"{found.name} has no {word}"
-            found = inner
+            found = subcommand
     return None
 
 
@@ -107,6 +108,7 @@ def test_mentioned_routes_exist(page: str) -> None:
     named += [("", path) for path in re.findall(r"(?<![\w.])(/v1/[\w/{}.~%-]+)", text)]
     unknown = sorted({path for _, path in named if not is_route(path.rstrip("./") or "/")})
     assert unknown == []
+
     methods = {(route.method, route.path) for route in ROUTES}
     exact = [(method, path) for method, path in named if method and any(path == known for _, known in methods)]
     assert [each for each in exact if each not in methods] == []

@@ -62,11 +62,10 @@ def test_a_command_prints_what_its_page_shows(example: Example, tmp_path: Path) 
 
 @pytest.mark.parametrize("page", PAGES[:1])
 def test_python_examples_print_what_their_page_shows(page: str) -> None:
-    examples = "\n".join(
-        text for text in (block.text for block in blocks(page) if block.language == "python") if ">>>" in text
-    )
+    examples = "\n".join(block.text for block in blocks(page) if block.language == "python" and ">>>" in block.text)
     test = doctest.DocTestParser().get_doctest(examples, {}, page, page, 0)
     assert test.examples
+
     problems: list[str] = []
     doctest.DocTestRunner(verbose=False).run(test, out=problems.append)
     assert problems == []

@@ -15,6 +15,7 @@ from tests.support.pages import blocks
 def test_settings_are_accepted(page: str, tmp_path: Path) -> None:
     shown = [block.text for block in blocks(f"docs/services/{page}.md") if block.language == "toml"]
     assert shown
+
     for text in shown:
         tables = tomllib.loads(text)
         if "agent" in tables:
