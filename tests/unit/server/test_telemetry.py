@@ -5,6 +5,7 @@ import json
 import logging
 import re
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import structlog
@@ -177,14 +178,15 @@ def test_metrics_page_matches_the_table() -> None:
     assert page.read_text(encoding="utf-8") == metrics_page(), "run `make generate`"
 
 
-def test_slow_request_log_is_rate_limited() -> None:
+def test_slow_request_log_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.telemetry.slow_requests.time", SimpleNamespace(monotonic=lambda: 100.0))
     slow = SlowRequests(threshold_s=0.1)
     with structlog.testing.capture_logs() as logs:
         for number in range(1_000):
             slow.note("slow_request", 0.25, request_id=f"r{number}")
     assert slow.total == 1_000
     assert logs[0] == {"event": "slow_request", "log_level": "warning", "ms": 250.0, "request_id": "r0"}
-    assert 10 <= len(logs) <= 20  # a second may have ended meanwhile
+    assert len(logs) == 10
 
 
 def test_the_trace_is_bounded_and_numbered() -> None:
