@@ -5,6 +5,7 @@ It depends on their cluster directory, or on how they were specified.
 
 import json
 import os
+import shlex
 import ssl
 import tempfile
 from pathlib import Path
@@ -34,6 +35,10 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "notes"))
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+def quoted(path: Path) -> str:
+    return shlex.quote(str(path))
 
 
 def fake_cluster(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
@@ -94,10 +99,10 @@ def test_foreign_port_records_are_ignored(workdir: Path, monkeypatch: pytest.Mon
 def test_single_down_node_is_named(workdir: Path) -> None:
     topology = fake_cluster(workdir / "c", running=("n1", "n3"))
     assert advice(topology.endpoints[1:2]) == [
-        f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c"
+        f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {quoted(workdir / 'c')}"
     ]
     assert advice(topology.endpoints[:1]) == [
-        f"The cluster in {workdir}/c is running; is it still starting? kv cluster status --dir {workdir}/c"
+        f"The cluster in {workdir}/c is running; is it still starting? kv cluster status --dir {quoted(workdir / 'c')}"
     ]
 
 
@@ -105,7 +110,7 @@ def test_paused_node_suggests_resume(workdir: Path, monkeypatch: pytest.MonkeyPa
     topology = fake_cluster(workdir / "c", running=("n1", "n2"))
     monkeypatch.setattr(processes, "state", lambda process: "paused" if process.pid == os.getpid() else "dead")
     assert advice(topology.endpoints[:2]) == [
-        f"n1, n2 of the cluster in {workdir}/c are paused: kv cluster resume n1 n2 --dir {workdir}/c"
+        f"n1, n2 of the cluster in {workdir}/c are paused: kv cluster resume n1 n2 --dir {quoted(workdir / 'c')}"
     ]
 
 
@@ -158,9 +163,11 @@ def test_advice_accompanies_only_connection_failures() -> None:
 async def test_doctor_gives_advice_for_each_unreachable_endpoint(workdir: Path) -> None:
     topology = fake_cluster(workdir / "c", running=("n1",))
     evidence = await gather(Settings(tuple(topology.endpoints[1:]), chosen_output=None, timeout_s=1.0))
+
+    remedy = f"kv cluster up --dir {quoted(workdir / 'c')}"
     assert evidence.todos == {
-        topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
-        topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
+        topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: {remedy}",
+        topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: {remedy}",
     }
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -94,7 +95,7 @@ def test_a_failed_save_leaves_the_file_as_it_was(tmp_path: Path, monkeypatch: py
 
 
 def test_error_names_a_directory_that_holds_no_cluster(tmp_path: Path) -> None:
-    with pytest.raises(BadClusterDirectory, match=f"{tmp_path} holds no cluster"):
+    with pytest.raises(BadClusterDirectory, match=re.escape(f"{tmp_path} holds no cluster")):
         Topology.load(tmp_path)
 
 

@@ -96,7 +96,8 @@ def test_shell_command_receives_sigterm_as_pid_1(text: str, tmp_path: Path) -> N
     if shutil.which("unshare") is None or subprocess.run([*isolated, "true"], capture_output=True).returncode:
         pytest.skip("needs a PID namespace")
 
-    script = f"trap 'touch {tmp_path}/stopped; exit' TERM; touch {tmp_path}/started; while :; do sleep 0.05; done"
+    script = "trap 'touch stopped; exit' TERM; touch started; while :; do sleep 0.05; done"
+    script = f"cd {shlex.quote(str(tmp_path))} || exit; {script}"
     command = pod(command=text.format(worker=f"sh -c {shlex.quote(script)}"))["containers"][0]["command"]
 
     with subprocess.Popen([*isolated, *(word.replace("$$", "$") for word in command)]) as runtime:
