@@ -41,16 +41,22 @@ def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE_KEY) -> dict[str, Any]:
 
 KEYS = parse(key_set(oct_key("h"), okp_key("e")))
 
+# The cases below are made at collection. If they expired before their test, they would be refused for the wrong reason.
+DAY_S = 86_400
+lasting_token = partial(make_token, exp=time.time() + DAY_S)
+
 
 def unsigned_token(header: dict[str, Any]) -> str:
-    claims = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60}
+    claims = {"sub": "app", "aud": "kvstore", "exp": time.time() + DAY_S}
     return ".".join([b64(json.dumps(header).encode()), b64(json.dumps(claims).encode()), ""])
 
 
 def test_both_signature_types_are_accepted() -> None:
-    assert jwt_tokens.read_jwt(make_token(), KEYS, "kvstore").user == "app"
-    assert jwt_tokens.read_jwt(make_token(PRIVATE_KEY, "EdDSA", "e"), KEYS, "kvstore").user == "app"
-    assert jwt_tokens.read_jwt(make_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
+    assert jwt_tokens.read_jwt(lasting_token(), KEYS, "kvstore").user == "app"
+    assert jwt_tokens.read_jwt(lasting_token(PRIVATE_KEY, "EdDSA", "e"), KEYS, "kvstore").user == "app"
+    assert (
+        jwt_tokens.read_jwt(lasting_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
+    )
 
 
 PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -59,24 +65,24 @@ PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Su
 @pytest.mark.parametrize(
     "token",
     [
-        pytest.param(make_token(exp=None), id="no expiry"),
-        pytest.param(make_token(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5), id="expired"),
-        pytest.param(make_token(exp=10**400), id="huge expiry"),
-        pytest.param(make_token(exp=float("inf")), id="infinite expiry"),
-        pytest.param(make_token(nbf=time.time() + 3_600), id="not yet valid"),
-        pytest.param(make_token(nbf=10**400), id="huge start"),
-        pytest.param(make_token(iat=10**400), id="huge issue time"),
-        pytest.param(make_token(aud=None), id="no audience"),
-        pytest.param(make_token(aud="other"), id="other audience"),
-        pytest.param(make_token(sub=None), id="no subject"),
-        pytest.param(make_token(kid=None), id="no key id"),
-        pytest.param(make_token(kid="unknown"), id="unknown key id"),
-        pytest.param(make_token(b"another secret of at least 32 bytes"), id="other secret"),
-        pytest.param(make_token(OTHER_KEY, "EdDSA", "e"), id="other private key"),
+        pytest.param(lasting_token(exp=None), id="no expiry"),
+        pytest.param(lasting_token(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5), id="expired"),
+        pytest.param(lasting_token(exp=10**400), id="huge expiry"),
+        pytest.param(lasting_token(exp=float("inf")), id="infinite expiry"),
+        pytest.param(lasting_token(nbf=time.time() + DAY_S / 2), id="not yet valid"),
+        pytest.param(lasting_token(nbf=10**400), id="huge start"),
+        pytest.param(lasting_token(iat=10**400), id="huge issue time"),
+        pytest.param(lasting_token(aud=None), id="no audience"),
+        pytest.param(lasting_token(aud="other"), id="other audience"),
+        pytest.param(lasting_token(sub=None), id="no subject"),
+        pytest.param(lasting_token(kid=None), id="no key id"),
+        pytest.param(lasting_token(kid="unknown"), id="unknown key id"),
+        pytest.param(lasting_token(b"another secret of at least 32 bytes"), id="other secret"),
+        pytest.param(lasting_token(OTHER_KEY, "EdDSA", "e"), id="other private key"),
         # The key determines the algorithm, not the token's header.
-        pytest.param(make_token(PRIVATE_KEY, "EdDSA", "h"), id="EdDSA with an HMAC key"),
-        pytest.param(make_token(SECRET, "HS256", "e"), id="HMAC with an EdDSA key"),
-        pytest.param(make_token(SECRET, "HS384", "h"), id="other hash"),
+        pytest.param(lasting_token(PRIVATE_KEY, "EdDSA", "h"), id="EdDSA with an HMAC key"),
+        pytest.param(lasting_token(SECRET, "HS256", "e"), id="HMAC with an EdDSA key"),
+        pytest.param(lasting_token(SECRET, "HS384", "h"), id="other hash"),
         pytest.param(unsigned_token({"alg": "none", "kid": "h"}), id="none with an HMAC key"),
         pytest.param(unsigned_token({"alg": "none", "kid": "e"}), id="none with an EdDSA key"),
         pytest.param(unsigned_token({"alg": "HS256", "kid": "h"}), id="no signature"),
