@@ -34,6 +34,7 @@ from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, write_with_retries
 from kvjepsen.run.setup import SetupFailed
 from kvstore.availability import documented_survival, level_availability, odds_row
 from kvstore.errors import LocalError
+from tests.support.virtual_time import on_virtual_time
 
 MINUTES_PER_YEAR = 525_960
 
@@ -278,6 +279,7 @@ class TestRunning:
         assert remaining_trials(wanted, results) == [wanted[4]]
         assert results.problems == [f"{broken}: it does not come back"]
 
+    @on_virtual_time
     async def test_trials_beyond_the_time_budget_are_not_run(self) -> None:
         wanted = exhaustive_trials(4)
         results = Results(None, seed=1, fault="kill", simulated=False)
