@@ -6,6 +6,7 @@ the real counts.
 
 import asyncio
 import json
+import shlex
 from unittest.mock import call
 
 import pytest
@@ -123,11 +124,12 @@ def test_scan_reads_all_pages_at_one_revision(store, keys):
 
 
 def test_backup_and_history_are_read_in_pages(store, keys, tmp_path):
+    backup = shlex.quote(str(tmp_path / "backup"))
     put(store, keys)
-    store.run(f"kv snapshot save {tmp_path}/backup")
+    store.run(f"kv snapshot save {backup}")
 
     for options in ("", "--all-types", "--all-types -o json"):
-        assert names_in(store.run(f"kv snapshot get {tmp_path}/backup k/ --prefix {options}")) == keys
+        assert names_in(store.run(f"kv snapshot get {backup} k/ --prefix {options}")) == keys
     assert sorted(names_in(store.run(f"kv watch --prefix k/ --from 1 --limit {len(keys)}"))) == keys
 
 
