@@ -50,6 +50,7 @@ def test_block_decodes_the_same_with_and_without_the_cache(blocks, first_size):
 
 @settings(max_examples=examples(100), deadline=None)
 @given(st.lists(st.one_of(st.binary(max_size=40), st.sampled_from([b" ", *ENCODED_TIMEOUTS])), max_size=5))
+@example([encoded(REQUEST_HEADERS)])
 def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
     cache = HeaderCache()
     ours = HeaderDecoder(cache)
@@ -62,14 +63,16 @@ def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
             expected = None
 
         try:
-            found = dict(ours.request(block))
+            found, timeout = ours.request(block)
         except MalformedRequest:
             assert expected is not None
         except ConnectionFault:
             assert expected is None
             return
         else:
-            assert found == dict(expected)
+            fields = dict(expected)
+            assert timeout == fields.pop(b"grpc-timeout", b"")
+            assert found == fields
 
 
 @settings(max_examples=examples(50), deadline=None)
