@@ -83,7 +83,7 @@ def others(key):
 
 @pytest.fixture
 def site():
-    with closing(Site(1)) as site, deterministic(site.cluster):
+    with closing(Site(size=1)) as site, deterministic(site.cluster):
         yield site
 
 
@@ -113,7 +113,9 @@ def redis(site, *lines):
 
 
 def test_request_for_a_range_waits_for_the_newest_pending_write(site, key, others, monkeypatch):
-    async def delayed(*arguments, send=Forwarder._send):
+    send = Forwarder._send
+
+    async def delayed(*arguments):
         await asyncio.sleep(0.05)
         return await send(*arguments)
 
@@ -149,6 +151,7 @@ def test_lock_is_not_acquired_past_its_holder(site, kv, key, others, monkeypatch
     put(site, [key, *(f"{other}-no-contender" for other in others)])
     for _ in KEYS:
         site.run(kv.grant(30))  # so that the new contender has the highest key, which is on the first page
+
     with pytest.raises(TimeoutError):
         site.run(kv.lock("k").acquire(wait_s=0))
 
@@ -169,6 +172,7 @@ def test_etcd_watch_from_the_compacted_revision_finds_its_put(site, key, others)
     put(site, others)
     revision = etcd(site, "kv/put", key=b64(key))["header"]["revision"]
     etcd(site, "kv/compaction", revision=revision)
+
     events = etcd(site, "watch", create_request=ETCD_RANGE | {"start_revision": revision})["result"]["events"]
     assert [event["kv"]["key"] for event in events] == [b64(key)]
 
@@ -189,6 +193,7 @@ def test_transaction_sees_its_removal_of_the_last_element(site, key, position):
     kept = [each.encode() for each in KEYS[:position]]
     elements = " ".join(KEYS[: position + 1])
     redis(site, f"RPUSH list {elements}", f"SADD set {elements}")
+
     lines = (f"LREM list 0 {key}", "LRANGE list 0 -1", f"SREM set {key}", f"SISMEMBER set {key}", "SCARD set")
     assert redis(site, "MULTI", *lines, "EXEC") == [1, kept, 1, 0, len(kept)]
 
@@ -201,11 +206,12 @@ def test_only_the_collection_that_is_not_due_stays(site, key):
 
 
 def test_only_the_revoked_lease_is_reported_as_gone(site, kv, position, monkeypatch):
+    leases = [site.run(kv.grant(30)) for _ in POSITIONS]
+
     async def renew_together():
         group = LeaseGroup()
         return await asyncio.gather(*(group.is_gone(kv, lease, 5) for lease in leases))
 
-    leases = [site.run(kv.grant(30)) for _ in POSITIONS]
     site.run(kv.revoke(leases[position]))
     assert list(site.run(kv.keep_alive(leases)).gone) == [leases[position]]
 
@@ -255,7 +261,7 @@ def test_every_token_renewal_reaches_the_other_member():
     async def renew(node):
         node.token_renewals.merge([(token, 4e9) for token in tokens])
 
-    with closing(Site(2)) as site:
+    with closing(Site(size=2)) as site:
         site.run(site.cluster.call("n1", renew))
         site.cluster.run_for(2.0)
         assert {site.cluster.node("n2").token_renewals.expires_s(token) for token in tokens} == {4e9}
@@ -278,7 +284,7 @@ def test_only_the_newest_abandoned_stamps_delay_no_request_again():
         site.run(cluster.call(leader, lambda node: node.wait_for_stamps([stamp], timeout_s=1.0)))
         return cluster.time.now - began_s > 0.1
 
-    with closing(Site(3)) as site:
+    with closing(Site(size=3)) as site:
         cluster = site.cluster
         leader, holder, _ = site.names
         isolate(cluster, holder)
@@ -353,10 +359,11 @@ def test_only_the_newest_deleted_ranges_supersede_a_pending_write(key, position)
 
 
 def test_stamp_from_the_future_is_capped_even_if_its_clock_step_is_forgotten(position):
-    steps = ClockSteps()
+    clock_steps = ClockSteps()
     for revision in POSITIONS:
-        steps.add(revision, from_ms=9_000, to_ms=1_000 + revision)
-    capped_ms, *_ = steps.effective((9_000, 0, "n1", 0), revision=position)
+        clock_steps.add(revision, from_ms=9_000, to_ms=1_000 + revision)
+
+    capped_ms, *_ = clock_steps.effective((9_000, 0, "n1", 0), revision=position)
     assert capped_ms == 1_000 + max(position, len(POSITIONS) - BOUND)
 
 
@@ -369,6 +376,7 @@ def test_only_the_lease_that_is_not_due_keeps_its_keys(site, kv, key):
     for each, granted in zip(KEYS, site.run(site.cluster.call("n1", grant_together)), strict=True):
         puts = [txn.Put(f"{each}/{part}", "v", lease=granted.result.revision) for part in range(BOUND + 1)]
         site.run(kv.txn(then=puts))
+
     site.cluster.run_for(1.5)
     assert redis(site, "KEYS k/*") == [f"{key}/{part}".encode() for part in range(BOUND + 1)]
 
@@ -450,6 +458,7 @@ def test_sessions_of_nodes_hide_an_idle_session_only_at_old_levels(position, lev
     for each in POSITIONS:
         number = sessions.open(0, bounds, "" if each == position else NODE_USER)
         sessions.look_up_result(number, sequence=2, floor=2, digest=0, now_ms=0, settings=bounds)
+
     assert (sessions.open(500_000, bounds) is not None) == (position < BOUND or level == features.LEVEL)
 
 
@@ -457,6 +466,7 @@ def test_only_the_first_job_queues_of_all_databases_are_listed(site, position):
     databases = POSITIONS[: position + 1]
     for database in databases:
         redis(site, f"SELECT {database}", "ZADD arq:queue 0 job")
+
     reply = site.run(site.protocols.http("n1", "GET", "/v1/jobs", timeout_s=1))
     assert [queue["database"] for queue in json.loads(reply.body)["queues"]] == list(databases[:BOUND])
     assert json.loads(reply.body)["truncated"] == (len(databases) > BOUND)
@@ -464,8 +474,8 @@ def test_only_the_first_job_queues_of_all_databases_are_listed(site, position):
 
 @pytest.mark.parametrize("excess", [0, 1])
 def test_repeated_pop_takes_one_element_even_if_its_result_is_too_large_to_keep(excess):
-    push = commands.atomic_batch((), [steps.Push((b"list",), 0, (b"a", b"b", b"c"), 0)])
-    pop = commands.atomic_batch((), [steps.Pop((b"list",), steps.LIST, 1, 1, 0)], b"name")
+    push = commands.atomic_batch((), [steps.Push((b"list",), left=0, elements=(b"a", b"b", b"c"), only_if_present=0)])
+    pop = commands.atomic_batch((), [steps.Pop((b"list",), steps.LIST, left=1, count=1, hold_ms=0)], b"name")
     _, expected = apply(new_machine(), push, pop)
 
     machine = small_machine(kept_answer_bytes_max=len(expected.detail) - excess)
@@ -511,6 +521,7 @@ def test_claim_delays_only_the_commands_on_its_first_keys(site, key, position):
 
     redis(site, f"SET {key} 1")
     site.run(site.cluster.call("n1", claim))
+
     began_s = site.cluster.time.now
     assert redis(site, f"INCRBYFLOAT {key} 1") == b"2"
     assert (site.cluster.time.now - began_s > 0.2) == (position < BOUND)
@@ -528,11 +539,14 @@ def test_cached_key_beyond_a_full_report_counts_as_used_at_its_next_read(site):
         assert next(cache.least_recently_used()) == database_prefix(1) + KEYS[reported].encode()
 
 
-@pytest.mark.parametrize("bound", [{"_SENT_WORDS_MAX": 3 * BOUND}, {"_SENT_BYTES_MAX": len("rpushlist0") * BOUND}])
+@pytest.mark.parametrize(
+    "bound", [{"_SENT_WORDS_MAX": 3 * BOUND}, {"_SENT_BYTES_MAX": len("rpushlist0") * BOUND}], ids=["words", "bytes"]
+)
 def test_script_executes_each_batched_command_once_and_none_after_an_error(site, position, bound):
     pytest.importorskip("lupa")
     calls = [f"redis.call('rpush','{'text' if each == position else 'list'}',{each})" for each in POSITIONS]
     script = f"EVAL {';'.join(calls)} 0"
+
     with knobs_set(bound):
         assert redis(site, script, "LRANGE list 0 -1") == [b"%d" % each for each in POSITIONS if each != position]
         assert isinstance(redis(site, "DEL list", "SET text v", script), Failure)
