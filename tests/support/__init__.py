@@ -4,6 +4,7 @@ servers/    the HTTP, Redis and etcd servers on an in-memory store
 fakes/      scripted and faulty servers, clients and transports
 store/      the state machine, journal and Raft members, stepped by hand
 cluster/    clusters of real processes, and hosts in namespaces
+client/     what applications do with the Python client, and scripted nodes for it
 cli/        running `kv` and checking its output
 security/   certificates, tokens and the table of permissions
 openapi/    fuzzing of the HTTP API

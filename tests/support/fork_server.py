@@ -89,10 +89,13 @@ class ForkServer:
     ) -> subprocess.CompletedProcess[bytes]:
         """Run `python -m MODULE ARGUMENTS` with pipes as its streams, as `subprocess.run` would."""
         command = [sys.executable, "-m", module, *map(os.fsdecode, arguments)]
-        (child_in, to_child), (from_out, child_out), (from_err, child_err) = os.pipe(), os.pipe(), os.pipe()
+        child_in, to_child = os.pipe()
+        from_out, child_out = os.pipe()
+        from_err, child_err = os.pipe()
         process = self.start(command, env, os.path.abspath(str(cwd)), child_in, child_out, child_err)
         for descriptor in (child_in, child_out, child_err):
             os.close(descriptor)
+
         with ThreadPoolExecutor(4) as pool:
             pool.submit(_write_all, to_child, stdin)
             futures = pool.submit(process.wait), pool.submit(_read_all, from_out), pool.submit(_read_all, from_err)
@@ -121,9 +124,10 @@ def _read_all(descriptor: int) -> bytes:
 def serve(control: socket.socket) -> SimpleNamespace | None:
     """Serve fork and poll requests until `control` is closed. In a forked child, return the child's request."""
     while True:
-        message, files, _, _ = socket.recv_fds(control, MESSAGE_BYTES_MAX, 3)
+        message, files, _, _ = socket.recv_fds(control, MESSAGE_BYTES_MAX, maxfds=3)
         if not message:
             return None
+
         request = json.loads(message)
         if "poll" in request:
             pid, status = os.waitpid(request["poll"], os.WNOHANG)
@@ -145,12 +149,18 @@ def set_up_child(child: SimpleNamespace) -> None:
     for target, source in enumerate(child.streams):
         os.dup2(source, target)
         os.close(source)
+
     # The inherited stream objects remember whether the fork server's own files were seekable or terminals.
     for number, name in enumerate(("stdin", "stdout", "stderr")):
-        old, mode, buffering = getattr(sys, name), "w" if number else "r", 1 if name == "stderr" else -1
+        old = getattr(sys, name)
+        mode = "w" if number else "r"
+        buffering = 1 if name == "stderr" else -1
         setattr(sys, name, os.fdopen(number, mode, buffering, old.encoding, old.errors, closefd=False))
+
     os.environ.clear()
     os.environ.update(child.env)
+
+    # These four fields are arg_start, arg_end, env_start and env_end: see proc(5).
     with open("/proc/self/stat", "rb") as file:
         addresses = [int(address) for address in file.read().rpartition(b")")[2].split()[45:49]]
     overwrite_strings(child.command, *addresses[:2])
@@ -171,6 +181,7 @@ def main() -> None:
         importlib.import_module(module)
     gc.freeze()
     gc.enable()
+
     child = serve(socket.socket(fileno=int(sys.argv[1])))
     if child is not None:
         set_up_child(child)

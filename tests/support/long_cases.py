@@ -6,10 +6,10 @@ import pytest
 def long_except(cases, default):
     """`cases` as parameters, marked `long` unless they are in `default`. A plain tuple holds several arguments."""
     cases = list(cases)
-    assert all(each in cases for each in default)
+    assert all(case in cases for case in default)
     return [
-        pytest.param(*(each if type(each) is tuple else [each]), marks=() if each in default else pytest.mark.long)
-        for each in cases
+        pytest.param(*(case if type(case) is tuple else [case]), marks=() if case in default else pytest.mark.long)
+        for case in cases
     ]
 
 

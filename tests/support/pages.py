@@ -52,11 +52,14 @@ def blocks(page: str) -> list[Block]:
         if not line.startswith("```"):
             lines.append(line)
         elif opened is None:
-            opened, lines = (number, line[3:].strip()), []
+            opened = (number, line[3:].strip())
+            lines = []
         else:
-            language, _, rest = opened[1].partition(" ")
-            found.append(Block(page, opened[0], language, rest, "".join(each + "\n" for each in lines)))
+            first_line, info = opened
+            language, _, rest = info.partition(" ")
+            found.append(Block(page, first_line, language, rest, "".join(each + "\n" for each in lines)))
             opened = None
+
     assert opened is None, f"{page}: the block of line {opened} is not closed"
     return found
 
@@ -72,15 +75,16 @@ def run_commands(
     """Run blocks of commands in one shell in `directory`, with `kv` from this source tree; return what each printed.
 
     The first command that fails ends it with an error. Ports that the blocks name are replaced by free ones, and
-    /etc/kv by a folder in `directory`. Nodes that run in the background are ended with the shell. `variables`: what its
-    user has set before.
+    /etc/kv by a folder in `directory`. Nodes that run in the background are ended with the shell. `variables` are
+    added to its environment.
     """
     script = "\necho +\n".join(texts)
-    named = sorted(set(re.findall(r"127\.0\.0\.1:(\d+)", script)))
-    ports = dict(zip(named, reserved_ports(len(named), directory) if named else [], strict=True))
+    named_ports = sorted(set(re.findall(r"127\.0\.0\.1:(\d+)", script)))
+    ports = dict(zip(named_ports, reserved_ports(len(named_ports), directory) if named_ports else [], strict=True))
     script = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{ports[found[1]]}", script)
     (directory / "etc").mkdir(exist_ok=True)
     script = script.replace("/etc/kv/", f"{directory}/etc/")
+
     with (directory / "output").open("w") as log:
         shell = subprocess.Popen(
             ["bash", "-c", _PRELUDE + script],
@@ -94,6 +98,7 @@ def run_commands(
         finally:
             shell.terminate()  # its trap ends the nodes
             shell.wait()
+
     printed = (directory / "output").read_text()
     parts = printed.split("+\n")
     assert (shell.returncode, len(parts)) == (0, len(texts)), printed

@@ -112,9 +112,11 @@ def python(*, everything: bool = True) -> Table:
         for name in MODULES[path] or _names(module, everything=everything)
         if hasattr(module, name)
     }
+
     bases: dict[int, set[str]] = {id(each): {name} for name, each in vars(builtins).items() if each is not object}
     for name, each in named.items():
         bases.setdefault(id(each), set()).add(name)
+
     returned = {path: cls for path in RETURNED_CLASSES if (cls := _returned_class(path))}
     for name, each in (named | returned).items():
         if inspect.isclass(each):
@@ -142,13 +144,14 @@ def _names(module: ModuleType, *, everything: bool) -> Iterator[str]:
         return (name for name in {*dir(module), *filter(str.isidentifier, recorded)} if not name.startswith("_"))
     if hasattr(module, "__all__"):
         return iter(module.__all__)
+
     defined = set()
     for node in ast.parse(inspect.getsource(module)).body:
-        targets = (
-            node.targets if isinstance(node, ast.Assign) else [node.target] if isinstance(node, ast.AnnAssign) else []
-        )
-        defined |= {target.id for target in targets if isinstance(target, ast.Name)}
-        defined |= {node.name} if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) else set()
+        if isinstance(node, ast.Assign | ast.AnnAssign):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            defined |= {target.id for target in targets if isinstance(target, ast.Name)}
+        elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            defined.add(node.name)
     return (name for name in defined if not name.startswith("_"))
 
 
@@ -162,14 +165,14 @@ def _returned_class(path: str) -> type | None:
     else:
         module, _, name = owner.rpartition(".")
         holder = getattr(_module(module), name, None)
+
     attribute = inspect.getattr_static(holder, member, None)
-    getter = (
-        attribute.fget
-        if isinstance(attribute, property)
-        else getattr(holder, member, None)
-        if path.endswith("()")
-        else None
-    )
+    getter = None
+    if isinstance(attribute, property):
+        getter = attribute.fget
+    elif path.endswith("()"):
+        getter = getattr(holder, member, None)
+
     hints = typing.get_type_hints(getter or holder) if holder else {}
     found = _classes(hints.get("return" if getter else member))
     return found.pop() if len(found) == 1 else None
@@ -187,9 +190,9 @@ def _class(path: str, cls: type, bases: dict[int, set[str]], *, everything: bool
     facts = {
         f"{name} {getattr(cls, name)}" for name in ERROR_ATTRIBUTES if issubclass(cls, Exception) and hasattr(cls, name)
     }
-    found = {
-        path: frozenset(ancestors | facts | (_signature_words(cls) if _has_public_constructor(path, cls) else set()))
-    }
+    constructor = _signature_words(cls) if _has_public_constructor(path, cls) else set()
+    found = {path: frozenset(ancestors | facts | constructor)}
+
     for base in cls.__mro__:
         recorded_elsewhere = base is not cls and id(base) in bases
         if not everything and (recorded_elsewhere or base.__module__.split(".")[0] not in PACKAGES):
@@ -238,16 +241,17 @@ def _signature_words(function: Any, *, method: bool = False) -> frozenset[str]:
         parameters = list(inspect.signature(function).parameters.values())
     except (ValueError, TypeError):  # of the standard library, written in C
         return frozenset({"(*args, **kwargs)"})
+
     parameters = parameters[1:] if method else parameters
     empty = inspect.Parameter.empty
     written = inspect.Signature(
         [each.replace(annotation=empty, default=empty if each.default is empty else ...) for each in parameters]
     )
     text = str(written).replace("Ellipsis", "...")
+
     returns = str(getattr(function, "__annotations__", {}).get("return", ""))
-    awaited = inspect.iscoroutinefunction(inspect.unwrap(function)) or re.match(
-        r"(\w+\.)*(Awaitable|Coroutine)\b", returns
-    )
+    returns_awaitable = re.match(r"(\w+\.)*(Awaitable|Coroutine)\b", returns)
+    awaited = inspect.iscoroutinefunction(inspect.unwrap(function)) or returns_awaitable
     return frozenset({text, "await"} if awaited else {text})
 
 
@@ -261,26 +265,33 @@ def command_line() -> Table:
         name = f"kv {path}".strip()
         found[name] = frozenset()
         arguments = 0
-        for each in command.params:
-            words = _parameter(each)
-            if isinstance(each, click.Argument):
+        for parameter in command.params:
+            words = _parameter(parameter)
+            if isinstance(parameter, click.Argument):
                 arguments += 1
                 found[f"{name} argument {arguments}"] = words
             else:
-                found |= {f"{name} {flag}": words for flag in (*each.opts, *each.secondary_opts)}
+                found |= {f"{name} {flag}": words for flag in (*parameter.opts, *parameter.secondary_opts)}
+
     output = CliRunner().invoke(cli, ["help", "options"]).output
     return found | {f"variable {name}": frozenset() for name in re.findall(r"\bKV_[A-Z_]+\b", output)}
 
 
-def _parameter(each: click.Parameter) -> frozenset[str]:
-    words = {"required"} if each.required else set()
-    words |= {"many"} if each.multiple or each.nargs == -1 else set()
-    words |= {"switch"} if getattr(each, "is_flag", False) else {"value"} if isinstance(each, click.Option) else set()
-    words |= {f"takes {choice}" for choice in each.type.choices} if isinstance(each.type, click.Choice) else set()
-    words |= {f"variable {each.envvar}"} if each.envvar else set()
+def _parameter(parameter: click.Parameter) -> frozenset[str]:
+    words = {"required"} if parameter.required else set()
+    if parameter.multiple or parameter.nargs == -1:
+        words.add("many")
+    if getattr(parameter, "is_flag", False):
+        words.add("switch")
+    elif isinstance(parameter, click.Option):
+        words.add("value")
+    if isinstance(parameter.type, click.Choice):
+        words |= {f"takes {choice}" for choice in parameter.type.choices}
+    if parameter.envvar:
+        words.add(f"variable {parameter.envvar}")
     # Versions of click represent a missing default differently, and False is the implicit default of a flag.
-    if isinstance(each.default, str | int | float) and each.default is not False:
-        words.add(_default(each.default))
+    if isinstance(parameter.default, str | int | float) and parameter.default is not False:
+        words.add(_default(parameter.default))
     return frozenset(words)
 
 
@@ -300,11 +311,13 @@ def http() -> Table:
         for method, operation in methods.items():
             name = f"{method.upper()} {path}"
             found[name] = frozenset()
-            for each in operation["parameters"]:
-                mark = {"query": "?", "header": "header ", "path": "path "}[each["in"]]
-                words = {"required"} if each.get("required") else set()
-                words |= {_default(each["schema"]["default"])} if "default" in each["schema"] else set()
-                found[f"{name} {mark}{each['name']}"] = frozenset(words | _types(each["schema"], document, "takes"))
+            for parameter in operation["parameters"]:
+                mark = {"query": "?", "header": "header ", "path": "path "}[parameter["in"]]
+                words = {"required"} if parameter.get("required") else set()
+                words |= {_default(parameter["schema"]["default"])} if "default" in parameter["schema"] else set()
+                found[f"{name} {mark}{parameter['name']}"] = frozenset(
+                    words | _types(parameter["schema"], document, "takes")
+                )
             if body := operation.get("requestBody"):
                 found |= _content(f"{name} body", body["content"], document, "takes")
             for status, response in operation["responses"].items():
@@ -312,6 +325,7 @@ def http() -> Table:
                     found[f"{name} {status}"] = frozenset()
                     found |= _headers(f"{name} {status} header", response["headers"], document)
                     found |= _content(f"{name} {status}", response.get("content", {}), document, "gives")
+
     problem = {"$ref": "#/components/schemas/ProblemBody"}
     return _with_variants(
         found | _content("error", {"application/problem+json": {"schema": problem}}, document, "gives")
@@ -330,11 +344,12 @@ def _content(name: str, content: dict[str, Any], document: Any, verb: str) -> Ta
     content = dict(content)
     if structured := content.pop("application/*", None):
         content |= {"application/json": structured, "application/msgpack": structured}
+
     for media, each in content.items():
         found[f"{name} {media}"] = frozenset()
         if each["schema"] not in seen:
             seen.append(each["schema"])
-            found |= _fields(f"{name} {media} ", each["schema"], document, verb, ())
+            found |= _fields(f"{name} {media} ", each["schema"], document, verb, within=())
     return found
 
 
@@ -351,20 +366,24 @@ def _fields(path: str, schema: dict[str, Any], document: Any, verb: str, within:
         return {}
     within = (*within, ref) if ref else within
     schema = _resolved(schema, document)
+
     if "discriminator" in schema:
         found: Table = {}
         for tag, target in schema["discriminator"]["mapping"].items():
             found |= _fields(f"{path}({tag})", {"$ref": target}, document, verb, within)
         return found
+
     found = {}
     for name, field in schema.get("properties", {}).items():
         here = f"{path}.{name}"
         needed = {"required" if verb == "takes" else "always"} if name in schema.get("required", ()) else set()
         found[here] = frozenset(needed | _types(field, document, verb))
         found |= _fields(here, field, document, verb, within)
+
     for name, mark in {"items": "[]", "additionalProperties": ".*", "contentSchema": ""}.items():
         if isinstance(schema.get(name), dict):
             found |= _fields(path + mark, schema[name], document, verb, within)
+
     for each in _alternatives(schema):
         for name, words in _fields(path, each, document, verb, within).items():
             # With several alternative shapes, no field is always present.
@@ -397,7 +416,10 @@ def settings() -> Table:
     found: Table = {}
     for row in SETTINGS:
         words = {f"flag {row.flag}", f"variable {row.env}", _default(row.default)}
-        words |= {"many"} if row.repeatable else {"switch"} if row.is_switch else set()
+        if row.repeatable:
+            words.add("many")
+        elif row.is_switch:
+            words.add("switch")
         found[f"[serve] {row.name}"] = frozenset(words | {f"takes {choice}" for choice in row.choices})
     found |= {f"[client] {name}": frozenset() for name in client_config.NAMES}
     return found | {f"cluster {name}": frozenset() for name in ALL_SETTING_BOUNDS}

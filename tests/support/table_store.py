@@ -28,7 +28,10 @@ from tests.support.cli.command_tree import COMMAND_TREE
 from tests.support.servers.simulated_http import HttpHosts
 from tests.support.servers.wiretap import Wiretap
 
-FOLLOWER, LEASE, RECEIPT, NOW = "$FOLLOWER", "$LEASE", "$RECEIPT", "$NOW"
+FOLLOWER = "$FOLLOWER"
+LEASE = "$LEASE"
+RECEIPT = "$RECEIPT"
+NOW = "$NOW"
 METHODS = {name: each for name, each in inspect.getmembers(AsyncClient, inspect.isfunction) if name[0] != "_"}
 KEYS = ["a", "k/1", "k/2", "k/3", "z"]
 USED_IDEMPOTENCY_KEY = "used"
@@ -73,14 +76,18 @@ class TableStore:
     def __init__(self, nodes=1, feature_level=LEVEL):
         silence_logs()
         names = [f"n{number + 1}" for number in range(nodes)]
-        cluster = self.cluster = SimCluster(names, segment_bytes=1 << 16)
+        cluster = SimCluster(names, segment_bytes=1 << 16)
+        self.cluster = cluster
         if feature_level < LEVEL:
             cluster.feature_levels_max = dict.fromkeys(names, feature_level)
-        cluster.loop.network = self.wiretap = Wiretap(HttpHosts(cluster))
+        self.wiretap = Wiretap(HttpHosts(cluster))
+        cluster.loop.network = self.wiretap
+
         cluster.start_all()
         while not cluster.leader() or cluster.node(cluster.leader()).machine.feature_level < feature_level:
             assert cluster.time.now < 60, "the cluster did not start"
             cluster.run_for(0.05)
+
         self.leader = cluster.leader()
         self.followers = [name for name in names if name != self.leader]
         self._endpoint = f"http://{self.leader}:80"
@@ -108,6 +115,7 @@ class TableStore:
         self._variables[LEASE] = await kv.grant(3600)
         await kv.restore([KeyPart(b"s", "stream", [StreamEvent(f"{ms}-0", ((b"f", b"v"),)) for ms in (1, 2, 3)])])
         await kv.add_group("s", "g", start="0")
+
         await kv.add_user("u")
         await kv.add_role("r")
         await kv.grant_role("u", "r")
@@ -162,7 +170,9 @@ class TableStore:
         silence_logs()  # logging is reset after each test, and the nodes of a shared store would log to `output`
         line, _, stdin = line.partition(" <<< ")
         arguments = [str(self._resolved(word)) for word in shlex.split(line)[1:]]
-        output, messages = _text_file(""), _text_file("")
+        output = _text_file("")
+        messages = _text_file("")
+
         with (
             patch("asyncio.run", self.cluster.run),
             patch("uvloop.run", self.cluster.run),

@@ -16,6 +16,7 @@ def kv(*arguments: str, columns: int = 200) -> tuple[int, str]:
         patch.setenv("COLUMNS", str(columns))
         patch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
         code = main.run(arguments)
+
         assert isinstance(sys.stdout, io.TextIOWrapper)
         sys.stdout.flush()
         shown = sys.stdout.buffer

@@ -16,8 +16,9 @@ def shape_of(value: Any) -> str:
         return f"[{' or '.join(inner)}]" if inner else "[]"
     if not isinstance(value, dict):
         return ""
-    below = {name: shape_of(each) for name, each in value.items()}
-    alike = set(below.values())
-    if len(below) >= _ALIKE_VALUES_MIN and len(alike) == 1 and "" not in alike:
-        return f"{{NAME: {alike.pop()}}}"
-    return "{" + ", ".join(name if not shape else f"{name}: {shape}" for name, shape in below.items()) + "}"
+
+    field_shapes = {name: shape_of(each) for name, each in value.items()}
+    distinct_shapes = set(field_shapes.values())
+    if len(field_shapes) >= _ALIKE_VALUES_MIN and len(distinct_shapes) == 1 and "" not in distinct_shapes:
+        return f"{{NAME: {distinct_shapes.pop()}}}"
+    return "{" + ", ".join(name if not shape else f"{name}: {shape}" for name, shape in field_shapes.items()) + "}"

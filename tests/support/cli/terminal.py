@@ -22,6 +22,7 @@ def shell(command: Sequence[str]) -> None:
         os.tcsetpgrp(0, job.pid)
         os.killpg(job.pid, signal.SIGCONT)
         print("<the job has the terminal>", flush=True)
+
         _, status = os.waitpid(job.pid, os.WUNTRACED)
         owner = "the job's" if os.tcgetpgrp(0) == job.pid else "another's"
         os.tcsetpgrp(0, os.getpgrp())

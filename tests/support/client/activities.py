@@ -57,6 +57,7 @@ async def _stored(trial):
 async def put(trial):
     async for number in trial.turns():
         await trial.call(trial.kv.put_json(trial.key, number))
+
     await trial.scenario.healed.wait()  # the failed node may still hold an attempt
     record = await trial.other.get(trial.key)
     expect((int(record.value), record.version), (number, number))
@@ -68,6 +69,7 @@ async def first_put(trial):
     """The client has no session yet."""
     await trial.begin()
     await trial.call(trial.kv.get(trial.key))
+
     await trial.at(0.05)
     await trial.call(trial.kv.put(trial.key, "v", if_absent=True))
 
@@ -77,6 +79,7 @@ async def put_one(trial):
     async for number in trial.turns():
         await trial.call(trial.kv.put(f"{trial.key}/{number}", "first", level="one"))
         await trial.call(trial.kv.put(f"{trial.key}/{number}", "last", level="one"))
+
     await trial.scenario.healed.wait()
     records = await _stored(trial)
     expect([record.value for record in records], [b"last"] * number)
@@ -95,6 +98,7 @@ async def put_all(trial):
     async for number in trial.turns():
         with suppress(KvError, ConnectionLost):  # level all needs every member
             await trial.call(trial.kv.put(f"{trial.key}/{number}", "v", level="all"))
+
     await trial.scenario.healed.wait()
     expect({record.version for record in await _stored(trial)} - {1}, set())
 
@@ -105,8 +109,8 @@ async def receipt(trial):
         written = await trial.call(trial.kv.put(f"{trial.key}/{number}", "v", level="one"))
         for read in (trial.kv.wait_receipt, trial.kv.receipt):
             with suppress(MembersUnreachable):  # only the node that accepted a pending write knows it
-                found = await trial.call(read(written.receipt))
-                assert found.state in ("pending", "committed"), found
+                reported = await trial.call(read(written.receipt))
+                assert reported.state in ("pending", "committed"), reported
 
 
 @activity("get-one", "one")
@@ -115,6 +119,7 @@ async def receipt(trial):
 async def get(trial, level):
     await trial.other.put(trial.key, "v", level="all")
     allowed = [KvError] if level == "all" else []
+
     async for _ in trial.turns():
         with suppress(*allowed):
             expect(await trial.call(trial.kv.get_text(trial.key, level=level)), "v")
@@ -124,7 +129,8 @@ async def get(trial, level):
 async def read_latest(trial):
     async for number in trial.turns():
         revision = (await trial.other.put(trial.key, str(number))).revision
-        expect(int((await trial.call(trial.kv.get(trial.key, level="one", min_revision=revision))).value), number)
+        record = await trial.call(trial.kv.get(trial.key, level="one", min_revision=revision))
+        expect(int(record.value), number)
         expect(await trial.call(trial.kv.get_json(trial.key)), number)
         expect(int(await trial.call(trial.kv.get_value(trial.key))), number)
 
@@ -166,6 +172,7 @@ async def many(trial, writes):
     if trial.scenario.begin_s < 0:
         await trial.begin()
         await trial.call(trial.kv.put(trial.key, "v"))
+
     await trial.at(max(-0.003, trial.scenario.begin_s))
     call = partial(trial.kv.put, value="v", if_absent=True) if writes else trial.kv.get
     await asyncio.gather(*(trial.call(call(f"{trial.key}/{number}")) for number in range(_CROWD)))
@@ -188,17 +195,21 @@ async def paging(trial):
     prefix = trial.key + "/"
     keys = [f"{prefix}{name}".encode() for name in "ab"]
     await trial.other.batch([Put(key, "v") for key in keys])
+
     await trial.at(max(-0.5, trial.scenario.begin_s))
     first = await trial.call(trial.kv.range(prefix, limit=1))
     await trial.at(-0.001)
     second = await trial.call(trial.kv.range(prefix, cursor=first.cursor))
+
     expect([key for key, _ in (*first.records, *second.records)], keys)
 
 
 @activity(balance="round_robin")
 async def listings(trial):
-    kv, prefix = trial.kv, trial.key + "/"
+    kv = trial.kv
+    prefix = trial.key + "/"
     await trial.other.put(prefix + "a", "v")
+
     async for _ in trial.turns():
         for listing in (kv.scan, kv.pages, kv.list_keys):
             expect(len(await trial.call(_list(listing(prefix)))), 1)
@@ -261,8 +272,10 @@ async def lease(trial, ttl):
     held = trial.kv.lease(ttl=trial.ttl(ttl))
     await trial.call(held.begin())
     await trial.call(trial.kv.put(trial.key, "v", lease=held.id))
+
     assert not await held.wait_lost(max(END_S - trial.now(), 0)), "the lease was lost"
     expect(await trial.other.get_text(trial.key), "v")
+
     await trial.call(held.end())
     expect(await trial.other.get_text(trial.key), None)
 
@@ -303,6 +316,7 @@ async def lock_waiter(trial, limited):
     holder = trial.other.lock(trial.key, ttl=600)
     await holder.acquire()
     release = asyncio.create_task(trial.changes(lambda _: holder.release(), [2.0]))
+
     await trial.begin()
     wait_s = 9 + trial.scenario.slack_s - trial.now() if limited else None
     async with trial.kv.lock(trial.key, ttl=trial.ttl(), wait_s=wait_s) as lock:
@@ -316,9 +330,11 @@ async def election(trial):
     candidate = trial.kv.elect(trial.key, ttl=trial.ttl())
     await trial.begin()
     assert await candidate.campaign()
+
     async for number in trial.turns():
         await trial.call(candidate.proclaim(str(number)))
         expect(int((await trial.call(candidate.leader())).value), number)
+
     await trial.call(candidate.resign())
     expect(await trial.other.elect(trial.key).leader(), None)
 
@@ -328,8 +344,10 @@ async def deposed_leader(trial):
     candidate = trial.kv.elect(trial.key, ttl=trial.ttl())
     await trial.begin()
     await candidate.campaign()
+
     await trial.at(-0.004)
     await trial.other.delete(candidate.key)
+
     assert await candidate.wait_lost(trial.ttl() + trial.scenario.slack_s), "the deletion was not noticed"
 
 
@@ -364,7 +382,8 @@ async def follow(trial, moments):
 @activity("consume-quiet", [END_S - 2], 20)
 async def consume(trial, moments, wait_s):
     """The events of a lost response stay pending until `idle_s` has passed, so they may come out of order."""
-    kv, seen = trial.kv, []
+    kv = trial.kv
+    seen = []
 
     async def work():
         await trial.call(kv.consume(trial.key, "g", "c"))
@@ -398,6 +417,7 @@ async def manage_streams(trial):
         await trial.call(kv.move_group(stream, "g", after="0"))
         await trial.call(kv.bound_stream(stream, events=7))
         await trial.call(kv.delete_group(stream, "g"))
+
         info = await trial.call(kv.stream(stream))
         expect((info["bounds"]["events"], info["groups"]), (7, []))
         expect(len(await trial.call(kv.streams(stream))), 1)
@@ -412,6 +432,7 @@ async def backup(trial):
     """A node that still responds gets 30 s to write its snapshot."""
     await trial.begin()
     await trial.call(trial.kv.get(trial.key))
+
     await trial.at(-0.004)
     file = io.BytesIO()
     expect(await trial.call(trial.kv.backup(file), extra_s=30), len(file.getvalue()))
@@ -422,6 +443,7 @@ async def monitor(trial):
     kv = trial.kv
     written = await trial.other.put(trial.key, "v")
     written_at = datetime.fromtimestamp((await trial.other.get(trial.key)).stamp.ms / 1000 + 0.001, UTC)
+
     async for _ in trial.turns():
         expect(len((await trial.call(kv.cluster())).members), 3)
         expect(len((await trial.call(kv.cluster_document()))["members"]), 3)
@@ -444,9 +466,11 @@ async def administer(trial):
     kv = trial.kv
     await trial.other.add_role("guest")
     await trial.other.add_user("guest")
+
     await trial.at(max(-0.01, trial.scenario.begin_s))
     await _committed(trial, kv.change_setting("session_window_ms", 60_000))
     expect((await trial.call(kv.settings()))["settings"]["session_window_ms"]["value"], 60_000)
+
     await _committed(trial, kv.grant_permission("guest", ["read"], key="k"))
     await _committed(trial, kv.grant_role("guest", "guest"))
     assert await trial.call(kv.role("guest")) in await trial.call(kv.roles())

@@ -47,7 +47,8 @@ class Service:
 @contextmanager
 def fronts(loop: SimLoop, hosts: HttpHosts, service: Service) -> Iterator[None]:
     """In the block, the host SERVICE has the address of `service`, and NAME has the addresses of its nodes."""
-    resolve_node, connect_to_node = loop.getaddrinfo, loop.create_connection
+    resolve_node = loop.getaddrinfo
+    connect_to_node = loop.create_connection
 
     async def getaddrinfo(host, port, **wanted):
         addresses = {SERVICE: [SERVICE], NAME: service.nodes}.get(host)

@@ -17,7 +17,8 @@ class ScriptedSocket(asyncio.Transport):
         super().__init__()
         self.address = address
         self.sent = b""
-        self.closed = self.paused = False
+        self.closed = False
+        self.paused = False
         self._protocol = protocol
 
     async def deliver(self, data):
@@ -57,7 +58,9 @@ class ScriptedNetwork:
         await asyncio.sleep(self.connect_s)
         if self.error:
             raise self.error
+
         protocol = new_protocol()
-        self.sockets.append(socket := ScriptedSocket(protocol, (host, port)))
+        socket = ScriptedSocket(protocol, (host, port))
+        self.sockets.append(socket)
         protocol.connection_made(socket)
         return socket, protocol

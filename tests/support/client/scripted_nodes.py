@@ -41,10 +41,15 @@ class Node:
             return begins + self.work_s, response(b'{"token": "t", "user": "u", "expires_seconds": 900}', *headers)
         if b"/v1/sessions" in head:
             return begins, response(b'{"session": 5}', "KV-Feature-Level: 11", *headers)
+
         self.requests.append(head)
-        error, work_s, timeout_s = self.error, self.work_s, int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
+        error = self.error
+        work_s = self.work_s
+        timeout_s = int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
         if head.startswith(b"PUT") and work_s > timeout_s:
-            error, work_s = Overloaded("the upload was too slow"), timeout_s
+            error = Overloaded("the upload was too slow")
+            work_s = timeout_s
+
         if error:
             return begins + work_s, response(json.dumps(error.to_problem()).encode(), *headers, status=error.status)
         if b"/v1/auth/" in head:
@@ -82,7 +87,8 @@ class Network:
     async def dial(self, _loop, new_protocol, host, _port):
         self.dials += 1
         protocol = new_protocol()
-        protocol.connection_made(socket := NodeSocket(protocol, self.nodes.get(host) or next(self.turns)))
+        socket = NodeSocket(protocol, self.nodes.get(host) or next(self.turns))
+        protocol.connection_made(socket)
         return socket, protocol
 
 

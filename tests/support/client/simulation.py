@@ -137,12 +137,14 @@ def quarter(combination: Combination) -> int:
 
 def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dict[str, Trial]:
     """The finished trials of the activities `names`."""
-    seed, moment = " ".join(combination), MOMENTS[combination.moment]
+    seed = " ".join(combination)
+    moment = MOMENTS[combination.moment]
     cluster = SimCluster(_NODES, seed=seed, settings=RaftSettings(), segment_bytes=_SEGMENT_BYTES)
     with closing(cluster), ExitStack() as stack:
         hosts = HttpHosts(cluster, token_s=moment.token_s)
         cluster.start_all()
         cluster.run_for(3)
+
         leader = cluster.leader()
         follower, healthy = (node for node in _NODES if node != leader)
         endpoints = [leader, follower, healthy] if combination.target == "own-leader" else [follower, leader, healthy]
@@ -171,13 +173,14 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
             ttl_s_min=0.0,
             rng=random.Random(seed),
         )
-        trials, tasks = {}, []
+
+        trials = {}
+        tasks = []
         for name in names:
             activity = ACTIVITIES[name]
             options = activity.options | (root if activity.admin else application)
-            trials[name] = Trial(
-                scenario, name, hosts.client([healthy] if activity.one_endpoint else endpoints, **options)
-            )
+            client = hosts.client([healthy] if activity.one_endpoint else endpoints, **options)
+            trials[name] = Trial(scenario, name, client)
             traffic.add(name, trials[name].kv)
             tasks.append(cluster.loop.create_task(trials[name].run(activity)))
 
@@ -193,6 +196,7 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
         else:
             drop_s = _SLOW_DROP_S if combination.front == "slow-service" else 0.0
             service.dropped = lambda node: node == failing and scenario.now() >= drop_s
+
         cluster.run_for(END_S + 1)
         _heal(cluster, failing)
         traffic.queue_s = 0.0

@@ -58,7 +58,7 @@ async def enable_auth(client: AsyncClient) -> None:
 
 
 def expect(found: object, expected: object) -> None:
-    """An assertion that shows both values; pytest does not rewrite those of helpers."""
+    """An assertion whose message has both values, for `Trial.problem`."""
     assert found == expected, f"{found!r} instead of {expected!r}"
 
 
@@ -102,9 +102,11 @@ class Trial:
         count = itertools.count(1)
         await self.begin()
         yield next(count)
+
         await self.at(-self.scenario.rng.uniform(0.001, 0.015))
         while self.now() < 0:
             yield next(count)
+
         for moment_s in _CALLS_AT:
             await self.at(moment_s)
             yield next(count)
@@ -139,12 +141,13 @@ class Trial:
 
 async def while_running(endless: Coroutine[Any, Any, None], work: Coroutine[Any, Any, None]) -> None:
     """Runs `work`, during which `endless` must neither fail nor end."""
-    loop, task = asyncio.create_task(endless), asyncio.create_task(work)
+    endless_task = asyncio.create_task(endless)
+    work_task = asyncio.create_task(work)
     try:
-        await asyncio.wait([loop, task], return_when=asyncio.FIRST_COMPLETED)
-        if loop.done():
-            raise loop.exception() or AssertionError("the loop has ended")
-        task.result()
+        await asyncio.wait([endless_task, work_task], return_when=asyncio.FIRST_COMPLETED)
+        if endless_task.done():
+            raise endless_task.exception() or AssertionError("the loop has ended")
+        work_task.result()
     finally:
-        loop.cancel()
-        task.cancel()
+        endless_task.cancel()
+        work_task.cancel()

@@ -32,10 +32,10 @@ def startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
     Only PYTHONPATH entries outside this source tree count.
     """
-    read = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLE_PREFIXES)}
-    read.pop("PYTHONUNBUFFERED", None)  # containers often set it, and `environment` leaves it out
-    paths = set(read.pop("PYTHONPATH", "").split(os.pathsep)) - {"", *SOURCES.split(os.pathsep)}
-    return read | {"PYTHONPATH": os.pathsep.join(sorted(paths))}
+    variables = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLE_PREFIXES)}
+    variables.pop("PYTHONUNBUFFERED", None)  # containers often set it, and `environment` leaves it out
+    paths = set(variables.pop("PYTHONPATH", "").split(os.pathsep)) - {"", *SOURCES.split(os.pathsep)}
+    return variables | {"PYTHONPATH": os.pathsep.join(sorted(paths))}
 
 
 class ForkServerPool:
@@ -52,7 +52,9 @@ class ForkServerPool:
         is_module = command[:2] == [sys.executable, "-m"] and command[2] != NEVER_FORKED
         if not is_module or startup_variables(options["env"]) != self._startup_variables:
             return subprocess.Popen(command, **options)
-        server, log = next(self._round_robin), options["stderr"].fileno()
+
+        server = next(self._round_robin)
+        log = options["stderr"].fileno()
         with open(os.devnull, "rb") as devnull:
             return server.start(command, options["env"], options["cwd"], devnull.fileno(), log, log)
 

@@ -46,14 +46,16 @@ async def load(
             await clients.enter_async_context(client)
             writer = _Writer(number, client, random.Random(f"{seed}/{number}"), keys_per_writer)
             tasks.append(asyncio.create_task(writer.run(stop)))
+
         try:
             yield
         finally:
             stop.set()
-            ends = await asyncio.gather(*tasks, return_exceptions=True)
-        for end in ends:
-            if isinstance(end, BaseException):
-                raise end
+            results = await asyncio.gather(*tasks, return_exceptions=True)
+
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
 
 
 class _Writer:

@@ -21,11 +21,14 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Host]
     """Three hosts by default, which also have the names of the StatefulSet's pods. Its Services lead to the first."""
     if why := namespaces.skip_reason():
         pytest.skip(why)
-    network = namespaces.Network(tmp_path, [f"n{number + 1}" for number in range(getattr(request, "param", 3))])
+
+    count = getattr(request, "param", 3)
+    network = namespaces.Network(tmp_path, [f"n{number + 1}" for number in range(count)])
     hosts = list(network.hosts.values())
     with network.names.open("a") as names:
         names.writelines(f"{host.address} kvstore-{number}.kvstore-peers\n" for number, host in enumerate(hosts))
         names.write(f"{hosts[0].address} kvstore kvstore.default.svc kvstore-all.default.svc.cluster.local\n")
+
     with network:
         yield hosts
 
@@ -33,11 +36,14 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Host]
 def check_failover(hosts: list[Host], endpoints: list[str], env: dict[str, str]) -> None:
     env = env | {"KV_ENDPOINTS": ",".join(endpoints), "KV_TIMEOUT": "60"}
     hosts[0].run("kv", "put", "name", "before", "--level", "all", env=env)
+
     status = json.loads(hosts[0].run("kv", "status", "--output", "json", env=env))
     # A node advertises the name in its certificate, not the address that the name resolves to.
     assert [member["http"] for member in status["members"]] == endpoints
+
     leader = [member["name"] for member in status["members"]].index(status["leader"])
     hosts[leader].power_off()
+
     for host, endpoint in zip(hosts, endpoints, strict=True):
         if host is not hosts[leader]:
             host.run("kv", "put", "name", host.name, "--endpoints", endpoint, env=env)
@@ -52,7 +58,10 @@ class StatefulSet:
     """Runs the pods of the manifest on `hosts`. `commands` are those of its instructions."""
 
     def __init__(self, hosts: list[Host], folder: Path) -> None:
-        self._hosts, self._env, self._certs = hosts, environment_with_kv(folder), folder / "certs"
+        self._hosts = hosts
+        self._env = environment_with_kv(folder)
+        self._certs = folder / "certs"
+
         text = (DEPLOY / "kubernetes/statefulset.yml").read_text()
         self.commands = re.findall(r"(?m)^#   (.*)$", text)
         make_certificates = "\n".join(self.commands).partition("kubectl")[0]
@@ -60,9 +69,11 @@ class StatefulSet:
         subprocess.run(
             ["sh", "-ec", make_certificates.replace("0 1 2", numbers)], cwd=folder, env=self._env, check=True
         )
+
         (manifest,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "StatefulSet")
         (self._container,) = manifest["spec"]["template"]["spec"]["containers"]
         self.variables = {each["name"]: each.get("value", "$(KV_NAME)") for each in self._container["env"]}
+
         self.anonymous = self._env | {"KV_CACERT": f"{self._certs}/ca.pem", "KV_TIMEOUT": "60"}
         client = self._certs / "client-root"
         self.root = self.anonymous | {"KV_CERT": f"{client}.pem", "KV_KEY": f"{client}-key.pem"}

@@ -53,6 +53,7 @@ def skip_reason() -> str:
         return f"hosts of their own need {', '.join(absent)} (util-linux, iproute2)"
     if os.geteuid() != 0:
         return "hosts of their own need root"
+
     command = [*_unshare_command(), "ip", "link", "add", "probe", "type", "bridge"]
     done = subprocess.run(command, capture_output=True, text=True)
     return f"no namespaces here: {done.stderr.strip()}" if done.returncode else ""
@@ -68,7 +69,9 @@ class Process:
     """A process on a host. Its output goes to a file on that host's disk."""
 
     def __init__(self, host: "Host", name: str, child: "subprocess.Popen[bytes]") -> None:
-        self._host, self._name, self._child = host, name, child
+        self._host = host
+        self._name = name
+        self._child = child
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Send the signal, and return the exit code."""
@@ -90,7 +93,9 @@ class Host:
     """A simulated host. `directory` is its disk, mounted at DISK; it survives `power_off`."""
 
     def __init__(self, network: "Network", name: str, address: str, directory: Path) -> None:
-        self.name, self.address, self.directory = name, address, directory
+        self.name = name
+        self.address = address
+        self.directory = directory
         self.processes: list[Process] = []
         self._network = network
         self._init: subprocess.Popen[bytes] | None = None
@@ -110,9 +115,11 @@ class Host:
             sys.executable,
             _INIT_PROGRAM,
         ]
+
         with (self.directory / "boot.log").open("ab") as log:
             command = [*_unshare_command(), "sh", "-c", _BOOT_SCRIPT, "boot", *arguments]
             self._init = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
+
         assert self._init.stdout is not None
         assert self._init.stdout.readline() == b"up\n"
         (self.pid,) = children(self._init.pid)
@@ -122,6 +129,7 @@ class Host:
         """Kill all the host's processes at once, without notice to peers. Idempotent."""
         if self._init is None:
             return
+
         self._network.disconnect(self)  # first, or the kernel would tell peers about the closed connections
         if self.pid:
             os.kill(self.pid, signal.SIGKILL)  # the kernel kills all other processes in the namespace first
@@ -130,7 +138,9 @@ class Host:
         self._init.wait()
         assert self._init.stdout is not None
         self._init.stdout.close()
-        self._init, self.pid = None, 0
+
+        self._init = None
+        self.pid = 0
         for process in self.processes:
             process.wait()
         self.processes.clear()
@@ -218,6 +228,7 @@ class Network:
         """Connect the host to the switch."""
         if host is self._switch:
             return
+
         port = ["link", "add", host.name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid)]
         # The switch has its own /proc, where the host's pid would be unknown.
         subprocess.run(["nsenter", f"--net=/proc/{self._switch.pid}/ns/net", "ip", *port], check=True)

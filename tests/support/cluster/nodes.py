@@ -28,7 +28,8 @@ class ExtraNodes:
     def reserve_addresses(self, name: str) -> str:
         """Reserve ports for `name`, and return its peer address."""
         http, peer = reserved_ports(2, self._directory)
-        self.http[name], self.peer[name] = f"http://{HOST}:{http}", f"{HOST}:{peer}"
+        self.http[name] = f"http://{HOST}:{http}"
+        self.peer[name] = f"{HOST}:{peer}"
         return self.peer[name]
 
     def start(self, name: str, join: str = "", data_dir: Path | None = None, *flags: str) -> None:
@@ -76,15 +77,7 @@ async def wait_for_log(cluster: Cluster, name: str, text: str) -> None:
 def serve_until_refused(cluster: Cluster, name: str) -> subprocess.CompletedProcess[str]:
     """Run the node's directory as a single-node cluster, and wait for it to exit. It must refuse to start."""
     node = cluster.topology.node(name)
-    command = [
-        sys.executable,
-        "-m",
-        "kvcli",
-        "serve",
-        "--name",
-        name,
-        "--data-dir",
-        str(cluster.topology.data_dir(name)),
-    ]
+    data_dir = cluster.topology.data_dir(name)
+    command = [sys.executable, "-m", "kvcli", "serve", "--name", name, "--data-dir", str(data_dir)]
     command += ["--listen", f"127.0.0.1:{node.http_port}", "--listen-peer", node.peer, "--log-format", "json"]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)

@@ -41,7 +41,8 @@ async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 async def read_request(reader: asyncio.StreamReader) -> bytes:
     """Read one HTTP message that has a Content-Length or no body."""
     head = await reader.readuntil(b"\r\n\r\n")
-    length = next((int(line[15:]) for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")), 0)
+    lines = head.lower().split(b"\r\n")
+    length = next((int(line.partition(b":")[2]) for line in lines if line.startswith(b"content-length:")), 0)
     return head + await reader.readexactly(length)
 
 
@@ -60,10 +61,12 @@ async def flaky_proxy(endpoint: str, rng: random.Random, fault_rate: float) -> A
                 fault = rng.choice(["before", "after", "within"]) if rng.random() < fault_rate else ""
                 if fault == "before":
                     return
+
                 upstream.write(request)
                 response = await read_request(upstream_reader)
                 if fault == "after":
                     return
+
                 writer.write(response[: len(response) // 2] if fault else response)
                 await writer.drain()
                 if fault:

@@ -99,14 +99,15 @@ class FrameClient:
 
     def received_frames(self) -> list[Frame]:
         """The frames received since the last call."""
-        found, written = [], bytes(self.transport.written)
+        frames = []
+        written = bytes(self.transport.written)
         self.transport.written.clear()
         while written:
             high, low, kind, flags, stream = f.head_of(written)
             end = f.HEAD_BYTES + (high << 8 | low)
-            found.append(Frame(kind, flags, stream, written[f.HEAD_BYTES : end]))
+            frames.append(Frame(kind, flags, stream, written[f.HEAD_BYTES : end]))
             written = written[end:]
-        return found
+        return frames
 
     def decode_headers(self, frame: Frame) -> dict[str, str]:
         """The decoded headers of a frame."""
@@ -115,7 +116,8 @@ class FrameClient:
     async def response(self, stream: int) -> tuple[dict[str, str], bytes]:
         """Return the headers (including trailers) and the body of a response, which must need no further input."""
         await run_until_idle()
-        fields, body = {}, b""
+        fields = {}
+        body = b""
         for frame in self.received_frames():
             if frame.stream == stream and frame.kind == f.HEADERS:
                 fields |= self.decode_headers(frame)

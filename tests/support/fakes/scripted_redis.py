@@ -24,6 +24,7 @@ class ScriptedRedisServer:
                     length = int((await reader.readline())[1:])
                     parts.append((await reader.readexactly(length + 2))[:-2])
                 self.commands.append(b" ".join(parts))
+
                 reply = self._script.pop(0)
                 if reply is None:
                     return

@@ -10,7 +10,9 @@ from kvstore.client.transport import AttemptFailed, Reply, Request, TimedOut
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
 
-A, B, C = "http://a:1", "http://b:1", "http://c:1"
+A = "http://a:1"
+B = "http://b:1"
+C = "http://c:1"
 
 WRITTEN = Reply(
     200,
@@ -71,6 +73,7 @@ class ScriptedTransport:
             self.attempts.append((endpoint, request))
             self.granted.append((total_s, idle_s))
             step = self.script(endpoint, len(self.attempts))
+
         if isinstance(step, TimedOut):
             self.clock_s += min(total_s, idle_s)
         if isinstance(step, AttemptFailed):

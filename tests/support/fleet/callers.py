@@ -27,7 +27,8 @@ async def send_requests(url: str, stop: asyncio.Event) -> Outcomes:
         session: aiohttp.ClientSession, method: str, path: str, size: int, pause_s: float
     ) -> None:
         while not stop.is_set():
-            began, outcome = time.monotonic(), ""
+            began = time.monotonic()
+            outcome = ""
             try:
                 data = b"x" * size if method == "POST" else None
                 async with session.request(method, f"{url}{path}", data=data) as answer:
@@ -37,6 +38,7 @@ async def send_requests(url: str, stop: asyncio.Event) -> Outcomes:
                 outcome = "cut"
             except aiohttp.ClientError as error:
                 outcome = repr(error)
+
             outcomes[method, outcome] += 1
             if outcome != "200" or time.monotonic() - began > _LONG_S:
                 took = f"after {time.monotonic() - began:.1f} s"
@@ -45,10 +47,10 @@ async def send_requests(url: str, stop: asyncio.Event) -> Outcomes:
 
     async with aiohttp.ClientSession() as session:
         await asyncio.gather(
-            *(send_repeatedly(session, "GET", "/kb", 1_000, 0.1) for _ in range(8)),
-            *(send_repeatedly(session, "GET", "/slow", 1_000, 0.1) for _ in range(4)),
-            *(send_repeatedly(session, "GET", "/big", _LARGE_BODY_BYTES, 1.0) for _ in range(2)),
-            *(send_repeatedly(session, "POST", "/", 1_000, 0.1) for _ in range(4)),
+            *(send_repeatedly(session, "GET", "/kb", size=1_000, pause_s=0.1) for _ in range(8)),
+            *(send_repeatedly(session, "GET", "/slow", size=1_000, pause_s=0.1) for _ in range(4)),
+            *(send_repeatedly(session, "GET", "/big", _LARGE_BODY_BYTES, pause_s=1.0) for _ in range(2)),
+            *(send_repeatedly(session, "POST", "/", size=1_000, pause_s=0.1) for _ in range(4)),
         )
     return outcomes
 

@@ -36,9 +36,12 @@ class AgentProcess:
                 env=self._env,
                 stderr=out,
             )
+
         wait_for(lambda: b'"event": "agent"' in log.read_bytes())
         entry = next(json.loads(line) for line in log.read_text().splitlines() if '"event": "agent"' in line)
-        self.dns, self.consul, self.http = entry.get("dns"), entry.get("consul"), f"http://{entry['http']}"
+        self.dns = entry.get("dns")
+        self.consul = entry.get("consul")
+        self.http = f"http://{entry['http']}"
         self._env["KV_AGENT"] = self.http
 
     def kv(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -50,9 +53,9 @@ class AgentProcess:
         return subprocess.run(command, env=self._env, capture_output=True, text=True, timeout=PATIENCE_S)
 
     def json(self, *arguments: str) -> Any:
-        ran = self.kv(*arguments, "-o", "json")
-        assert ran.stdout, ran.stderr
-        return json.loads(ran.stdout)
+        done = self.kv(*arguments, "-o", "json")
+        assert done.stdout, done.stderr
+        return json.loads(done.stdout)
 
     def stop(self) -> None:
         self.process.terminate()

@@ -84,9 +84,9 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
         ("FLEET_RECONCILE_S", 0.05),
         ("FLEET_CONTROLLER_STEP_S", 0.1),
         ("FLEET_MIN_UPTIME_S", 0.2),
+        ("FLEET_CRASHES_MAX", 1),
     ):
         monkeypatch.setattr(limits, name, value)
-    monkeypatch.setattr(limits, "FLEET_CRASHES_MAX", 1)
     monkeypatch.setattr("kvfleet.host.assignments._KEY_SHARING_INTERVAL_S", 0.1)
     running: list[InProcessHost] = []
 
@@ -99,6 +99,7 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
         return host
 
     yield start
+
     for host in running:
         await host.stack.aclose()
     for host in running:
@@ -108,12 +109,12 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
 async def wait_until_placeable(*hosts: InProcessHost) -> None:
     """Waits until the controller, which is one of `hosts`, can place instances on all of them."""
     names = {host.agent.name for host in hosts}
-    await eventually(
-        lambda: any(
-            host.controller.is_leader and names <= host.controller._statuses.keys() & host.agent.registry.hosts.keys()
-            for host in hosts
-        )
-    )
+
+    def can_place(host: InProcessHost) -> bool:
+        controller = host.controller
+        return controller.is_leader and names <= controller._statuses.keys() & host.agent.registry.hosts.keys()
+
+    await eventually(lambda: any(map(can_place, hosts)))
 
 
 async def wait_until_connected(agent: Agent) -> None:

@@ -22,14 +22,19 @@ def make_wheel(folder, name, version, modules=None, requires=(), python=""):
     """Write a wheel into `folder` and return its file name. Self-contained, since BACKEND includes its source."""
     import zipfile
 
-    info, file = f"{name}-{version}.dist-info", f"{name}-{version}-py3-none-any.whl"
+    info = f"{name}-{version}.dist-info"
+    file = f"{name}-{version}-py3-none-any.whl"
     metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
-    metadata += [f"Requires-Dist: {each}" for each in requires] + [f"Requires-Python: {python}"] * bool(python)
+    metadata += [f"Requires-Dist: {requirement}" for requirement in requires]
+    if python:
+        metadata.append(f"Requires-Python: {python}")
+
     members = (modules or {f"{name}.py": ""}) | {
         f"{info}/METADATA": "\n".join(metadata) + "\n",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
     members[f"{info}/RECORD"] = "".join(f"{member},,\n" for member in [*members, f"{info}/RECORD"])
+
     with zipfile.ZipFile(f"{folder}/{file}", "w") as archive:
         for member, text in members.items():
             archive.writestr(zipfile.ZipInfo(member), text)
@@ -74,12 +79,15 @@ class Index:
     """A simple repository (PEP 503) at `url`."""
 
     def __init__(self, folder: Path, url: str) -> None:
-        self.folder, self.url = folder, url
+        self.folder = folder
+        self.url = url
 
     def add(self, name: str, version: str, *requires: str) -> str:
         """Publish a version, and return its line for a requirements file with hashes."""
-        (folder := self.folder / name).mkdir(exist_ok=True)
+        folder = self.folder / name
+        folder.mkdir(exist_ok=True)
         file = make_wheel(folder, name, version, requires=requires)
+
         digests = {wheel.name: hashlib.sha256(wheel.read_bytes()).hexdigest() for wheel in folder.glob("*.whl")}
         links = (f'<a href="{wheel}#sha256={digest}">{wheel}</a>\n' for wheel, digest in digests.items())
         (folder / "index.html").write_text("<!DOCTYPE html>\n" + "".join(links))

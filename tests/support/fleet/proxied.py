@@ -80,6 +80,7 @@ class ProxiedHost:
             "PATH": "/usr/bin:/bin",
             "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
         }
+
         (directory / "app.py").write_text(APPLICATION)
         (directory / "agent.toml").write_text(
             f'[agent]\nname = "{name}"\nlisten = "127.0.0.1:{self.api}"\nlisten_proxy = "127.0.0.1:{self.port}"\n'
@@ -149,7 +150,8 @@ def proxied_host(directory: Path, endpoints: str, settings: str = "", name: str 
 def steady_requests(host: ProxiedHost, name: str, path: str, per_s: float) -> Iterator[list[tuple[float, int, str]]]:
     """Sends requests while its block runs. Collects the time, the status (0 for none) and the instance of each."""
     results: list[tuple[float, int, str]] = []
-    stop, senders = threading.Event(), 8
+    stop = threading.Event()
+    senders = 8
 
     def send(due: float) -> None:
         while not stop.wait(max(0.0, due - time.monotonic())):
@@ -165,6 +167,7 @@ def steady_requests(host: ProxiedHost, name: str, path: str, per_s: float) -> It
     threads = [threading.Thread(target=send, args=(time.monotonic() + n / per_s,)) for n in range(senders)]
     for thread in threads:
         thread.start()
+
     try:
         yield results
     finally:

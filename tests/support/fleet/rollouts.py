@@ -19,7 +19,8 @@ from kvfleet.deploy.releases import (
     serving_target,
 )
 
-SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
+SUCCESS = DeploymentStatus.SUCCESS
+FAILED = DeploymentStatus.FAILED
 
 
 @dataclass
@@ -52,7 +53,7 @@ class SimulatedFleet:
     def deploy(self, behaviour: str = "", **spec: object) -> None:
         number = len(self.releases) + 1
         self.spec = msgspec.structs.replace(self.spec, **spec)
-        self.releases[number] = Release(self.spec, 0)
+        self.releases[number] = Release(self.spec, created_at_ms=0)
         self.behaviour[number] = behaviour
         held = serving_target(self.service, self.rollout)[1] if number > 1 else 0
         self.service = Service(number, self.spec.replicas, held)
@@ -60,8 +61,8 @@ class SimulatedFleet:
     def ready(self) -> int:
         return sum(
             task.ready
-            for name, each in self.statuses.items()
-            for task in each.tasks.values()
+            for name, status in self.statuses.items()
+            for task in status.tasks.values()
             if name not in self.silent_since
         )
 
@@ -84,9 +85,9 @@ class SimulatedFleet:
         """Changes the status of every instance of a release."""
         for name, status in self.statuses.items():
             changed = {
-                key: msgspec.structs.replace(each, **fields)
-                for key, each in status.tasks.items()
-                if each.release == number
+                task_id: msgspec.structs.replace(task, **fields)
+                for task_id, task in status.tasks.items()
+                if task.release == number
             }
             self.statuses[name] = msgspec.structs.replace(status, tasks=status.tasks | changed)
 
@@ -100,38 +101,49 @@ class SimulatedFleet:
         for name in self.names:
             silent_s = self.now_s - self.silent_since.get(name, self.now_s)
             alive = silent_s < limits.FLEET_LEASE_S
+            lost = silent_s >= limits.FLEET_HOST_LOST_S
             drain = {"draining": name in self.draining, "returning": name in self.returning}
-            hosts[name] = HostState(
-                self.runs[name], self.statuses[name], alive, silent_s >= limits.FLEET_HOST_LOST_S, **drain
-            )
+            hosts[name] = HostState(self.runs[name], self.statuses[name], alive, lost, **drain)
+
         now_ms = self.now_s * 1000
         self.rollout, changed = step("shop", self.service, self.rollout, self.releases.__getitem__, hosts, now_ms)
         self.runs |= changed
 
     def step_host(self, name: str) -> None:
-        run, status = self.runs[name], self.statuses[name]
-        prepared, tasks = dict(status.prepared), dict(status.tasks)
+        run = self.runs[name]
+        status = self.statuses[name]
+        prepared = dict(status.prepared)
+        tasks = dict(status.tasks)
+
         for key in run.prepare:
             fails = self.behaviour[int(key.rpartition("/")[2])] == "not installable"
-            if name not in self.stuck:
-                prepared[key] = "no such version\nERROR: none" if fails else "no room" if name in self.full else ""
+            if name in self.stuck:
+                continue
+            if fails:
+                prepared[key] = "no such version\nERROR: none"
+            else:
+                prepared[key] = "no room" if name in self.full else ""
+
         for task_id in [each for each in tasks if each not in run.tasks]:
             if self.rng.random() < 0.5:
                 del tasks[task_id]
-        for task_id, each in run.tasks.items():
-            behaviour = self.behaviour[each.release]
+
+        for task_id, assigned in run.tasks.items():
+            behaviour = self.behaviour[assigned.release]
             if task_id not in tasks:
                 self.started.append(task_id)
-                tasks[task_id] = TaskStatus(each.service_name, each.release)
+                tasks[task_id] = TaskStatus(assigned.service_name, assigned.release)
             if self.spec.exact_port and (holder := next(iter(tasks))) != task_id:
-                tasks[task_id] = TaskStatus(each.service_name, each.release, blocked_by=holder)
+                tasks[task_id] = TaskStatus(assigned.service_name, assigned.release, blocked_by=holder)
             elif task_id not in status.tasks:
                 continue
             elif behaviour == "crashes" and self.rng.random() < 0.3:
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], failed=True, problem="exit 3", log=("boom",))
             elif name in self.crashing:  # it is briefly ready now and then
-                crashes, ready = limits.FLEET_CRASHES_MAX, self.rng.random() < 0.2
+                crashes = limits.FLEET_CRASHES_MAX
+                ready = self.rng.random() < 0.2
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], crashes=crashes, ready=ready, problem="exit 3")
             elif not behaviour and self.rng.random() < 0.3:
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], ready=True)
+
         self.statuses[name] = msgspec.structs.replace(status, prepared=prepared, tasks=tasks)

@@ -64,6 +64,7 @@ class MultiHostFleet:
             shutil.copy(self.operator.directory / "kv-production" / f"{node}.pyz", self.hosts[host].directory)
             self.kv("cluster", "install", f"{node}.pyz", "--root", DISK, host=self.hosts[host])
             self.start_node(host)
+
         admin = {"KV_CONFIG": "kv-production/admin.toml"}
         wait_for(lambda: "leader n" in self.kv("status", code=None, **admin), within_s=120)
         self.run_in_shell("kv user passwd root", **admin)
@@ -84,6 +85,7 @@ class MultiHostFleet:
             f'[agent]\nservices = ["*"]\nuser = "{self.user}"\n{proxy}'
             f'listen_dns = "{host}:8600"\nlisten_consul = "{host}:8500"\n'
         )
+
         shutil.copy(self.operator.directory / CA, machine.directory)
         credentials = {"KV_CACERT": "ca.pem", "KV_USER": f"agent-{host}", "KV_PASSWORD": PASSWORD}
         words = [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml"]
@@ -110,7 +112,8 @@ class MultiHostFleet:
     @contextmanager
     def steady_load(self, *arguments: str) -> Iterator[dict[str, int]]:
         """Runs `tests.support.fleet.steady_load` during the block; afterwards the dictionary has its outcomes."""
-        words, outcomes = [sys.executable, "-m", "tests.support.fleet.steady_load", *arguments], {}
+        words = [sys.executable, "-m", "tests.support.fleet.steady_load", *arguments]
+        outcomes = {}
         process = self.operator.start("load", *words, env=environment())
         try:
             yield outcomes
@@ -131,6 +134,7 @@ class MultiHostFleet:
             yield
         finally:
             process.end()
+
         log = (self.operator.directory / f"{name}.log").read_text()
         outcomes = {(method, outcome): count for method, outcome, count in json.loads(log.splitlines()[-1])}
         assert outcomes.pop(("GET", "200")) > 100
@@ -146,6 +150,7 @@ def fleet(world_readable_dir: Path) -> Iterator[MultiHostFleet]:
         pytest.skip(why)
     if shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None:
         pytest.skip("needs haproxy")
+
     with Network(world_readable_dir, [*HOSTS, "desk"]) as hosts:
         index = world_readable_dir / "wheels"
         index.mkdir()
@@ -153,6 +158,7 @@ def fleet(world_readable_dir: Path) -> Iterator[MultiHostFleet]:
             wheels.shop(index, f"1.{minor}")
         for host in hosts.values():
             shutil.copytree(index, host.directory / "wheels")
+
         fleet = MultiHostFleet(hosts)
         try:
             fleet.create_store()

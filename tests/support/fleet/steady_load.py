@@ -46,7 +46,8 @@ async def stream(session: aiohttp.ClientSession, url: str, outcomes: Counter[str
 
 
 async def main(urls: list[str], stream_url: str | None) -> None:
-    stop, outcomes = asyncio.Event(), Counter[str]()
+    stop = asyncio.Event()
+    outcomes = Counter[str]()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as requests:
         streaming = requests.create_task(stream(session, stream_url, outcomes) if stream_url else asyncio.sleep(0))

@@ -61,9 +61,9 @@ server.server_close()
 
 def shop(directory: Path, version: str, before: str = "", needs: str = "") -> None:
     """Write a wheel of the package shop. It runs the code `before` at startup, and depends on `needs`."""
-    metadata = f"Metadata-Version: 2.1\nName: shop\nVersion: {version}\n" + (
-        f"Requires-Dist: {needs}\n" if needs else ""
-    )
+    metadata = f"Metadata-Version: 2.1\nName: shop\nVersion: {version}\n"
+    if needs:
+        metadata += f"Requires-Dist: {needs}\n"
     info = f"shop-{version}.dist-info"
     files = {
         "shop/__init__.py": "",
@@ -71,11 +71,13 @@ def shop(directory: Path, version: str, before: str = "", needs: str = "") -> No
         f"{info}/METADATA": metadata,
         f"{info}/WHEEL": "Wheel-Version: 1.0\nGenerator: tests\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
+
     record = ""
     for name, text in files.items():
         digest = base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).rstrip(b"=").decode()
         record += f"{name},sha256={digest},{len(text.encode())}\n"
     files[f"{info}/RECORD"] = record + f"{info}/RECORD,,\n"
+
     with zipfile.ZipFile(directory / f"shop-{version}-py3-none-any.whl", "w") as wheel:
         for name, text in files.items():
             wheel.writestr(name, text)

@@ -39,21 +39,44 @@ class Fault(NamedTuple):
 
 FAULTS = [
     Fault(
-        "kill", "SIGKILL for one node", ["n2"], "leader", 10, 14, ["election: term 3 to 4, n1 leads", "n2: another pid"]
+        "kill",
+        "SIGKILL for one node",
+        ["n2"],
+        "leader",
+        start_s=10,
+        end_s=14,
+        effects=["election: term 3 to 4, n1 leads", "n2: another pid"],
     ),
-    Fault("pause", "One node is paused and resumed", ["n4"], "follower", 16.5, 19, ["no answer from n4"]),
+    Fault(
+        "pause",
+        "One node is paused and resumed",
+        ["n4"],
+        "follower",
+        start_s=16.5,
+        end_s=19,
+        effects=["no answer from n4"],
+    ),
     Fault(
         "partition",
         "Cut off from all others",
         ["n1"],
         "leader alone",
-        22,
-        28,
-        ["election: term 4 to 5, n5 leads", "23 writes refused"],
+        start_s=22,
+        end_s=28,
+        effects=["election: term 4 to 5, n5 leads", "23 writes refused"],
     ),
-    Fault("delay", "All links of one node are slow", ["n3"], "80 ms", 31, 36, ["answers of n3: 4 ms to 165 ms"]),
-    Fault("clock", "The wall clock jumps", ["n5"], "+2 h", 33, 38, ["alarm clock_drift"]),
+    Fault(
+        "delay",
+        "All links of one node are slow",
+        ["n3"],
+        "80 ms",
+        start_s=31,
+        end_s=36,
+        effects=["answers of n3: 4 ms to 165 ms"],
+    ),
+    Fault("clock", "The wall clock jumps", ["n5"], "+2 h", start_s=33, end_s=38, effects=["alarm clock_drift"]),
 ]
+# The node, its term, and the seconds at which its leadership begins and ends.
 LEADERS = [("n2", 3, 0.0, 10.0), ("n1", 4, 10.9, 22.6), ("n5", 5, 23.4, 49.0)]
 
 
@@ -79,16 +102,19 @@ class _HistoryBuilder:
 
     def __init__(self, seed: int, kind: str, rate: float) -> None:
         self.rng = random.Random(seed)
-        self.kind, self.rate = kind, rate
+        self.kind = kind
+        self.rate = rate
         self.sink = io.BytesIO()
         self.recorder = Recorder(self.sink, lambda: START_NS + self.now)
         self.now = 0
         self.due: list[tuple[int, int, Callable[[], None]]] = []
+        # The writes of each key: time, value, revision and level.
         self.keys: dict[str, list[tuple[int, Any, int, str]]] = {}
         self.pending: dict[str, int] = {}
         self.revision = 100
         self.written = 0
         self.processes = 100
+
         for client in range(8):
             self.at(client * 0.01, lambda client=client: self.invoke(f"c{client}", self.new_process()))
         for node in NODES:
@@ -97,9 +123,14 @@ class _HistoryBuilder:
         for fault in FAULTS:
             self.at(fault.start_s, lambda fault=fault: self.recorder.fault(fault.fault, fault.detail, fault.nodes[0]))
         self.at(48, self.finish)
+
         while self.due:
             self.now, _, action = heapq.heappop(self.due)
             action()
+
+    @property
+    def now_s(self) -> float:
+        return self.now / SECOND_NS
 
     def at(self, second: float, action: Callable[[], None]) -> None:
         heapq.heappush(self.due, (round(second * SECOND_NS), len(self.due) + self.processes * 1_000, action))
@@ -113,64 +144,83 @@ class _HistoryBuilder:
         return self.processes
 
     def leader(self) -> str | None:
-        return next((node for node, _, begins, ends in LEADERS if begins <= self.now / SECOND_NS < ends), None)
+        return next((node for node, _, begins, ends in LEADERS if begins <= self.now_s < ends), None)
 
     def is_down(self, node: str) -> bool:
-        return any(f.start_s <= self.now / SECOND_NS < f.end_s for f in FAULTS[:2] if node in f.nodes)
+        return any(fault.start_s <= self.now_s < fault.end_s for fault in FAULTS[:2] if node in fault.nodes)
 
     def is_isolated(self, node: str) -> bool:
-        return node == "n1" and FAULTS[2].start_s <= self.now / SECOND_NS < FAULTS[2].end_s
+        return node == "n1" and FAULTS[2].start_s <= self.now_s < FAULTS[2].end_s
 
     def observe(self, node: str) -> None:
         if self.is_down(node):
             self.recorder.observe(node, {"role": None})
             return
-        term = max((term for _, term, begins, _ in LEADERS if begins <= self.now / SECOND_NS), default=3)
+
+        term = max((term for _, term, begins, _ in LEADERS if begins <= self.now_s), default=3)
         if self.is_isolated(node):
             term = 4
-        leads = any(n == node and t == term and b <= self.now / SECOND_NS < e for n, t, b, e in LEADERS)
-        role = "leader" if leads else "follower" if self.leader() or self.is_isolated(node) else "candidate"
+        leads = any(
+            leader == node and its_term == term and begins <= self.now_s < ends
+            for leader, its_term, begins, ends in LEADERS
+        )
+        if leads:
+            role = "leader"
+        elif self.leader() or self.is_isolated(node):
+            role = "follower"
+        else:
+            role = "candidate"
         self.recorder.observe(node, {"term": term, "role": role, "commit_index": self.revision, "reachable": True})
 
     def invoke(self, client: str, process: int) -> None:
         """Run one operation of a client, and schedule its next one."""
         if self.now >= 48 * SECOND_NS:
             return
+
         workload, level = self.rng.choice([("register", "quorum")] * 4 + [("levels", "one"), ("levels", "all")])
         f = self.rng.choice(["read", "read", "write", "cas" if level == "quorum" else "read"])
-        key = f"{workload}/{int(self.now / SECOND_NS) // 8 * 4 + self.rng.randint(0, 3)}"
+        key = f"{workload}/{int(self.now_s) // 8 * 4 + self.rng.randint(0, 3)}"
         node = self.rng.choice([node for node in NODES if not self.is_down(node)])
-        self.written += f != "read"
-        value = None if f == "read" else self.written if f == "write" else [self.current(key)[1], self.written]
-        bound = 500 if f == "read" and level == "one" else None
+        value = None
+        if f != "read":
+            self.written += 1
+            value = self.written if f == "write" else [self.current(key)[1], self.written]
+        staleness_ms = 500 if f == "read" and level == "one" else None
         line = self.recorder.invoke(
-            process, f, key=key, value=value, client=client, node=node, level=level, max_staleness_ms=bound
+            process, f, key=key, value=value, client=client, node=node, level=level, max_staleness_ms=staleness_ms
         )
-        took = 10 ** self.rng.gauss(0.5, 0.22) * (25 if node == "n3" and 31 <= self.now / SECOND_NS < 36 else 1)
-        lonely = self.leader() is None or (self.is_isolated(node) and level != "one")
+
+        is_slow = node == "n3" and 31 <= self.now_s < 36
+        latency_ms = 10 ** self.rng.gauss(0.5, 0.22) * (25 if is_slow else 1)
+        lacks_quorum = self.leader() is None or (self.is_isolated(node) and level != "one")
         vacuous = self.kind == "vacuous" and 8 * SECOND_NS <= self.now < 40 * SECOND_NS
         if self.kind == "stale" and self.is_isolated(node) and f == "read" and level == "quorum":
-            self.later(took, lambda: self.respond_as_of(line, client, 22 * SECOND_NS))
-        elif lonely or vacuous or (level == "all" and any(map(self.is_down, NODES))):
+            self.later(latency_ms, lambda: self.respond_as_of(line, client, 22 * SECOND_NS))
+        elif lacks_quorum or vacuous or (level == "all" and any(map(self.is_down, NODES))):
             if self.rng.random() < 0.8:
                 self.later(
-                    took, lambda: self.refuse(line, client, "members_unreachable" if level == "all" else "no_quorum")
+                    latency_ms,
+                    lambda: self.refuse(line, client, "members_unreachable" if level == "all" else "no_quorum"),
                 )
             else:
-                self.later(1_000 + took, lambda: self.time_out(line, client))
+                self.later(1_000 + latency_ms, lambda: self.time_out(line, client))
         else:
-            self.later(took * self.rng.uniform(0.2, 0.9), lambda: self.apply(line, client, took * 0.1))
+            self.later(latency_ms * self.rng.uniform(0.2, 0.9), lambda: self.apply(line, client, latency_ms * 0.1))
 
     def current(self, key: str, until: int | None = None) -> tuple[int, Any, int]:
-        held = [each for each in self.keys.get(key, []) if until is None or each[0] <= until]
-        return held[-1][:3] if held else (0, None, 0)
+        writes = [write for write in self.keys.get(key, []) if until is None or write[0] <= until]
+        return writes[-1][:3] if writes else (0, None, 0)
 
     def stale_record(self, key: str) -> tuple[int, Any, int]:
         """The record on a slightly lagging node, which is never older than the last write at ALL."""
-        held = self.keys.get(key, [])
-        behind = self.now - self.rng.randint(0, 300_000_000)
-        kept = [e for at, e in enumerate(held) if e[0] <= behind or any(later[3] == "all" for later in held[at:])]
-        return kept[-1][:3] if kept else (0, None, 0)
+        writes = self.keys.get(key, [])
+        applied_until_ns = self.now - self.rng.randint(0, 300_000_000)
+        visible = [
+            write
+            for position, write in enumerate(writes)
+            if write[0] <= applied_until_ns or any(later[3] == "all" for later in writes[position:])
+        ]
+        return visible[-1][:3] if visible else (0, None, 0)
 
     def apply(self, line: Line, client: str, rest_ms: float) -> None:
         """Apply the operation now; the response follows a little later."""
@@ -191,16 +241,16 @@ class _HistoryBuilder:
             self.pending[key] = self.pending.get(key, 0) + 1
             self.later(self.rng.uniform(5, 40), lambda: self.commit_pending_write(line, client))
         else:
-            at = self.put(key, line.value[1] if line.f == "cas" else line.value, str(line.level))
-            self.later(rest_ms, lambda: self.end(line, client, lambda: self.recorder.ok(line, revision=at)))
+            new_revision = self.put(key, line.value[1] if line.f == "cas" else line.value, str(line.level))
+            self.later(rest_ms, lambda: self.end(line, client, lambda: self.recorder.ok(line, revision=new_revision)))
 
     def commit_pending_write(self, line: Line, client: str) -> None:
         self.pending[str(line.key)] -= 1
         if self.rng.random() < 0.1:
             self.end(line, client, lambda: self.recorder.fail(line, "superseded"))
             return
-        at = self.put(str(line.key), line.value)
-        self.end(line, client, lambda: self.recorder.ok(line, revision=at))
+        revision = self.put(str(line.key), line.value)
+        self.end(line, client, lambda: self.recorder.ok(line, revision=revision))
 
     def put(self, key: str, value: Any, level: str = "one") -> int:
         self.revision += 1
@@ -227,8 +277,8 @@ class _HistoryBuilder:
 
     def finish(self) -> None:
         """Wait for pending operations, then read every key."""
-        for at, key in enumerate(sorted(self.keys)):
-            self.at(48.9 + at / 1_000, lambda key=key: self.final_read(key))
+        for position, key in enumerate(sorted(self.keys)):
+            self.at(48.9 + position / 1_000, lambda key=key: self.final_read(key))
 
     def final_read(self, key: str) -> None:
         line = self.recorder.invoke(self.new_process(), "read", key=key, client=FINAL, node="n3", level="quorum")
@@ -240,6 +290,7 @@ def _results(kind: str, seed: int, builder: _HistoryBuilder, history: History) -
     checks = _checks(history)
     vacuous = ["0 operations succeeded while faults were active; at least 10 are needed"] if kind == "vacuous" else []
     invalid = any(check["verdict"] == "invalid" for check in checks)
+
     faults = [
         {
             **{name: value for name, value in fault._asdict().items() if name not in ("begins", "ends")},
@@ -250,6 +301,7 @@ def _results(kind: str, seed: int, builder: _HistoryBuilder, history: History) -
     ]
     if kind == "vacuous":
         faults[1]["effects"] = []
+
     return {
         "version": 1,
         "verdict": "failed" if invalid else "vacuous" if vacuous else "passed",
@@ -288,7 +340,8 @@ def _operations(history: History) -> dict[str, Any]:
         }
 
     def ok(begins: int, ends: int) -> int:
-        low, high = START_NS + begins * SECOND_NS, START_NS + ends * SECOND_NS
+        low = START_NS + begins * SECOND_NS
+        high = START_NS + ends * SECOND_NS
         return sum(op.outcome == "ok" and low <= (op.t_ns or 0) < high for op in history.operations)
 
     return {
@@ -303,6 +356,11 @@ def _checks(history: History) -> list[dict[str, Any]]:
     weaker = history.select(lambda op: str(op.key).startswith("levels"))
     found = checker.check(registers, "kv", checker.Bounds(seconds_max=2.0))
     witness = found.witness
+    findings = []
+    if witness is not None:
+        problem = f"No order explains these {len(witness.ops)} operations on one key."
+        findings.append({"kind": "not linearizable", "problem": problem, "key": witness.key, "ops": list(witness.ops)})
+
     linearizable = {
         "workload": "register",
         "check": "linearizable",
@@ -310,16 +368,7 @@ def _checks(history: History) -> list[dict[str, Any]]:
         "verdict": str(found.verdict),
         "counts": {"keys": found.keys, "ops": found.ops},
         "broken": len(found.failed),
-        "findings": [
-            {
-                "kind": "not linearizable",
-                "problem": f"No order explains these {len(witness.ops)} operations on one key.",
-                "key": witness.key,
-                "ops": list(witness.ops),
-            }
-        ]
-        if witness is not None
-        else [],
+        "findings": findings,
     }
     return [
         linearizable,
@@ -330,14 +379,21 @@ def _checks(history: History) -> list[dict[str, Any]]:
 
 
 def _check(workload: str | None, name: str, promise: str, result: Result) -> dict[str, Any]:
-    own = {n: getattr(result, n) for n in result.__dataclass_fields__ if n not in Result.__dataclass_fields__}
-    findings = [{"kind": f.kind, "problem": f.problem, "key": None, "ops": list(f.ops)} for f in result.findings]
+    counts = {
+        field: getattr(result, field)
+        for field in result.__dataclass_fields__
+        if field not in Result.__dataclass_fields__
+    }
+    findings = [
+        {"kind": finding.kind, "problem": finding.problem, "key": None, "ops": list(finding.ops)}
+        for finding in result.findings
+    ]
     return {
         "workload": workload,
         "check": name,
         "promise": promise,
         "verdict": str(result.verdict),
-        "counts": own,
+        "counts": counts,
         "broken": result.broken,
         "findings": findings,
     }

@@ -39,7 +39,8 @@ def zone_states(zones: list[int], p: Fraction, zone_p: Fraction) -> list[tuple[N
 
 def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
     """The probabilities of 0 to n failures, computed by adding one node at a time, in integers over one denominator."""
-    fail, live = p.numerator, p.denominator - p.numerator
+    fail = p.numerator
+    live = p.denominator - p.numerator
     weights = [1]
     for _ in range(n):
         weights = [live * stays + fail * grows for stays, grows in zip([*weights, 0], [0, *weights], strict=True)]

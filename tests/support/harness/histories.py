@@ -23,11 +23,16 @@ def op(
     began, ended = at
     outcome = "info" if ended is None else "fail" if fail is not None else "ok"
     operation = Operation(began, began * 1_000_000, began if process is None else process, f, key)
-    operation.value, operation.shown = (None, value) if f == "read" else (value, value)
-    operation.outcome, operation.error = outcome, fail
+    operation.value = None if f == "read" else value
+    operation.shown = value
+    operation.outcome = outcome
+    operation.error = fail
     if ended is not None:
-        operation.answered = operation.ended = ended
-        operation.answered_ns = operation.ended_ns = ended * 1_000_000
+        operation.answered = ended
+        operation.ended = ended
+        operation.answered_ns = ended * 1_000_000
+        operation.ended_ns = ended * 1_000_000
+
     for name, given in fields.items():
         assert hasattr(operation, name)
         setattr(operation, name, given)

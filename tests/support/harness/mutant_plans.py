@@ -36,7 +36,10 @@ _RAFT = {
     ),
     "in-place-rewrite": Case(
         "CorruptData|durability|monotony",
-        plan(_load(5.0), aimed=(AimedFault(1.0, 5.0, "snapshot_taken", "power", SOURCE, 0.05, delay_s=0.01),) * 20),
+        plan(
+            _load(until_s=5.0),
+            aimed=(AimedFault(1.0, 5.0, "snapshot_taken", "power", SOURCE, 0.05, delay_s=0.01),) * 20,
+        ),
     ),
     "vote-forgotten": Case("restarted in term 0|would lose its term", plan(_BLACKOUT)),
     # Only n1 answers the candidate promptly.
@@ -44,9 +47,9 @@ _RAFT = {
         "with the votes of only", plan(fault(1.2, 2.0, "slow-sync", *FIVE[2:], amount=80), lead(1.5, "n2"), nodes=FIVE)
     ),
     "cleared-log": Case(
-        "durability|monotony", plan(_load(1.5), put(1.8, "n1"), put(1.9, "n1"), fault(2.0, 2.1, "kill", *THREE))
+        "durability|monotony", plan(_load(until_s=1.5), put(1.8, "n1"), put(1.9, "n1"), fault(2.0, 2.1, "kill", *THREE))
     ),
-    "late-snapshot": Case("monotony", plan(_load(3.5), fault(1.0, 2.5, "kill", "n3"), tight=True)),
+    "late-snapshot": Case("monotony", plan(_load(until_s=3.5), fault(1.0, 2.5, "kill", "n3"), tight=True)),
     # Only n1 and n3 have the put. n3 forgets it, and forms a majority with n2 before n1 returns.
     "losses-unnoticed": Case(
         "acknowledges entry",

@@ -60,7 +60,9 @@ def _is_legal(order: Sequence[Operation]) -> bool:
             if value is not None and op.revision is not None and not has(op.revision):
                 return False
             continue
+
         if op.outcome == "fail":
+            # A refusal changes nothing, but its reason must hold at this point.
             if op.error == "key_not_found":
                 if value is not None:
                     return False
@@ -75,17 +77,20 @@ def _is_legal(order: Sequence[Operation]) -> bool:
             elif value is not None and revisions[-1] == op.asked_revision:
                 return False
             continue
+
         if op.asked_revision == 0 and value is not None:
             return False
         if op.asked_revision and (value is None or not has(op.asked_revision)):
             return False
         if op.f == "cas" and value != op.value[0]:
             return False
+
         value = op.value[1] if op.f == "cas" else op.value if op.f == "write" else None
         version = 0 if value is None else version + 1
         if value is not None and op.version is not None and op.version != version:
             return False
         revisions.append(op.revision)
         barred.append(set())
+
     known = [revision for revision in revisions if revision is not None]
     return all(a < b for a, b in pairwise(known))

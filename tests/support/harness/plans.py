@@ -12,7 +12,9 @@ def plan(*steps, nodes=THREE, **fields):
     """A plan in which n1 leads from 1 s on. A step is a fault, a request, or a list of one client's requests."""
     faults = [step for step in steps if isinstance(step, PlannedFault)]
     clients = [tuple(step) if isinstance(step, list) else (step,) for step in steps if step not in faults]
-    base = Schedule(0, False, nodes, (), (lead(0.5, "n1"), *faults), tuple(clients))
+    base = Schedule(
+        seed=0, tight=False, nodes=nodes, spares=(), faults=(lead(0.5, "n1"), *faults), clients=tuple(clients)
+    )
     return base._replace(**fields)
 
 
@@ -27,7 +29,7 @@ def lead(at_s, node):
 
 def request(kind, after_s, node, level="quorum", **fields):
     """A request `after_s` after the start, or after its client's previous one."""
-    return Operation(after_s, kind, "k1", node, level, None, 20, 2.0)._replace(**fields)
+    return Operation(after_s, kind, "k1", node, level, condition=None, size=20, timeout_s=2.0)._replace(**fields)
 
 
 def put(*arguments, **fields):

@@ -18,13 +18,19 @@ def random_history(seed: int | random.Random, *, ops_max: int = 6, versions: boo
     operations = _intervals(rng, max(rng.randint(1, ops_max), rng.randint(1, ops_max)))
     register = _Register(rng, versions)
     effects = [op for op in operations if not (op.outcome == "info" and rng.random() < 0.5)]
+
     for op in operations:
         register.choose_request(op)
     for op in sorted(effects, key=lambda op: rng.uniform(op.i, min(op.ended, 3 * ops_max))):
         register.apply(op)
+
     for op in operations:
         if op.outcome == "info":
-            op.shown = op.revision = op.version = op.error = None
+            op.shown = None
+            op.revision = None
+            op.version = None
+            op.error = None
+
     for _ in range(rng.randint(0, 4)):
         _corrupt_result(rng, rng.choice(operations), versions)
     return operations
@@ -39,7 +45,8 @@ def _intervals(rng: random.Random, count: int) -> list[Operation]:
         op = waiting[process]
         if op is not None:
             if op.outcome == "ok":
-                op.ended = op.answered = i
+                op.ended = i
+                op.answered = i
             waiting[process] = None
         elif len(operations) < count:
             f = rng.choice(("read", "read", "write", "write", "cas", "delete"))
@@ -52,9 +59,12 @@ def _intervals(rng: random.Random, count: int) -> list[Operation]:
 
 class _Register:
     def __init__(self, rng: random.Random, versions: bool) -> None:
-        self._rng, self._versions = rng, versions
+        self._rng = rng
+        self._versions = versions
         self._value: Any = None
-        self._revision, self._version, self._store = 0, 0, 0
+        self._revision = 0
+        self._version = 0
+        self._store_revision = 0
 
     def choose_request(self, op: Operation) -> None:
         """Choose the operation's function and arguments."""
@@ -69,18 +79,21 @@ class _Register:
     def apply(self, op: Operation) -> None:
         """Apply the operation: this is its linearization point."""
         if self._rng.random() < 0.3:
-            self._store += 1  # another key was written
+            self._store_revision += 1  # another key was written
         if op.f == "read":
             op.shown = self._value
             self._record_result(op, present=self._value is not None)
             return
+
         error = self._refusal(op)
         if error is not None:
-            op.outcome, op.error = ("fail" if op.outcome == "ok" else "info"), error
+            op.outcome = "fail" if op.outcome == "ok" else "info"
+            op.error = error
             return
-        self._store += 1
+
+        self._store_revision += 1
         self._value = op.value[1] if op.f == "cas" else op.value
-        self._revision = self._store
+        self._revision = self._store_revision
         self._version = 0 if self._value is None else self._version + 1
         self._record_result(op, present=True)
 
@@ -97,25 +110,33 @@ class _Register:
 
     def _record_result(self, op: Operation, *, present: bool) -> None:
         if self._versions and present:
-            op.revision, op.version = self._revision, self._version
+            op.revision = self._revision
+            op.version = self._version
 
 
 def _corrupt_result(rng: random.Random, op: Operation, versions: bool) -> None:
-    what = rng.randint(0, 4 if versions else 2)
-    if op.f == "read" and op.outcome == "ok" and what < 3:
+    corruption = rng.randint(0, 4 if versions else 2)
+    if op.f == "read" and op.outcome == "ok" and corruption < 3:
         op.shown = rng.choice((None, 1, 2, 3))
         if op.shown is None or not versions:
-            op.revision = op.version = None
+            op.revision = None
+            op.version = None
         elif op.revision is None:
-            op.revision, op.version = rng.randint(1, 6), rng.choice((None, 1, 2))
-    elif what == 1 and op.f != "read":
-        op.outcome, op.ended, op.error = "info", NEVER, None
+            op.revision = rng.randint(1, 6)
+            op.version = rng.choice((None, 1, 2))
+    elif corruption == 1 and op.f != "read":
+        op.outcome = "info"
+        op.ended = NEVER
+        op.error = None
         if rng.random() < 0.7:
-            op.revision = op.version = None
-    elif what == 2 and op.f == "write" and op.outcome != "info":
+            op.revision = None
+            op.version = None
+    elif corruption == 2 and op.f == "write" and op.outcome != "info":
         op.outcome = "fail"
-        op.error, op.revision, op.version = "unavailable", None, None
-    elif what == 3 and op.revision is not None:
+        op.error = "unavailable"
+        op.revision = None
+        op.version = None
+    elif corruption == 3 and op.revision is not None:
         op.revision = max(1, op.revision + rng.choice((-1, 1)))
-    elif what == 4:
+    elif corruption == 4:
         op.version = None if op.version is None else max(0, op.version + rng.choice((-1, 0, 1)))

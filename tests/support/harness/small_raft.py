@@ -51,28 +51,33 @@ class Node:
     """One member. Its durable state is `log` up to `synced`, `term`, `voted_for` and `synced_commit`."""
 
     def __init__(self, name: str, cluster: "Cluster") -> None:
-        self.name, self.cluster = name, cluster
+        self.name = name
+        self.cluster = cluster
         self.log: list[Entry] = []
         self.synced = 0
         self.synced_commit = 0
         self.term = 0
         self.voted_for: str | None = None
         self.up = True
-        self.life = 0
+        self.life = 0  # counts its starts, so that the timers of an earlier one do nothing
         self.deviates = False
         self.start()
 
     def start(self) -> None:
         """Start or restart from the durable state."""
-        self.up, self.role, self.leader = True, "follower", None
+        self.up = True
+        self.role = "follower"
+        self.leader = None
         self.life += 1
-        self.commit = self.applied = 0
+        self.commit = 0
+        self.applied = 0
         self.state = State()
         self.votes: set[str] = set()
         self.last_heard = self.cluster.clock.now
-        self.fresh = -1e9  # the moment of which it knows what was committed
+        self.fresh = -1e9  # it knows of every commit up to this time
         self.waiting: dict[int, tuple[int, Respond, str]] = {}
         self.digests: dict[int, int] = {}
+
         self.commit_to(min(self.synced_commit, len(self.log)), replayed=True)
         self.wait_for_leader()
 
@@ -80,11 +85,13 @@ class Node:
         """Kill the node. With `power`, unsynced data is lost too."""
         if not self.up:
             return
+
         self.up = False
         self.role = "follower"
         if power:
             del self.log[self.synced :]
         self.synced = len(self.log)
+
         if self.cluster.bug == "lost tail after restart":
             del self.log[max(0, len(self.log) - 3) :]
             self.synced = len(self.log)
@@ -101,18 +108,24 @@ class Node:
     def wait_for_leader(self) -> None:
         timeout = self.cluster.rng.uniform(ELECTION_MS, 2 * ELECTION_MS)
 
-        def look() -> None:
+        def check_timeout() -> None:
             if self.role == "leader" or self.cluster.clock.now - self.last_heard < timeout:
                 self.wait_for_leader()
             else:
                 self.campaign()
 
-        self.later(max(1.0, self.last_heard + timeout - self.cluster.clock.now), look)
+        self.later(max(1.0, self.last_heard + timeout - self.cluster.clock.now), check_timeout)
 
     def campaign(self) -> None:
-        self.role, self.leader, self.last_heard = "candidate", None, self.cluster.clock.now
-        self.term, self.voted_for, self.votes = self.term + 1, self.name, {self.name}
-        term, last = self.term, self.last_term_and_index()
+        self.role = "candidate"
+        self.leader = None
+        self.last_heard = self.cluster.clock.now
+        self.term += 1
+        self.voted_for = self.name
+        self.votes = {self.name}
+
+        term = self.term
+        last = self.last_term_and_index()
         for other in self.others():
             self.send(other, lambda other=other: other.on_vote_request(self, term, last))
         self.win_if_elected()
@@ -125,9 +138,11 @@ class Node:
         self.see_term(term)
         granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last_term_and_index()
         if granted:
-            self.voted_for, self.last_heard = candidate.name, self.cluster.clock.now
+            self.voted_for = candidate.name
+            self.last_heard = self.cluster.clock.now
             for callback in list(self.cluster.on_vote):
                 callback(self)
+
         own_term = self.term
         self.send(candidate, lambda: candidate.on_vote(self, own_term, granted))
 
@@ -139,21 +154,28 @@ class Node:
 
     def win_if_elected(self) -> None:
         if self.role == "candidate" and len(self.votes) >= self.cluster.majority:
-            self.role, self.leader = "leader", self
+            self.role = "leader"
+            self.leader = self
             for callback in list(self.cluster.on_leader):
                 callback(self)
+
             self.match = {node.name: 0 for node in self.others()}
             self.round = 0
             self.confirmed = {node.name: 0 for node in self.others()}
             self.confirmed_at = {node.name: self.cluster.clock.now for node in self.others()}
             self.sent_at = {0: self.cluster.clock.now}
             self.all_applied = {node.name: 0 for node in self.others()}
-            self.propose(Entry(self.term, ("noop", self.term, self.name), "noop", "", None), None, "quorum")
+
+            noop = Entry(self.term, id=("noop", self.term, self.name), f="noop", key="", value=None)
+            self.propose(noop, respond=None, level="quorum")
             self.heartbeat(self.term)
 
     def see_term(self, term: int) -> None:
         if term > self.term:
-            self.term, self.voted_for, self.role, self.leader = term, None, "follower", None
+            self.term = term
+            self.voted_for = None
+            self.role = "follower"
+            self.leader = None
 
     # Replication.
 
@@ -162,9 +184,11 @@ class Node:
             other = self.log[-1]
             if other.f == entry.f == "write" and other.key != entry.key and entry.random_draw < 0.6:
                 other.value, entry.value = entry.value, other.value
+
         self.log.append(entry)
         if respond is not None:
             self.waiting[len(self.log)] = (self.term, respond, level)
+
         length = len(self.log)
         self.later(self.cluster.sync_ms(), lambda: self.on_synced(length, entry))
         if self.cluster.bug == "lost acknowledged write":
@@ -197,11 +221,14 @@ class Node:
     def heartbeat(self, term: int) -> None:
         if self.role != "leader" or self.term != term:
             return
+
         now = self.cluster.clock.now
         alive = 1 + sum(now - at < STEP_DOWN_MS for at in self.confirmed_at.values())
         if alive < self.cluster.majority and self.cluster.bug != "two leaders acknowledging":
-            self.role, self.last_heard = "follower", now
+            self.role = "follower"
+            self.last_heard = now
             return
+
         self.replicate()
         self.later(HEARTBEAT_MS, lambda: self.heartbeat(term))
 
@@ -218,7 +245,8 @@ class Node:
 
         In real Raft, the leader finds it by probing.
         """
-        low, high = 0, min(len(self.log), len(other.log))
+        low = 0
+        high = min(len(self.log), len(other.log))
         while low < high:
             middle = (low + high + 1) // 2
             if self.log[middle - 1] is other.log[middle - 1]:
@@ -228,7 +256,8 @@ class Node:
         return low
 
     def append_to(self, other: "Node", prev: int, leader_state: LeaderState) -> None:
-        term, entries = self.term, self.log[prev : prev + self.cluster.rng.choice(BATCH_SIZES)]
+        term = self.term
+        entries = self.log[prev : prev + self.cluster.rng.choice(BATCH_SIZES)]
         before = self.log[prev - 1] if prev > 0 else None
         self.send(other, lambda: other.on_append(self, term, prev, before, entries, leader_state))
 
@@ -246,45 +275,56 @@ class Node:
             own_term = self.term
             self.send(leader, lambda: leader.see_term(own_term))
             return
+
         if self.role != "leader":
             self.role = "follower"
-        self.leader, self.last_heard = leader, self.cluster.clock.now
+        self.leader = leader
+        self.last_heard = self.cluster.clock.now
         if prev > len(self.log) or (prev > 0 and self.log[prev - 1] is not before):
             return
+
         length = prev + len(entries)
         if self.log[prev:length] != entries:
-            same = prev
-            while same < min(length, len(self.log)) and self.log[same] is entries[same - prev]:
-                same += 1
+            common_length = prev
+            while (
+                common_length < min(length, len(self.log)) and self.log[common_length] is entries[common_length - prev]
+            ):
+                common_length += 1
             self.log = [*self.log[:prev], *entries]
-            self.synced = min(self.synced, same)
+            self.synced = min(self.synced, common_length)
+
         self.commit_to(min(leader_state.commit, length))
         if leader_state.commit <= length:
             self.fresh = max(self.fresh, leader_state.fresh)
-        wait = 0.0 if self.synced >= length and self.synced_commit >= self.commit else self.cluster.sync_ms()
+
+        wait_ms = 0.0 if self.synced >= length and self.synced_commit >= self.commit else self.cluster.sync_ms()
         if self.cluster.bug == "acknowledged before fsync":
             self.reply_to_append(leader, term, length, leader_state.round)
-        self.later(wait, lambda: self.on_append_synced(leader, term, length, leader_state.commit, leader_state.round))
+        self.later(
+            wait_ms, lambda: self.on_append_synced(leader, term, length, leader_state.commit, leader_state.round)
+        )
 
-    def on_append_synced(self, leader: "Node", term: int, length: int, commit: int, number: int) -> None:
+    def on_append_synced(self, leader: "Node", term: int, length: int, commit: int, round_number: int) -> None:
         if term == self.term:
             self.synced = max(self.synced, length)
             self.synced_commit = max(self.synced_commit, min(commit, length))
-            self.reply_to_append(leader, term, length, number)
+            self.reply_to_append(leader, term, length, round_number)
 
-    def reply_to_append(self, leader: "Node", term: int, length: int, number: int) -> None:
+    def reply_to_append(self, leader: "Node", term: int, length: int, round_number: int) -> None:
         covered = min(self.synced_commit, self.applied)
-        self.send(leader, lambda: leader.on_appended(self, term, length, number, covered))
+        self.send(leader, lambda: leader.on_appended(self, term, length, round_number, covered))
 
-    def on_appended(self, follower: "Node", term: int, length: int, number: int, covered: int) -> None:
+    def on_appended(self, follower: "Node", term: int, length: int, round_number: int, covered: int) -> None:
         if self.role != "leader" or term != self.term:
             return
+
         name = follower.name
         self.match[name] = max(self.match[name], length)
         self.all_applied[name] = max(self.all_applied[name], covered)
-        self.confirmed[name] = max(self.confirmed[name], number)
+        self.confirmed[name] = max(self.confirmed[name], round_number)
         self.confirmed_at[name] = self.cluster.clock.now
-        if self.match[name] < len(self.log) and number == self.round:
+
+        if self.match[name] < len(self.log) and round_number == self.round:
             self.replicate()
         self.advance_commit_index()
 
@@ -296,21 +336,24 @@ class Node:
         """Advance the leader's commit index."""
         if self.role != "leader":
             return
+
         early = self.cluster.bug == "acknowledged before fsync"
-        copies = sorted([len(self.log) if early else self.synced, *self.match.values()], reverse=True)
+        log_lengths = sorted([len(self.log) if early else self.synced, *self.match.values()], reverse=True)
         needed = self.cluster.majority
         if self.cluster.bug == "two leaders acknowledging":
             now = self.cluster.clock.now
             needed = min(needed, 1 + sum(now - at < ELECTION_MS for at in self.confirmed_at.values()))
-        index = copies[needed - 1]
+
+        index = log_lengths[needed - 1]
         own_term = 0 < index <= len(self.log) and self.log[index - 1].term == self.term
         if index > self.commit and (own_term or self.cluster.bug == "commit of an older term's entry"):
             self.commit_to(index)
             self.later(self.cluster.sync_ms(), lambda: self.on_commit_synced(index))
             self.replicate()
-        majority = sorted([self.round, *self.confirmed.values()], reverse=True)[self.cluster.majority - 1]
+
+        confirmed_round = sorted([self.round, *self.confirmed.values()], reverse=True)[self.cluster.majority - 1]
         if self.has_committed_in_term():
-            self.fresh = max(self.fresh, self.sent_at[majority])
+            self.fresh = max(self.fresh, self.sent_at[confirmed_round])
         self.acknowledge_level_all()
 
     def acknowledge_level_all(self) -> None:
@@ -330,6 +373,7 @@ class Node:
             self.applied += 1
             if self.applied % 4 == 0:
                 self.digests[self.applied] = self.state.digest()
+
             waiter = self.waiting.get(self.applied)
             if waiter is None:
                 continue
@@ -351,19 +395,26 @@ class Node:
         if not self.has_committed_in_term():
             self.later(4.0, lambda: self.read(key, respond) if self.role == "leader" else None)
             return
-        self.replicate()
-        number, index, term = self.round, self.commit, self.term
 
-        def look() -> None:
+        self.replicate()
+        round_number = self.round
+        index = self.commit
+        term = self.term
+
+        def respond_if_confirmed() -> None:
             if self.role != "leader" or self.term != term:
                 return
-            if 1 + sum(got >= number for got in self.confirmed.values()) >= self.cluster.majority >= 1:
+            if (
+                1 + sum(confirmed >= round_number for confirmed in self.confirmed.values())
+                >= self.cluster.majority
+                >= 1
+            ):
                 assert self.applied >= index
                 self.respond_to_read(key, respond)
             else:
-                self.later(1.0, look)
+                self.later(1.0, respond_if_confirmed)
 
-        self.later(1.0, look)
+        self.later(1.0, respond_if_confirmed)
 
     def respond_to_read(self, key: str, respond: Respond) -> None:
         value, revision, version = self.state.records.get(key, (None, None, None))
@@ -408,14 +459,17 @@ class Cluster:
 
     def __init__(self, rng: random.Random, count: int, bug: str = "") -> None:
         assert bug in ("", *BUGS)
-        self.clock, self.rng, self.bug = Clock(), rng, bug
+        self.clock = Clock()
+        self.rng = rng
+        self.bug = bug
         self.majority = count // 2 + 1
         self.cut_off: set[str] = set()
         self.on_leader: list[Callable[[Node], None]] = []
         self.on_vote: list[Callable[[Node], None]] = []
         self.sides: dict[str, str] = {}
         self.slow_until = 0.0  # until then every disk is slow
-        self.late_until = 0.0  # and every message late
+        self.late_until = 0.0  # until then every message is late
+
         self.nodes: list[Node] = []
         for number in range(count):
             self.nodes.append(Node(f"n{number + 1}", self))

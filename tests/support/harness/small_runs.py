@@ -8,16 +8,21 @@ import io
 import random
 from typing import Any
 
+import msgspec
+
 from kvjepsen.records import History, Line, Pairing, Recorder
 from tests.support.harness.small_raft import Cluster, Node
 from tests.support.harness.small_state import Entry
 
 REGISTERS = ("ra", "rb", "rc")
-COUNTER, LIST, SET = "counter", "list", "set"
+COUNTER = "counter"
+LIST = "list"
+SET = "set"
 KEYS = (*REGISTERS, COUNTER, LIST, SET)
 
 # Kinds of operations, by the number that is drawn for them.
-LOCAL_READ_THRESHOLD, MUTATION_THRESHOLD = 0.4, 0.9
+LOCAL_READ_THRESHOLD = 0.4
+MUTATION_THRESHOLD = 0.9
 
 LOAD_MS = 4_000.0
 SETTLE_MS = 1_500.0
@@ -31,11 +36,13 @@ def run(seed: int, bug: str = "") -> History:
     cluster = Cluster(rng, rng.choice((3, 3, 5)), bug)
     sink = io.BytesIO()
     recorder = Recorder(sink, lambda: int(cluster.clock.now * 1e6))
+
     clients = [Client(number, cluster, recorder) for number in range(5)]
     for client in clients:
         client.schedule_next()
     _observe_nodes(cluster, recorder)
     _Nemesis(cluster, recorder)
+
     cluster.clock.run_until(LOAD_MS + SETTLE_MS)
     _final_reads(cluster, recorder)
     return read(sink.getvalue())
@@ -43,8 +50,6 @@ def run(seed: int, bug: str = "") -> History:
 
 def read(data: bytes) -> History:
     """The history that was recorded."""
-    import msgspec
-
     pairing = Pairing()
     for raw in data.splitlines():
         pairing.add(msgspec.json.decode(raw, type=Line))
@@ -55,13 +60,15 @@ class Client:
     """A client with one session. It takes a new process number after each operation with an unknown outcome."""
 
     def __init__(self, number: int, cluster: Cluster, recorder: Recorder) -> None:
-        self.number, self.cluster, self.recorder = number, cluster, recorder
+        self.number = number
+        self.cluster = cluster
+        self.recorder = recorder
         self.process = number
-        self.known = 0  # the highest revision that it has seen
+        self.seen_revision = 0  # the highest revision that it has seen
         self.last_shown: dict[str, Any] = {}
-        self.expected_revision = 0
+        self.writes_sent = 0
         self.pause_ms = 5.0
-        self.next_one: tuple[str, float] | None = None  # key and kind of the next operation, where it follows the last
+        self.follow_up: tuple[str, float] | None = None  # the key and the draw of the next operation, if they are fixed
         self.next_value = iter(range(number * 100_000 + 1, (number + 1) * 100_000))
 
     def schedule_next(self) -> None:
@@ -72,14 +79,17 @@ class Client:
     def operate(self) -> None:
         rng = self.cluster.rng
         node = rng.choice(self.cluster.nodes)
-        key, what = rng.choice(KEYS), rng.random()
-        if self.next_one is not None:
-            (key, what), self.next_one = self.next_one, None
+        key = rng.choice(KEYS)
+        draw = rng.random()
+        if self.follow_up is not None:
+            key, draw = self.follow_up
+            self.follow_up = None
+
         fields: dict[str, Any] = {"key": key, "node": node.name, "client": f"c{self.number}"}
-        if what < 0.28:
+        if draw < 0.28:
             line = self.recorder.invoke(self.process, "read", level="quorum", **fields)
             self.finish(line, self.send_read(node, key))
-        elif what < 0.5:
+        elif draw < 0.5:
             self.read_locally(node, key, fields)
         elif key in REGISTERS:
             self.mutate(node, key, fields)
@@ -87,22 +97,23 @@ class Client:
             f = {COUNTER: "increment", LIST: "append", SET: "add"}[key]
             value = rng.randint(1, 3) if key == COUNTER else next(self.next_value)
             line = self.recorder.invoke(self.process, f, value=value, level="quorum", **fields)
-            self.finish(line, self.send_write(node, f, key, value, None, "quorum"), retry=True)
+            self.finish(line, self.send_write(node, f, key, value, expected_revision=None, level="quorum"), retry=True)
 
     def read_locally(self, node: Node, key: str, fields: dict[str, Any]) -> None:
-        kind = self.cluster.rng.random()
-        expected_revision = self.known if kind < 0.5 else None
-        age = 40 if kind > 0.8 else None
+        draw = self.cluster.rng.random()
+        expected_revision = self.seen_revision if draw < 0.5 else None
+        age_ms = 40 if draw > 0.8 else None
         line = self.recorder.invoke(
-            self.process, "read", level="one", revision=expected_revision, max_staleness_ms=age, **fields
+            self.process, "read", level="one", revision=expected_revision, max_staleness_ms=age_ms, **fields
         )
-        send = lambda respond: self.cluster.clock.after(  # noqa: E731
-            1.0,
-            lambda: (
-                node.read_locally(key, expected_revision, age, respond) if node.up else respond("fail", "unavailable")
-            ),
-        )
-        self.finish(line, send)
+
+        def arrive(respond: Any) -> None:
+            if node.up:
+                node.read_locally(key, expected_revision, age_ms, respond)
+            else:
+                respond("fail", "unavailable")
+
+        self.finish(line, lambda respond: self.cluster.clock.after(1.0, lambda: arrive(respond)))
 
     def mutate(self, node: Node, key: str, fields: dict[str, Any]) -> None:
         rng = self.cluster.rng
@@ -110,10 +121,12 @@ class Client:
         value: Any = None if f == "delete" else next(self.next_value)
         shown = self.last_shown.pop(key, None)
         if shown is not None and rng.random() < 0.8:
-            f, value = "cas", [shown, value or next(self.next_value)]
+            f = "cas"
+            value = [shown, value or next(self.next_value)]
         elif f == "cas":
             f = "write"
-        expected_revision = self.known if f == "write" and rng.random() < 0.1 else None
+
+        expected_revision = self.seen_revision if f == "write" and rng.random() < 0.1 else None
         level = "all" if f == "write" and rng.random() < 0.4 else "quorum"
         line = self.recorder.invoke(self.process, f, value=value, level=level, revision=expected_revision, **fields)
         self.finish(line, self.send_write(node, f, key, value, expected_revision, level), retry=f == "cas")
@@ -122,8 +135,10 @@ class Client:
         def arrive(respond: Any) -> None:
             if not node.up:
                 respond("fail", "unavailable")
-            elif node.role == "leader" or self.cluster.bug == "follower read served as QUORUM":
-                node.read(key, respond) if node.role == "leader" else node.respond_to_read(key, respond)
+            elif node.role == "leader":
+                node.read(key, respond)
+            elif self.cluster.bug == "follower read served as QUORUM":
+                node.respond_to_read(key, respond)
             elif node.leader is not None and node.leader is not node:
                 leader = node.leader
                 node.send(leader, lambda: leader.read(key, respond) if leader.role == "leader" else None)
@@ -133,12 +148,12 @@ class Client:
         return lambda respond: self.cluster.clock.after(self.cluster.rng.uniform(0.5, 2), lambda: arrive(respond))
 
     def send_write(self, node: Node, f: str, key: str, value: Any, expected_revision: int | None, level: str) -> Any:
-        self.expected_revision += 1
-        id = (self.number, self.expected_revision)
+        self.writes_sent += 1
+        request_id = (self.number, self.writes_sent)
 
         def propose(at: Node, respond: Any) -> None:
             if at.role == "leader":
-                at.propose(Entry(at.term, id, f, key, value, expected_revision), respond, level)
+                at.propose(Entry(at.term, request_id, f, key, value, expected_revision), respond, level)
 
         def arrive(respond: Any) -> None:
             # What is sent again goes to another node.
@@ -167,11 +182,13 @@ class Client:
 
 class _Attempt:
     def __init__(self, waiting: "_PendingOperation", first: bool) -> None:
-        self.waiting, self.first = waiting, first
+        self.waiting = waiting
+        self.first = first
 
     def __call__(self, outcome: str, result: Any = None, version: int | None = None, shown: Any = None) -> None:
         # The answer travels too, and may be lost.
-        clock, rng = self.waiting.client.cluster.clock, self.waiting.client.cluster.rng
+        clock = self.waiting.client.cluster.clock
+        rng = self.waiting.client.cluster.rng
         if rng.random() < 0.04:
             return
         clock.after(rng.uniform(0.5, 2), lambda: self.waiting.on_response(outcome, result, version, shown))
@@ -181,7 +198,8 @@ class _PendingOperation:
     """An operation in flight. Only its first response is recorded."""
 
     def __init__(self, client: Client, line: Line) -> None:
-        self.client, self.line = client, line
+        self.client = client
+        self.line = line
         self.done = False
         self.attempts = 0
 
@@ -190,12 +208,14 @@ class _PendingOperation:
         return _Attempt(self, first)
 
     def on_response(self, outcome: str, result: Any, version: int | None, shown: Any) -> None:
-        client, line = self.client, self.line
+        client = self.client
+        line = self.line
         # A refusal of one attempt says nothing of another one.
         if self.done or (
             outcome == "fail" and self.attempts > 1 and result not in ("precondition_failed", "key_not_found")
         ):
             return
+
         self.done = True
         client.pause_ms = 40.0 if result in ("no_leader", "unavailable") else 5.0
         if outcome == "fail":
@@ -204,13 +224,14 @@ class _PendingOperation:
             client.recorder.ok(line, value=shown, revision=result, version=version)
             client.last_shown[line.key] = shown
             if line.key in REGISTERS and client.cluster.rng.random() < 0.5:
-                client.next_one = (line.key, MUTATION_THRESHOLD)
+                client.follow_up = (line.key, MUTATION_THRESHOLD)
         else:
             client.recorder.ok(line, revision=result, version=version)
             if line.level == "all":
-                client.next_one = (line.key, LOCAL_READ_THRESHOLD)
+                client.follow_up = (line.key, LOCAL_READ_THRESHOLD)
+
         if outcome == "ok" and result is not None:
-            client.known = max(client.known, result)
+            client.seen_revision = max(client.seen_revision, result)
         client.schedule_next()
 
     def time_out(self) -> None:
@@ -225,16 +246,19 @@ class _Nemesis:
     """A nemesis that periodically injects a fault and heals it later."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
-        self.cluster, self.recorder = cluster, recorder
+        self.cluster = cluster
+        self.recorder = recorder
         self.next()
 
     def next(self) -> None:
         self.cluster.clock.after(self.cluster.rng.uniform(100, 450), self.inject_random_fault)
 
     def inject_random_fault(self) -> None:
-        cluster, rng = self.cluster, self.cluster.rng
+        cluster = self.cluster
+        rng = self.cluster.rng
         if cluster.clock.now > LOAD_MS:
             return
+
         leader = cluster.leader()
         victim = leader if leader is not None and rng.random() < 0.6 else rng.choice(cluster.nodes)
         kind = rng.choice(
@@ -251,6 +275,7 @@ class _Nemesis:
             )
         )
         self.recorder.fault(kind, node=victim.name)
+
         if kind == "cut off":
             cluster.cut_off.add(victim.name)
             cluster.clock.after(rng.uniform(150, 600), lambda: cluster.cut_off.discard(victim.name))
@@ -259,9 +284,9 @@ class _Nemesis:
                 _Figure8(cluster, leader)
         elif kind == "all lose power":
             # Disks that lag behind have most to lose.
-            dark = rng.uniform(30, 120)
-            cluster.slow_until = cluster.clock.now + dark
-            cluster.clock.after(dark, self.cut_all_power)
+            slow_ms = rng.uniform(30, 120)
+            cluster.slow_until = cluster.clock.now + slow_ms
+            cluster.clock.after(slow_ms, self.cut_all_power)
         elif kind == "restarting voters":
             # Two sides that only one node sees, late messages, and voters that restart as soon as they have voted.
             self.stop(victim, power=False, back_ms=1.0)
@@ -299,7 +324,8 @@ class _Figure8:
     """
 
     def __init__(self, cluster: Cluster, leader: Node) -> None:
-        self.cluster, self.first = cluster, leader
+        self.cluster = cluster
+        self.first = leader
         self.second: Node | None = None
         cluster.cut_off.add(leader.name)
         cluster.on_leader.append(self.elected)
@@ -330,21 +356,21 @@ class _Figure8:
 def _observe_nodes(cluster: Cluster, recorder: Recorder) -> None:
     """Poll the status of every node."""
 
-    def tell(node: Node) -> None:
+    def observe(node: Node) -> None:
         view: dict[str, Any] = {"term": node.term, "role": node.role}
         if node.digests:
             index = max(node.digests)
             view["digest"] = {"index": index, "value": f"{node.digests[index]:016x}"}
         recorder.observe(node.name, view)
 
-    def look() -> None:
+    def poll() -> None:
         for node in cluster.nodes:
             if node.up:
-                tell(node)
-        cluster.clock.after(9.0, look)
+                observe(node)
+        cluster.clock.after(9.0, poll)
 
-    cluster.on_leader.append(tell)
-    look()
+    cluster.on_leader.append(observe)
+    poll()
 
 
 def _final_reads(cluster: Cluster, recorder: Recorder) -> None:
@@ -352,13 +378,15 @@ def _final_reads(cluster: Cluster, recorder: Recorder) -> None:
         for key in KEYS:
             line = recorder.invoke(f"final{number}", "read", key=key, node=node.name, client="final", level="one")
             cluster.clock.run_until(cluster.clock.now + 0.1)
-            node.read_locally(key, None, None, _record_final_read(recorder, line))
+            node.read_locally(key, expected_revision=None, age_ms=None, respond=_record_final_read(recorder, line))
+
     leader = cluster.leader()
     for key in KEYS:
         line = recorder.invoke("final", "read", key=key, client="final", level="quorum")
         if leader is None:
             recorder.fail(line, "no_leader")
             continue
+
         answered: list[int] = []
         respond = _record_final_read(recorder, line)
         leader.read(key, lambda *fields, respond=respond, seen=answered: (seen.append(1), respond(*fields)))

@@ -30,15 +30,13 @@ class Entry:
     """One command in the log. `id` names the request, so that one sent twice is applied once."""
 
     def __init__(self, term: int, id: Any, f: str, key: str, value: Any, expected_revision: int | None = None) -> None:
-        self.term, self.id, self.f, self.key, self.value, self.expected_revision = (
-            term,
-            id,
-            f,
-            key,
-            value,
-            expected_revision,
-        )
-        # Not from the simulation's chance: it must be the same on every node, and with every bug.
+        self.term = term
+        self.id = id
+        self.f = f
+        self.key = key
+        self.value = value
+        self.expected_revision = expected_revision
+        # Not drawn from the run's generator: it must be the same on every node, and with every bug.
         self.random_draw = random.Random(repr(id)).random()
 
 
@@ -70,8 +68,9 @@ class State:
         if entry.f == "cas" and value != entry.value[0] and bug != "cas that ignores the comparison":
             self.dirty[entry.key] = entry.value[1]
             return ("fail", "precondition_failed")
+
         self.dirty.pop(entry.key, None)
-        new = {
+        new_value = {
             "write": lambda: entry.value,
             "cas": lambda: entry.value[1],
             "delete": lambda: None,
@@ -80,13 +79,14 @@ class State:
             "add": lambda: [*(value or []), entry.value],
         }[entry.f]()
         self.revision += 1
+
         if bug == "replica divergence" and deviates and entry.random_draw < 0.03:
             return ("ok", self.revision, version + 1)
         if entry.f == "delete":
             if not (bug == "delete resurrection" and replayed):
                 del self.records[entry.key]
             return ("ok", self.revision, 0)
-        self.records[entry.key] = (new, self.revision, version + 1)
+        self.records[entry.key] = (new_value, self.revision, version + 1)
         return ("ok", self.revision, version + 1)
 
     def digest(self) -> int:

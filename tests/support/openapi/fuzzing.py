@@ -32,15 +32,8 @@ def fuzz(
     request, for a real cluster.
     """
     report = folder / "report.json"
-    command = [
-        sys.executable,
-        "-m",
-        "schemathesis.cli",
-        "--config-file",
-        str(config),
-        "run",
-        f"{endpoint}/openapi.json",
-    ]
+    command = [sys.executable, "-m", "schemathesis.cli", "--config-file", str(config)]
+    command += ["run", f"{endpoint}/openapi.json"]
     command += ["--seed", str(seed), "--report", "json", "--report-json-path", str(report), *options]
     hooks = {"SCHEMATHESIS_HOOKS": "tests.support.openapi.hooks", "PYTHONPATH": str(ROOT)}
     process = subprocess.run(
@@ -53,6 +46,7 @@ def fuzz(
         timeout=bound_s,
         check=False,
     )
+
     if not report.exists():
         return FuzzResult(0, f"{process.returncode}: {process.stdout}")
     summary: dict[str, Any] = json.loads(report.read_text(encoding="utf-8"))

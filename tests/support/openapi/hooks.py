@@ -56,6 +56,7 @@ def problem_is_documented(context: Any, response: Any, case: Any) -> None:
     reference = operation.get("responses", {}).get(str(response.status_code), {}).get("$ref")
     if reference is None:
         return
+
     for media in document["components"]["responses"][reference.rpartition("/")[2]].get("content", {}).values():
         assert jsonschema_rs.is_valid({"properties": media["x-properties"]}, response.json()), response.text
 
@@ -66,12 +67,15 @@ def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
     if phase.name.name == "COVERAGE" and phase.data.parameter_location is not ParameterLocation.HEADER:
         for name in HEADERS_TESTED_SEPARATELY:
             case.headers.pop(name, None)
+
     for name, value in list(case.headers.items()):
         if not isinstance(value, (str, bytes)):  # a number from a response, which the stateful phase sends back
             case.headers[name] = str(value)
+
     if case.meta.generation.mode is GenerationMode.POSITIVE:
         drop_conflicting_parameters(case.query, case.headers)
         drop_conflicting_fields(case.body)
+
     if case.path == "/v1/watch":  # an endless stream: read for this long, and expect the headers by then
         kwargs["timeout"] = 2.0 if TIMEOUT_MS_MAX else 0.2
     shorten_wait(case.query, "wait_ms", limits.STREAM_WAIT_MS_MAX, LONG_POLL_MS)

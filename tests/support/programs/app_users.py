@@ -31,6 +31,7 @@ def admit(libraries, folder, env):
         done = kv("user", "admit", library, *admit_options(library), "--out", str(out), env=env)
         assert done.returncode == 0, done.stderr
         passwords[library] = (out / "password").read_text().strip()
+
     done = kv("auth", "enable", env=env | {"KV_NEW_PASSWORD": passwords["root"]})
     assert done.returncode == 0, done.stderr
     return passwords

@@ -61,6 +61,7 @@ def _fill_index(directory: Path) -> str:
     extras = project["optional-dependencies"]
     names = [re.match(r"[\w-]+", each)[0] for each in (*project["dependencies"], *extras["auth"], *extras["lua"])]
     pins = [f"{name}=={importlib.metadata.version(name)}" for name in (*names, "hatchling")]
+
     venv = directory / "venv"
     download = [venv / "bin/pip", "download", "-q", "-d", directory / "index", *pins, "setuptools", "wheel"]
     for command in ([PYTHON, "-m", "venv", venv], download):
@@ -74,7 +75,8 @@ class EmptyHost(Machine):
     def __init__(self, directory: Path, name: str, address: str) -> None:
         (directory / name).mkdir()
         super().__init__(directory / name)
-        self.name, self.address = name, address
+        self.name = name
+        self.address = address
 
     def path(self, path: str) -> Path:
         """The path at which the test can access a file of this host."""
@@ -125,11 +127,14 @@ class Site:
     @contextmanager
     def writer(self) -> Iterator[list[str]]:
         """Write during the block, and check that no acknowledged write is lost. Afterwards the list has the errors."""
-        pid, errors = self.run("python /srv/numbered_writer.py > /srv/writer.json 2>&1 & echo $!").strip(), []
+        pid = self.run("python /srv/numbered_writer.py > /srv/writer.json 2>&1 & echo $!").strip()
+        errors = []
         yield errors
+
         desk = self.hosts[WORKSTATION]
         desk.shell(f"kill {pid}")
         wait_for(lambda: not desk.path(f"/proc/{pid}").exists(), PATIENCE_S)
+
         outcome = json.loads(self.run("cat /srv/writer.json").splitlines()[-1])
         assert outcome["acknowledged"] > 0
         assert outcome["lost"] == []
@@ -145,6 +150,7 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
         pytest.skip(f"needs {', '.join(absent)}: cluster/install-extras.sh")
     if why := _fill_index(directory):
         pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
+
     hosts = {
         name: EmptyHost(directory, name, f"10.80.0.{number}") for number, name in enumerate([*names, WORKSTATION], 1)
     }
@@ -162,6 +168,7 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
             host.run(
                 "install -D -m 644 /dev/stdin /etc/systemd/system/kvstore@.service.d/a.conf", stdin=_BYTECODE_CACHE
             )
+
         _set_up_ssh(hosts[WORKSTATION], [hosts[name] for name in names])
         for script in ("interrupter.py", "numbered_writer.py"):
             shutil.copy(Path(__file__).with_name(script), hosts[WORKSTATION].path("/srv"))

@@ -26,16 +26,18 @@ class Etcd:
         client, peer = free_ports(2)
         self.address = f"{HOST}:{client}"
         self._log = directory / "etcd.log"
-        urls = [f"http://{self.address}", f"http://{HOST}:{peer}"]
+        client_url = f"http://{self.address}"
+        peer_url = f"http://{HOST}:{peer}"
+
         program = PROGRAM or "etcd"  # it may have been installed after this module was imported
-        self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={urls[1]}"]
-        for kind, url in (("client", urls[0]), ("peer", urls[1])):
-            advertised = "advertise-client-urls" if kind == "client" else "initial-advertise-peer-urls"
-            self._command += [f"--listen-{kind}-urls", url, f"--{advertised}", url]
+        self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={peer_url}"]
+        self._command += ["--listen-client-urls", client_url, "--advertise-client-urls", client_url]
+        self._command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
 
     def __enter__(self) -> Self:
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+
         with grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)]) as channel:
             grpc.channel_ready_future(channel).result(30)
             status = METHODS["/etcdserverpb.Maintenance/Status"]

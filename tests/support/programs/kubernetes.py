@@ -58,6 +58,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
     subprocess.run(
         ["bash", "-ec", script], env=env, cwd=directory, stdout=subprocess.DEVNULL, timeout=WAIT_S, check=True
     )
+
     return [
         "--etcd-servers=" + ",".join(f"https://{node.etcd}" for node in cluster.topology.nodes),
         f"--etcd-cafile={tls.ca}",
@@ -124,15 +125,18 @@ class ControlPlane:
 
     def __init__(self, programs: Path, directory: Path, store: Sequence[str], *, controllers: bool = True) -> None:
         directory.mkdir()
-        self.programs, self.directory = programs, directory
+        self.programs = programs
+        self.directory = directory
         self.kubeconfig = directory / "kubeconfig"
         (self.port,) = free_ports(1)
-        self._store, self._controllers = store, controllers
+        self._store = store
+        self._controllers = controllers
         self._token = secrets.token_hex(16)
         self._pki = Pki(directory / "pki")
         self._certificate, self._key = self._pki.node("api")
         self._context = self._pki.context()
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
         (directory / "tokens.csv").write_text(f"{self._token},admin,1,system:masters\n")
         server = {"server": f"https://{HOST}:{self.port}", "certificate-authority": str(self._pki.ca)}
         config = {
@@ -261,9 +265,8 @@ def roll_out(api: Api, image: str, replicas: int = 3) -> None:
 
     def complete() -> bool:
         pods = api.request("GET", "/api/v1/namespaces/default/pods")[1].get("items", ())
-        return [(pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods] == [
-            (image, "Running")
-        ] * replicas
+        states = [(pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods]
+        return states == [(image, "Running")] * replicas
 
     wait_for(f"pods with {image}", complete)
 

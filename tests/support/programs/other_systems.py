@@ -46,7 +46,8 @@ F_FULLFSYNC = 51
 def macos():
     _remove(LINUX_ONLY)
     _hide_proc()
-    control, set_limit = fcntl.fcntl, resource.setrlimit
+    control = fcntl.fcntl
+    set_limit = resource.setrlimit
 
     def setrlimit(kind, limits):
         if kind == resource.RLIMIT_NOFILE and limits[0] > 10_240:

@@ -65,6 +65,7 @@ class Server:
             }
             (self._home / "patroni.yml").write_text(json.dumps(settings))  # JSON is valid YAML
             cluster.chown(self._home)
+
         with (self._home / "log").open("ab") as log:
             command = [*self._cluster.user, str(self._cluster.patroni / "patroni"), str(self._home / "patroni.yml")]
             self._process = subprocess.Popen(
@@ -117,7 +118,10 @@ class PatroniCluster:
 
     def leader(self) -> str | None:
         """The running primary."""
-        return next((n for n, m in self.members().items() if m["role"] == "leader" and m["state"] == "running"), None)
+        for name, member in self.members().items():
+            if member["role"] == "leader" and member["state"] == "running":
+                return name
+        return None
 
     def is_fully_replicated(self) -> bool:
         """Whether there are a primary and a replica that is synchronous."""
@@ -142,6 +146,7 @@ class PatroniCluster:
         kind = "read-write" if writes else "any"
         dsn = f"host={hosts} port={ports} user=postgres dbname=postgres connect_timeout=2 target_session_attrs={kind}"
         command = [str(self.postgres / "psql"), "-XAtq", "-v", "ON_ERROR_STOP=1", dsn, "-c", statement]
+
         with suppress(subprocess.TimeoutExpired):
             env = self.env | {"PGPASSWORD": PASSWORD}
             done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=10, env=env)

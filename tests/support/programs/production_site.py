@@ -58,6 +58,7 @@ def set_up(hosts: Site) -> None:
     kv1 = hosts.hosts["kv1"]
     assert run_and_wait_until_healthy(hosts, SET_UP)[-1].endswith("ready: kv1, kv2, kv3\n")
     hosts.type(WATCH)
+
     assert kv1.shell("getent hosts kv1").split() == ["127.0.1.1", "kv1"]
     assert kv1.shell(f"stat -c %U /proc/{hosts.node_pid('kv1')}") == "kvstore\n"
     assert kv1.shell("systemctl is-enabled kvstore@kv1") == "enabled\n"
@@ -70,7 +71,8 @@ def set_up(hosts: Site) -> None:
     hosts.type(f"{SHOP_PROFILE_VARIABLE} kv put other/color red", code=6)
     search = "grep -l other/color /var/log/kvstore/*/audit.log || true"
     wait_for(lambda: any(hosts.hosts[name].shell(search) for name in ("kv1", "kv2", "kv3")))
+
     wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv2", "kv3"})
     assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(load_rules())
-    led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
-    wait_for(lambda: [row["value"][1] for row in prometheus(hosts, led)["result"]] == ["3"])
+    has_leader_query = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
+    wait_for(lambda: [row["value"][1] for row in prometheus(hosts, has_leader_query)["result"]] == ["3"])

@@ -16,6 +16,7 @@ STALL_S = 6.0
 
 
 def stall(_signal, _frame):
+    # This loop runs entirely in C. A loop in Python would let signal handlers and other threads run.
     any(map((time.monotonic() + STALL_S).__lt__, iter(time.monotonic, None)))
     Path(DONE_FILE).touch()
 

@@ -85,6 +85,7 @@ class Machine:
         command += ["--kill-child", "sh", "-c", _BOOT_SCRIPT, "boot", str(self._directory / "root"), SYSTEMD]
         with (self._directory / "boot.log").open("wb") as log:
             self._init_process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline and self._init_process.poll() is None:
             self.pid = next(iter(children(self._init_process.pid)), 0)
@@ -97,6 +98,7 @@ class Machine:
         """Remove the machine completely. Idempotent."""
         self._init_process.kill()
         self._init_process.wait()
+
         groups = [path.parent for path in self._cgroup.rglob("cgroup.procs")]
         deadline = time.monotonic() + PATIENCE_S
         for group in sorted(groups, key=lambda path: len(path.parts), reverse=True):

@@ -15,7 +15,8 @@ def watch_request(**fields: Any) -> rpc_pb2.WatchRequest:
     return rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(**fields))
 
 
-READ, WRITE = 0, 1
+READ = 0
+WRITE = 1
 PERMISSION_CASES = [  # the grants, the requested range, and whether the request is allowed
     ([(READ, "b", "d")], ("b", "d"), True),  # a range that is not a prefix
     ([(READ, "b", "d")], ("bx", "c"), True),
@@ -51,33 +52,40 @@ async def check_range_permissions(stub: Stub, cases: Any = PERMISSION_CASES) -> 
     await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL_KEYS))
     for key in keys:
         first_revision = (await stub.put(key)).header.revision - len(keys) + 1
+
     for user in ("root", "alice"):
         await call_auth("UserAdd", name=user, password="a long password")
     await call_auth("RoleAdd", name="root")
     await call_auth("UserGrantRole", user="root", role="root")
     await stub.AuthEnable(rpc_pb2.AuthEnableRequest())
-    root, alice = await token("root"), await token("alice")
+    root = await token("root")
+    alice = await token("alice")
+
     for granted, (first, last), allowed in cases:
         await call_auth("RoleAdd", name="r")
         for kind, key, end in granted:
             perm = {"permType": kind, "key": key.encode(), "range_end": end.encode()}
             await call_auth("RoleGrantPermission", name="r", perm=perm)
         await call_auth("UserGrantRole", user="alice", role="r")
+
         key_range = {"key": first.encode(), "range_end": last.encode()}
-        start, end_of_all = span(**key_range)
-        in_range = [key for key in keys if start <= key and (end_of_all is None or key < end_of_all)]
+        start, range_end = span(**key_range)
+        in_range = [key for key in keys if start <= key and (range_end is None or key < range_end)]
         expected = in_range if allowed else None
 
         call = stub.Range(rpc_pb2.RangeRequest(**key_range), metadata=alice)
         refused = await call.code() is grpc.StatusCode.PERMISSION_DENIED
-        read = None if refused else [kv.key for kv in (await call).kvs]
+        keys_read = None if refused else [kv.key for kv in (await call).kvs]
+
         watch = stub.Watch(metadata=alice)
         await watch.write(watch_request(**key_range, start_revision=first_revision))
         if (await watch.read()).canceled:
-            seen = None
+            keys_watched = None
         else:
-            seen = [event.kv.key for event in (await watch.read()).events] if in_range else []
+            keys_watched = [event.kv.key for event in (await watch.read()).events] if in_range else []
         watch.cancel()
-        assert (read, seen) == (expected, expected), (granted, first, last)
+
+        assert (keys_read, keys_watched) == (expected, expected), (granted, first, last)
         await call_auth("RoleDelete", role="r")
+
     await stub.AuthDisable(rpc_pb2.AuthDisableRequest(), metadata=root)

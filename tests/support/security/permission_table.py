@@ -36,7 +36,8 @@ class Redis:
 
 class Etcd:
     def __init__(self, method: str, **fields: Any) -> None:
-        self.method, self.fields = method, fields
+        self.method = method
+        self.fields = fields
 
     def __str__(self) -> str:
         return self.method
@@ -72,7 +73,8 @@ OPEN_ROUTES = {
     *("/", "/livez", "/readyz", "/openapi.json", "/docs", "/ui", "/ui/{file}"),
     *("/metrics", "/v1/metrics/recent", "/v1/auth/token"),
 }
-ONE, RANGE = {"key": b"a/1"}, {"key": b"a/", "range_end": b"a0"}
+ONE = {"key": b"a/1"}
+RANGE = {"key": b"a/", "range_end": b"a0"}
 STREAM = "/v1/streams/a%2Fs"
 LEADER = {"name": b"a/e", "key": b"a/e/1", "rev": 1, "lease": 1}
 PASSWORD = "a long password"

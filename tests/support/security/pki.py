@@ -38,7 +38,9 @@ class Pki:
     def files(self, name: str, *, client_auth: str = "optional", version_min: str = "1.3") -> ServerFiles:
         """The TLS files of the node `name`."""
         cert, key = self.node(name)
-        return ServerFiles(str(cert), str(key), str(self.ca), "", client_auth, version_min)  # type: ignore[arg-type]
+        return ServerFiles(
+            str(cert), str(key), str(self.ca), client_ca="", client_auth=client_auth, version_min=version_min
+        )  # type: ignore[arg-type]
 
     def reloader(self, name: str, **settings: str) -> CertificateReloader:
         return CertificateReloader(self.files(name, **settings), name, check_s=0.05, settle_s=0.02)
@@ -63,7 +65,7 @@ class Pki:
 
 def with_passphrase(key: Path) -> bytes:
     """The key in PEM, encrypted."""
-    loaded = serialization.load_pem_private_key(key.read_bytes(), None)
+    loaded = serialization.load_pem_private_key(key.read_bytes(), password=None)
     return loaded.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"secret")
     )

@@ -28,7 +28,9 @@ from tests.support.servers.accounts import Accounts
 from tests.support.servers.etcd_server import FakeConsensus
 from tests.support.servers.http_server import HttpConnection
 
-ALLOWED, FORBIDDEN, UNAUTHENTICATED = "allowed", "forbidden", "unauthenticated"
+ALLOWED = "allowed"
+FORBIDDEN = "forbidden"
+UNAUTHENTICATED = "unauthenticated"
 SERVER_OPTIONS: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0}
 ETCD_METHODS = {method.short: method for method in METHODS.values()}
 GATEWAY_PATHS = {method.short: path for path, method in gateway.ROUTES.items()}
@@ -62,6 +64,7 @@ async def first_response(
     authorization = "" if token is None else f"Authorization: Bearer {token}\r\n"
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\n{authorization}Content-Length: {len(body)}\r\n\r\n"
     await conn.send(head.encode() + body)
+
     head = (await conn.reader.readuntil(b"\r\n\r\n")).decode()
     length = re.search(r"Content-Length: (\d+)", head)
     size = int(length[1]) if length else int(await conn.reader.readline(), 16)
@@ -76,6 +79,7 @@ async def http_sender(accounts: Accounts) -> AsyncIterator[Send]:
         )
         if status not in (401, 403):
             return ALLOWED
+
         problem = json.loads(body)
         assert problem["outcome"] == (None if request.route.read else "not_applied")
         assert ("WWW-Authenticate: Bearer\r\n" in head) == (status == 401) == (problem["code"] == UNAUTHENTICATED)
@@ -95,6 +99,7 @@ async def redis_sender(accounts: Accounts, *, in_transaction: bool = False) -> A
         if in_transaction:
             await conn.send(b"MULTI\r\n")
             await conn.reader.readline()
+
         await conn.send(hiredis.pack_command(request.words))
         word = (await conn.reader.readline()).split()[0]
         if word == b"+QUEUED":
@@ -123,7 +128,9 @@ def etcd_verdict(text: str) -> str:
 
     Responses are examined as well as errors, since a watch is refused in a normal response.
     """
-    return FORBIDDEN if PERMISSION_DENIED[1] in text else UNAUTHENTICATED if USER_EMPTY[1] in text else ALLOWED
+    if PERMISSION_DENIED[1] in text:
+        return FORBIDDEN
+    return UNAUTHENTICATED if USER_EMPTY[1] in text else ALLOWED
 
 
 @asynccontextmanager
@@ -152,9 +159,8 @@ async def gateway_sender(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Etcd, token: str | None) -> str:
         method = ETCD_METHODS[request.method]
         body = MessageToJson(method.request(**request.fields), indent=None).encode()
-        return etcd_verdict(
-            (await first_response(await connect(), "POST", GATEWAY_PATHS[method.short], token, body))[2].decode()
-        )
+        _, _, response = await first_response(await connect(), "POST", GATEWAY_PATHS[method.short], token, body)
+        return etcd_verdict(response.decode())
 
     async with running_server(etcd_server(accounts)) as connect:
         yield send
@@ -172,6 +178,6 @@ def senders_for(request: Http | Redis | Etcd) -> list[Any]:
 
 def accounts_with_stream() -> Accounts:
     accounts = Accounts()
-    op = commands.stream(b"a/s", stream_actions.CreateGroup(b"owners", b"", -1, 1))
+    op = commands.stream(b"a/s", stream_actions.CreateGroup(b"owners", after=b"", read=-1, create_stream=1))
     assert accounts.store.apply(commands.checked(op, accounts.store.auth.revision)).status == 0
     return accounts

@@ -27,6 +27,7 @@ class Accounts:
         self.gate = Authenticator(self.store)
         self.store.apply(commands.put(b"a/1", b"1"))
         self.store.apply(commands.put(b"b/1", b"theirs"))
+
         for verb in VERBS:
             self.add_user(f"r-{verb}", verb, [verb], b"a/")
         self.change(USER_ADD, "nobody", b"")

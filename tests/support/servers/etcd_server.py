@@ -23,12 +23,16 @@ class FakeConsensus:
 
     def __init__(self) -> None:
         self.leader: str | None = "n1"
-        self.connected = {"n2": Peer("n2", "id", 1, "http://n2:7070", etcd="http://n2:2379")}
-        members = tuple(Member(name, f"{name}:7071", "", name != "n3", "") for name in ("n1", "n2", "n3"))
-        self.configuration = Configuration(1, members)
+        self.connected = {"n2": Peer("n2", "id", incarnation=1, http="http://n2:7070", etcd="http://n2:2379")}
+        members = tuple(
+            Member(name, f"{name}:7071", http="", voter=name != "n3", identity="") for name in ("n1", "n2", "n3")
+        )
+        self.configuration = Configuration(index=1, members=members)
 
     def status(self) -> Status:
-        return Status("leader", self.leader, self.term, 9, 9, 9, {}, {})
+        return Status(
+            "leader", self.leader, self.term, commit_index=9, applied_index=9, last_index=9, match={}, applied={}
+        )
 
     def peer(self, name: str) -> Peer | None:
         return self.connected.get(name)

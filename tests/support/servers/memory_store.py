@@ -34,6 +34,7 @@ from kvstore.util.clock import SystemClock
 from tests.support.steady import eventually
 from tests.support.store.machines import new_machine
 
+TERM = 3
 EPOCH = 0xE1
 WALL_MS = 1_700_000_000_000
 
@@ -97,15 +98,18 @@ class MemoryStore(AppliedState):
         self.pending: list[commands.HintedWrite] = []
         self.committed_count = 0
         self.counter = 0
+
         self.now_ms = 0
         """The expiry clock. It stands still unless a test moves it."""
         self.clock_ms = lambda: self.now_ms
         self.trace = ProtocolTrace(self.name, lambda: WALL_MS)
         self.alarms: list[dict[str, str]] = []
+
         self.fail: Exception | None = None
         self.gate: asyncio.Event | None = None
         self.entered = asyncio.Event()
         self.member_count = 1
+
         self._not_ready: str | None = None
         self.calls: list[tuple[object, ...]] = []
         self.backup_bytes = b""
@@ -149,27 +153,29 @@ class MemoryStore(AppliedState):
 
     def commit_pending(self) -> None:
         """Commit the pending writes, as if there were a leader again."""
-        pending, self.pending = self.pending, []
+        pending = self.pending
+        self.pending = []
         if pending:
-            origin = Origin(self.name, EPOCH, 0, self.committed_count + 1)
+            origin = Origin(self.name, EPOCH, previous_epoch=0, first_sequence=self.committed_count + 1)
             self.committed_count += len(pending)
             self._apply_entry(Command(commands.KIND_HINTS, (), self._tick(), origin, hints=pending))
 
     def advance_log_time(self, ms: int) -> None:
         """Advance log time by this much, with the next entry."""
-        self._apply_entry(
-            Command(commands.KIND_OPS, [], self.machine.last_stamp._replace(ms=self.machine.last_stamp.ms + ms))
-        )
+        stamp = self.machine.last_stamp
+        self._apply_entry(Command(commands.KIND_OPS, [], stamp._replace(ms=stamp.ms + ms)))
 
     # -- NodeStore
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
-        pending.ops, pending.level, pending.count = ops, level, len(ops)
+        pending.ops = ops
+        pending.level = level
+        pending.count = len(ops)
         timeout_s = _timeout_until(deadline)
 
         async def run() -> None:
             results = [await self._execute(op, level, timeout_s) for op in ops]
-            pending.on_result(results, 0, Acks(0, 1, 1, self.name))
+            pending.on_result(results, 0, Acks(at_index=0, required=1, acked=1, leader=self.name))
 
         self._start(run())
 
@@ -201,7 +207,9 @@ class MemoryStore(AppliedState):
         return await queries.execute(query, lambda: self._state(level), asyncio.get_running_loop().time() + timeout_s)
 
     def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
-        pending.owner, pending.key, pending.level = self, key, level
+        pending.owner = self
+        pending.key = key
+        pending.level = level
         self._start(self._when_fresh(pending, "get", key, level, None, None, _timeout_until(deadline)))
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
@@ -250,9 +258,9 @@ class MemoryStore(AppliedState):
         node, epoch, number = parse_receipt_id(text)
         result = self.machine.hint_result(node, epoch, number)
         if result is None:
-            known = self.committed_count < number <= self.committed_count + len(self.pending)
-            lost = Receipt(text, Level.ONE, "unknown", None, "lost")
-            return Receipt(text, Level.ONE, "pending", None, None) if known else lost
+            is_pending = self.committed_count < number <= self.committed_count + len(self.pending)
+            lost = Receipt(text, Level.ONE, "unknown", revision=None, reason="lost")
+            return Receipt(text, Level.ONE, "pending", revision=None, reason=None) if is_pending else lost
         return _receipt_of_result(text, result)
 
     async def watch(
@@ -276,18 +284,27 @@ class MemoryStore(AppliedState):
         applied = self.machine.applied_index
         digest = {"index": applied, "value": f"{12_345:016x}"}
         member = MemberView(
-            "n1",
-            "leader",
-            True,
-            True,
-            "http://127.0.0.1:8480",
-            "127.0.0.1:8481",
-            applied,
-            applied,
-            len(self.pending),
-            digest,
+            name="n1",
+            role="leader",
+            voter=True,
+            reachable=True,
+            http="http://127.0.0.1:8480",
+            peer="127.0.0.1:8481",
+            match_index=applied,
+            applied_index=applied,
+            intents_pending=len(self.pending),
+            digest=digest,
         )
-        return ClusterView("c1", "n1", "n1", 3, applied, self.revision, [member], self.alarms)
+        return ClusterView(
+            cluster_id="c1",
+            node="n1",
+            leader="n1",
+            term=TERM,
+            commit_index=applied,
+            revision=self.revision,
+            members=[member],
+            alarms=self.alarms,
+        )
 
     async def add_member(self, name: str, peer: str, *, timeout_s: float) -> ClusterView:
         await self._record_call("add_member", name, peer, timeout_s)
@@ -319,7 +336,7 @@ class MemoryStore(AppliedState):
         return self.not_ready is not None
 
     def stamp(self) -> Stamp:
-        return Stamp(WALL_MS, self.counter, self.name, 0)
+        return Stamp(WALL_MS, self.counter, self.name, sequence=0)
 
     def observe_stamp(self, stamp: Stamp) -> None:
         if stamp.ms <= WALL_MS:
@@ -340,7 +357,7 @@ class MemoryStore(AppliedState):
         return self.stamp()
 
     def _apply_entry(self, command: Command) -> list[OpResult]:
-        results = self.machine.apply(self.machine.applied_index + 1, 3, command)
+        results = self.machine.apply(self.machine.applied_index + 1, TERM, command)
         self._notify_applied()
         return results
 
@@ -368,7 +385,7 @@ class MemoryStore(AppliedState):
             overlay = Overlay()
             for position, op in enumerate(self.pending):
                 value = op.value if isinstance(op, commands.HintedPut) else None
-                overlay.add(op.key, OverlayEntry(position, Stamp(op.ms, op.counter, self.name, 0), value))
+                overlay.add(op.key, OverlayEntry(position, Stamp(op.ms, op.counter, self.name, sequence=0), value))
         return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
 
     def _hint(self, body: Op, idempotency_token: IdempotencyToken | None) -> str:
@@ -379,12 +396,15 @@ class MemoryStore(AppliedState):
             or isinstance(idempotency_token, tuple)
         ):
             raise BadRequest("a write at level one takes no condition and no session")
-        stamp, position = self._tick(), len(self.pending)
+
+        stamp = self._tick()
+        position = len(self.pending)
         for number, known in enumerate(self.pending):
             if idempotency_token is not None and known.idempotency_key == idempotency_token:
                 if hint_digest(known) != op_digest(body):
                     raise IdempotencyConflict("this idempotency key was already used for a different request")
                 position = number
+
         if position == len(self.pending):
             rest = stamp.ms, stamp.counter, idempotency_token
             is_put = isinstance(body, commands.Put)

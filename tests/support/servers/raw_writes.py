@@ -12,7 +12,7 @@ from kvstore.etcd.grpc import framed
 from kvstore.etcd.proto.rpc_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.net.http2 import frames
 
-CANCEL = frames.rst_stream(1, 8)
+CANCEL = frames.rst_stream(stream=1, code=8)
 """Cancels the call of an HTTP/2 connection."""
 
 _PING = re.compile(re.escape(frames.frame(frames.PING, 0, 0, bytes(8))[: frames.HEAD_BYTES]) + b"(.{8})", re.DOTALL)
@@ -49,14 +49,17 @@ def writes_of(key, token=""):
     put = {"op": "put", "key": key, "value": "1"}
     etcd_put = {"key": base64.b64encode(key.encode()).decode()}
     return {
-        "HTTP put": _http(token, f"PUT /v1/kv/{key}", 1),
+        "HTTP put": _http(token, f"PUT /v1/kv/{key}", body=1),
         "HTTP batch": _http(token, "POST /v1/batch", {"ops": [put, {"op": "get", "key": key}]}),
         "HTTP transaction": _http(token, "POST /v1/txn", {"then": [put]}),
         "HTTP lease": _http(token, "POST /v1/leases", {"ttl_seconds": 600}),
         "HTTP event": _http(
-            token, f"POST /v1/streams/{key}", 1, "ce-specversion: 1.0\r\nce-type: t\r\nce-source: s\r\nce-id: 1\r\n"
+            token,
+            f"POST /v1/streams/{key}",
+            body=1,
+            headers="ce-specversion: 1.0\r\nce-type: t\r\nce-source: s\r\nce-id: 1\r\n",
         ),
-        "aiohttp put": _http(token, f"PUT /v1/kv/{key}", 1, _FOR_AIOHTTP),
+        "aiohttp put": _http(token, f"PUT /v1/kv/{key}", body=1, headers=_FOR_AIOHTTP),
         "aiohttp transaction": _http(token, "POST /v1/txn", {"then": [put]}, _FOR_AIOHTTP),
         "gateway put": _http(token, "POST /v3/kv/put", etcd_put),
         "gateway transaction": _http(token, "POST /v3/kv/txn", {"success": [{"request_put": etcd_put}]}),

@@ -39,7 +39,9 @@ class HttpHosts:
         self._servers: dict[str, HttpServer] = {}
         self._sockets: defaultdict[str, list[SimSocket]] = defaultdict(list)
         self._powered_off: set[str] = set()
-        cluster.redis = cluster.loop.network = self
+
+        cluster.redis = self  # the cluster's hook for servers of any protocol
+        cluster.loop.network = self
 
     def client(self, nodes: Sequence[str], **options: Any) -> AsyncClient:
         """A client of `nodes` that runs on virtual time."""
@@ -50,7 +52,8 @@ class HttpHosts:
         """See ClientServer.start."""
         address = (process.name, PORT)
         gate = Authenticator(node, clock=process.clock, token_s=self._token_s)
-        server = self._servers[process.name] = HttpServer(node, Metrics(), listen=address, gate=gate)
+        server = HttpServer(node, Metrics(), listen=address, gate=gate)
+        self._servers[process.name] = server
         server.listener.listens_elsewhere(address)
         process.loop.create_task(server.start())
         self._powered_off.discard(process.name)
@@ -100,12 +103,16 @@ class HttpHosts:
         self, loop: SimLoop, new_protocol: Callable[[], asyncio.Protocol], host: str
     ) -> tuple[SimSocket, asyncio.Protocol]:
         """The connection that follows a handshake."""
-        server, node_loop = self._servers[host], self._cluster.processes[host].loop
-        near = SimSocket(loop, self.wires_to.get(host, self._wire), self._rng, ("client", 1))
-        far = _ServerSocket(node_loop, self._wire, self._rng, (host, PORT))
-        near.other, far.other = far, near
-        self._sockets[host].append(far)
-        node_loop.call_soon(server.listener.adopt, far, lambda: None)
+        server = self._servers[host]
+        node_loop = self._cluster.processes[host].loop
+        client_end = SimSocket(loop, self.wires_to.get(host, self._wire), self._rng, ("client", 1))
+        server_end = _ServerSocket(node_loop, self._wire, self._rng, (host, PORT))
+        client_end.other = server_end
+        server_end.other = client_end
+
+        self._sockets[host].append(server_end)
+        node_loop.call_soon(server.listener.adopt, server_end, lambda: None)
+
         protocol = new_protocol()
-        near.attach(protocol)
-        return near, protocol
+        client_end.attach(protocol)
+        return client_end, protocol

@@ -20,8 +20,12 @@ class Site:
     """Three nodes and a client. Tests that slow the handoff delay each batch by `delay_s`."""
 
     def __init__(self, cluster):
-        self.cluster, self.run, self.delay_s = cluster, cluster.run, DELAY_S
-        self.protocols = cluster.redis = Protocols(cluster)
+        self.cluster = cluster
+        self.run = cluster.run
+        self.delay_s = DELAY_S
+        self.protocols = Protocols(cluster)
+        cluster.redis = self.protocols
+
         cluster.start_all()
         cluster.run_for(3.0)
         self.leader, self.holder, self.other = leader_and_followers(cluster)

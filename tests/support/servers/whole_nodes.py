@@ -12,7 +12,9 @@ from kvstore.server import Server
 def configs_of(directory, names, **settings):
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
     common = {"listen": "127.0.0.1:0", "peers": [*map("=".join, peers.items())], **settings}
-    return [load(common | {"name": n, "data_dir": str(directory / n), "listen_peer": peers[n]}) for n in names]
+    return [
+        load(common | {"name": name, "data_dir": str(directory / name), "listen_peer": peers[name]}) for name in names
+    ]
 
 
 @asynccontextmanager
@@ -20,8 +22,8 @@ async def serving(*configs):
     servers = [Server(config) for config in configs]
     try:
         with patch.object(Server, "_set_up_process"):  # signals and garbage collection
-            for each in servers:
-                await each.start()
+            for server in servers:
+                await server.start()
         yield servers
     finally:
-        await asyncio.gather(*(each.close() for each in servers))
+        await asyncio.gather(*(server.close() for server in servers))

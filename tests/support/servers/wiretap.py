@@ -32,7 +32,8 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport):
         self._socket = transport
-        self._write, transport.write = transport.write, self._record_and_write
+        self._write = transport.write
+        transport.write = self._record_and_write
         self.client.connection_made(transport)
 
     def _record_and_write(self, data):

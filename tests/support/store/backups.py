@@ -10,7 +10,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.machines import apply, apply_hints, hint_put, new_machine
 
-OLD_CONFIGURATION = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
+OLD_CONFIGURATION = Configuration(index=1, members=(Member("n1", "127.0.0.1:9", http="", voter=True, identity="old"),))
 
 
 def busy_machine(level: int = LEVEL) -> Machine:
@@ -20,15 +20,17 @@ def busy_machine(level: int = LEVEL) -> Machine:
     machine = new_machine(level)
     for number in range(700):
         apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
-    apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)
+
+    apply(machine, delete(b"0003"), grant(ttl_ms=5_000), open_session(), at=3_000)
     apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", idempotency_token=b"name"), at=3_001)
-    apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"one", b"z", 3_002), at=3_002)
+    origin = Origin("n2", epoch=7, previous_epoch=0, first_sequence=1)
+    apply_hints(machine, origin, hint_put(b"one", b"z", ms=3_002), at=3_002)
     apply(machine, compact(12), at=3_003)
     return machine
 
 
 def write_backup(machine: Machine, directory: Path) -> str:
-    machine.skip(machine.applied_index + 1, 4)
+    machine.skip(machine.applied_index + 1, term=4)
     store = SnapshotStore(OsDisk(), str(directory))
     writer = store.writer(machine.applied_index, machine.applied_term, OLD_CONFIGURATION)
     for frame in machine.snapshot():

@@ -44,6 +44,7 @@ class ChangingCluster(SimCluster):
         """Whether all members vote, and those that run are ready and have the leader's configuration."""
         if self.leader() is None:
             return False
+
         configuration = self.node(self.leader()).engine.configuration
         nodes = map(self.member, self.running_members())
         return set(configuration.voters) == set(self.members) and all(
@@ -92,22 +93,23 @@ class ChangingCluster(SimCluster):
 
     def compact_logs(self):
         for _ in range(8):  # more than a segment
-            self.write(2000)
+            self.write(size=2000)
         for name in self.running_members():
             self.run(self.call(self.hosts[name], take_backup))
         self.write()
+
         assert self.node(self.leader()).raft_log.first_index > 1
 
     def make_leader(self, name):
-        self.on_leader(lambda node: node.membership.transfer(name, 2))
+        self.on_leader(lambda node: node.membership.transfer(name, timeout_s=2))
         self.settle()
 
     def add(self, name):
-        self.on_leader(lambda node: node.membership.add(name, self.address(name), 2))
+        self.on_leader(lambda node: node.membership.add(name, self.address(name), timeout_s=2))
         self.members.append(name)
 
     def remove(self, name):
-        self.on_leader(lambda node: node.membership.remove(name, 3, force=True))
+        self.on_leader(lambda node: node.membership.remove(name, timeout_s=3, force=True))
         self.members.remove(name)
 
     # -- procedures
@@ -122,10 +124,14 @@ class ChangingCluster(SimCluster):
         with closing(ChangingCluster(1)) as source:
             source.found()
             backup_path.write_bytes(source.on_leader(take_backup))
-        self.keys, self.invariants.committed = source.keys, source.invariants.committed
+
+        self.keys = source.keys
+        self.invariants.committed = source.invariants.committed
+
         with mock.patch.object(new_cluster, "lock_directory", nullcontext):  # it would lock a real directory
             for name in self.members:
-                disk, rng = self.disks[name], random.Random(name)
+                disk = self.disks[name]
+                rng = random.Random(name)
                 new_cluster.restore(disk, str(backup_path), DATA_DIR, bootstrap_of(self.config(name)), rng)
 
     def join(self, *names):
@@ -152,11 +158,13 @@ class ChangingCluster(SimCluster):
             self.lose_disk(name)
         for name in names:
             self.remove(name)
+
         if as_founders:
             self.wiped -= set(names)
         if elsewhere:
             for name in names:
                 self.start_elsewhere(name)
+
         self.join(*names)
 
     def move(self, name):

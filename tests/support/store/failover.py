@@ -41,7 +41,7 @@ LASTING_EVENTS = {
     "freezes": lambda cluster, name, _: cluster.pause(name),
     "is cut off": _cut_off,
     "is stopped": lambda cluster, name, _: cluster.stop(name),
-    "has a hung disk": lambda cluster, name, _: cluster.hang_disk(name, 60),
+    "has a hung disk": lambda cluster, name, _: cluster.hang_disk(name, seconds=60),
 }
 BRIEF_EVENTS = {
     "stalls": _stall,

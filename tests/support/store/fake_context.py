@@ -18,14 +18,14 @@ def fake_context(*, leads: bool) -> NodeContext:
     loop = SimpleNamespace(now_s=NOW_S, create_future=asyncio.get_running_loop().create_future)
     loop.time = lambda: loop.now_s
 
-    members = tuple(Member(name, "", "", True, "") for name in ("n1", "n2", "n3"))
+    members = tuple(Member(name, peer="", http="", voter=True, identity="") for name in ("n1", "n2", "n3"))
     engine = SimpleNamespace(
         name="n1",
         leads=leads,
         leader="n1" if leads else "n2",
         term=TERM,
         applied_index=0,
-        configuration=Configuration(1, members),
+        configuration=Configuration(index=1, members=members),
     )
 
     async def to_try(_deadline, **_options):

@@ -79,10 +79,10 @@ class HintLedger:
     async def _read_all(self, client: AsyncClient, where: str) -> list[str]:
         keys = iter(list(self._writes))
 
-        async def some() -> list[str | None]:
+        async def check_keys() -> list[str | None]:
             return [self.check_record(key, await client.get(key, level="one"), where) for key in keys]
 
-        results = await asyncio.gather(*(some() for _ in range(_IN_FLIGHT)))
+        results = await asyncio.gather(*(check_keys() for _ in range(_IN_FLIGHT)))
         return [problem for each in results for problem in each if problem is not None]
 
     async def settle(self, client: AsyncClient, timeout_s: float = 30.0) -> list[str]:
@@ -95,19 +95,21 @@ class HintLedger:
             return [problem for write in waiting if (problem := await _settle(client, write, timeout_s)) is not None]
 
         results = await asyncio.gather(*(settle_some() for _ in range(_IN_FLIGHT)))
-        return [problem for some in results for problem in some] + [
-            problem for key, writes in self._writes.items() for problem in _out_of_order(key, writes)
-        ]
+        problems = [problem for result in results for problem in result]
+        for key, writes in self._writes.items():
+            problems += _out_of_order(key, writes)
+        return problems
 
     def check_record(self, key: bytes, record: Record | None, where: str) -> str | None:
         """After `settle`: the violation if `record` is not the last committed write of `key`, otherwise None."""
         committed = [write for write in self._writes[key] if write.revision is not None]
-        deletes = [place for place, write in enumerate(committed) if write.value is None]
-        since = committed[deletes[-1] + 1 if deletes else 0 :]
-        if not since:
+        deletes = [position for position, write in enumerate(committed) if write.value is None]
+        since_delete = committed[deletes[-1] + 1 if deletes else 0 :]
+        if not since_delete:
             return None if record is None else f"{key!r} at {where}: {_describe(record)}, but it was deleted"
-        last = since[-1]
-        expected = (last.value, last.revision, len(since))
+
+        last = since_delete[-1]
+        expected = (last.value, last.revision, len(since_delete))
         actual = None if record is None else (record.value, record.mod_revision, record.version)
         return None if actual == expected else f"{key!r} at {where}: {_describe(record)}, not {expected}"
 
@@ -118,6 +120,7 @@ async def _settle(client: AsyncClient, write: AcknowledgedWrite, timeout_s: floa
         receipt: Receipt = await client.wait_receipt(write.receipt, timeout_s)
     except (KvError, LocalError) as error:
         return f"the receipt {write.receipt} cannot be had: {error}"
+
     if receipt.state == "committed":
         write.revision = receipt.revision
     elif receipt.state == "superseded" and receipt.reason is None:

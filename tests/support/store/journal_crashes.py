@@ -13,42 +13,50 @@ from kvstore.storage.journal import JournalFailed
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
 from tests.support.store.journal_model import JournalModel, node_disk
 
+UNLIMITED_BYTES = 1 << 40  # the capacity of a disk that has not been filled
 SEEDS = range(5)
 
 
 def members(*names: str, index: int = 0) -> Configuration:
-    return Configuration(index, tuple(Member(name, f"{name}:1", f"http://{name}", True, "") for name in sorted(names)))
+    return Configuration(
+        index, tuple(Member(name, f"{name}:1", f"http://{name}", voter=True, identity="") for name in sorted(names))
+    )
 
 
 def workload(model: JournalModel) -> None:
     """Every kind of change, over several segments, with a compaction and two resets."""
-    model.set_term(1, "n1")
+    model.set_term(1, voted_for="n1")
     model.set_configuration(members("n1", "n2"))
     model.sync()
+
     for round_ in range(12):
         for size in (0, 40, 150):
             model.append(b"\0" + bytes([round_]) * size)
         model.set_commit(model.log.last - 2)
         model.sync(force_commit=round_ % 2 == 0)
-    model.set_term(2, None)
+
+    model.set_term(2, voted_for=None)
     model.truncate(model.log.last - 1)
     model.append(b"\0second term")
     model.sync()
+
     model.compact(20, keep_bytes=100)
     model.append(b"\0" + b"large" * 400)
     model.append(b"\0unsynced")
     model.truncate(model.log.last)
-    model.set_term(3, "n2")
+    model.set_term(3, voted_for="n2")
     model.sync()
+
     model.set_commit(model.log.last)
     model.compact(model.log.last, keep_bytes=0)
     model.append(b"\0lost by the reset")
-    model.reset(100, 3, members("n1", "n2", "n3", index=90))
+    model.reset(index=100, term=3, configuration=members("n1", "n2", "n3", index=90))
     for _ in range(8):
         model.append(b"\0" + b"x" * 150)
         model.sync()
-    model.set_term(7, "n3")
-    model.reset(200, 6, members("n1"))
+
+    model.set_term(7, voted_for="n3")
+    model.reset(index=200, term=6, configuration=members("n1"))
     model.append(b"\0after")
     model.sync(force_commit=True)
 
@@ -77,7 +85,7 @@ class JournalCrashMachine(RuleBasedStateMachine):
 
     @rule(voted_for=st.sampled_from([None, "n1", "n2"]), more=st.integers(1, 3))
     def next_term(self, voted_for: str | None, more: int) -> None:
-        self.model.set_term(self.model.votes[-1][0] + more, voted_for)
+        self.model.set_term(self.model.votes[-1][0] + more, voted_for=voted_for)
 
     @rule(data=st.data())
     def commit(self, data: st.DataObject) -> None:
@@ -92,16 +100,18 @@ class JournalCrashMachine(RuleBasedStateMachine):
         try:
             self.model.sync(force_commit=force_commit, reserve=reserve)
         except StorageFull:
-            assert self.disk.capacity_bytes < 1 << 40
+            assert self.disk.capacity_bytes < UNLIMITED_BYTES
 
     @rule(data=st.data(), keep_bytes=st.sampled_from([0, 500, 5000]))
     def compact(self, data: st.DataObject, keep_bytes: int) -> None:
         journal = self.model.journal
         index = data.draw(st.integers(1, journal.commit_index))
-        held = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
-        self.model.compact(index, keep_bytes)
-        kept = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
-        assert kept >= min(keep_bytes, held)
+        bytes_before = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
+
+        self.model.compact(index, keep_bytes=keep_bytes)
+
+        bytes_kept = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
+        assert bytes_kept >= min(keep_bytes, bytes_before)
 
     @rule(ahead=st.integers(0, 50))
     def reset(self, ahead: int) -> None:
@@ -109,18 +119,18 @@ class JournalCrashMachine(RuleBasedStateMachine):
         try:
             self.model.reset(last + ahead, last_term, members("n1", index=1))
         except StorageFull:
-            assert self.disk.capacity_bytes < 1 << 40
+            assert self.disk.capacity_bytes < UNLIMITED_BYTES
             self.model.logs.pop()
             self.model.configurations.pop()
             self.model.commits.pop()
 
     @rule(full=st.booleans())
     def fill_or_empty_the_disk(self, full: bool) -> None:
-        used = (1 << 40) - SimDisk.free_bytes(self.disk, "") if self.disk.capacity_bytes == 1 << 40 else None
-        if full and used is not None:
-            self.disk.capacity_bytes = used
-        elif not full:
-            self.disk.capacity_bytes = 1 << 40
+        if not full:
+            self.disk.capacity_bytes = UNLIMITED_BYTES
+        elif self.disk.capacity_bytes == UNLIMITED_BYTES:
+            used_bytes = UNLIMITED_BYTES - SimDisk.free_bytes(self.disk, "")
+            self.disk.capacity_bytes = used_bytes
 
     @rule(after=st.integers(1, 12), act=st.sampled_from(["sync", "compact", "reset"]), randomly=st.randoms())
     def lose_power(self, after: int, act: str, randomly: random.Random) -> None:
@@ -129,11 +139,12 @@ class JournalCrashMachine(RuleBasedStateMachine):
             if act == "sync":
                 self.model.sync(force_commit=True)
             elif act == "compact":
-                self.model.compact(self.model.journal.commit_index, 0)
+                self.model.compact(self.model.journal.commit_index, keep_bytes=0)
             else:
                 self.model.reset(self.model.log.last + 3, self.model.log.entries[-1][2], members("n9"))
         except (PowerLoss, StorageFull):
             pass
+
         self._restart(randomly.randrange)
 
     @rule(randomly=st.randoms(), operation=st.sampled_from(["sync", "pwrite"]))
@@ -146,8 +157,9 @@ class JournalCrashMachine(RuleBasedStateMachine):
             with pytest.raises(JournalFailed):
                 self.model.journal.sync()
         self.disk.failing.clear()
+
         # Only the process restarts, so it may read data that is in the page cache but not on disk.
-        self.disk.capacity_bytes = 1 << 40
+        self.disk.capacity_bytes = UNLIMITED_BYTES
         self.model.journal.close()
         self.model.reopen(self.disk)
         self._restart(randomly.randrange)
@@ -161,7 +173,7 @@ class JournalCrashMachine(RuleBasedStateMachine):
 
     def _restart(self, fate: Fate) -> None:
         self.disk = self.disk.after_crash(fate)
-        self.disk.capacity_bytes = 1 << 40
+        self.disk.capacity_bytes = UNLIMITED_BYTES
         self.model.reopen(self.disk)
 
     @invariant()

@@ -62,7 +62,7 @@ class JournalModel:
         self.covered = 1  # the index of the newest snapshot; the log may begin there or earlier
         self.logs = [Log(((NOOP, 1, 0),))]
         self.votes: list[tuple[int, str | None]] = [(0, None)]
-        self.configurations = [Configuration(0, ())]
+        self.configurations = [Configuration(index=0, members=())]
         self.commits = [1]
         self.journal = Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes, vault=vault, evicts=True)
 
@@ -114,9 +114,9 @@ class JournalModel:
 
     def reopen(self, disk: Disk) -> None:
         """Open the journal after a crash, check it against the guarantee, and continue from there."""
-        self.journal = journal = Journal.open(
-            disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault, evicts=True
-        )
+        journal = Journal.open(disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault, evicts=True)
+        self.journal = journal
+
         matching = [log for log in self.logs if log.matches(journal.log[:])]
         assert matching, (
             f"{_summarize_entries(journal.log[:])} is none of {[_summarize_entries(log.entries) for log in self.logs]}"
@@ -131,6 +131,7 @@ class JournalModel:
         assert not journal.dirty
         assert (journal.durable_index, journal.durable_term) == (journal.entries[-1][1], journal.term)
         assert journal.durable_commit == journal.commit_index
+
         self.logs = [matching[-1]]
         self.votes = [(journal.term, journal.voted_for)]
         self.configurations = [journal.configuration]

@@ -59,16 +59,18 @@ def contents(machine: Machine) -> dict:
     found = {}
     for name, record in machine.range(b"", None, limit=1 << 30, bytes_max=1 << 40)[0]:
         found[name, "string"] = record.value, ttl_ms(machine, name)
+
     for name in machine.collections.names(b"", None):
         collection = machine.collections.get(name)
         value = dict(collection.fields) if isinstance(collection, Hash) else list(map(repr, collection.flat()))
         found[name, type(collection).__name__] = value, ttl_ms(machine, name)
+
     for name in machine.streams:
         stream = machine.streams.get(name)
-        groups = {
-            group: (each.last_id, set(each.consumers), {k: v for k, v in each.pending.items() if k in stream})
-            for group, each in stream.groups.items()
-        }
+        groups = {}
+        for group_name, group in stream.groups.items():
+            pending = {event: delivery for event, delivery in group.pending.items() if event in stream}
+            groups[group_name] = (group.last_id, set(group.consumers), pending)
         events = [(event, packed) for event, _, packed in stream.rows()]
         found[name, "stream"] = (events, stream.last_id, stream.bounds, groups), ttl_ms(machine, name, stream=True)
     return found

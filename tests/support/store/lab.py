@@ -17,12 +17,19 @@ from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import SimDisk
 from kvstore.transport.interfaces import Peer
-from kvstore.transport.messages import Call, Message, Return
+from kvstore.transport.messages import Append, Call, Message, Return
+
+
+def plain_append(term: int, **fields: Any) -> Append:
+    """An Append with neither of its flags set."""
+    return Append(term, sync_commit=False, reserve=False, **fields)
 
 
 class _Timer:
     def __init__(self, at: float, callback: Callable[[], None]) -> None:
-        self.at, self.callback, self.cancelled = at, callback, False
+        self.at = at
+        self.callback = callback
+        self.cancelled = False
 
     def cancel(self) -> None:
         self.cancelled = True
@@ -34,7 +41,9 @@ class LabNode:
     """
 
     def __init__(self, lab: "Lab", name: str, disk: SimDisk, *, joins: bool = False) -> None:
-        self.lab, self.name, self.disk = lab, name, disk
+        self.lab = lab
+        self.name = name
+        self.disk = disk
         self.soon: deque[Callable[[], None]] = deque()
         self.timers: list[_Timer] = []
         self.queue: list[tuple[bytes, ProposalCallback]] = []
@@ -42,11 +51,16 @@ class LabNode:
         self.error: Exception | None = None
         self.slow_disk = False  # if set, background disk work completes only on `finish`
         self.disk_job: tuple[Callable[[], None], Callable[[OSError | None], None]] | None = None
+
         self.journal = Journal.open(disk, "/journal", segment_bytes=lab.segment_bytes)
-        members = tuple(Member(each, "", "", not joins or each != name, "") for each in sorted({*lab.names, name}))
+        members = tuple(
+            Member(each, peer="", http="", voter=not joins or each != name, identity="")
+            for each in sorted({*lab.names, name})
+        )
         initial = Configuration(0 if joins else 1, members)
         self.journal.set_configuration(membership.latest_configuration(self.journal.entries, initial))
         self.journal.sync()
+
         self.snapshots = SnapshotStore(disk, "/snapshots")
         self.member = RaftNode(
             name=name,
@@ -101,7 +115,9 @@ class LabNode:
     def finish(self) -> None:
         if self.disk_job is None:
             return
-        (work, done), self.disk_job = self.disk_job, None
+
+        work, done = self.disk_job
+        self.disk_job = None
         try:
             work()
         except OSError as error:
@@ -119,7 +135,7 @@ class LabNode:
         pass
 
     def peer(self, name: str) -> Peer | None:
-        return Peer(name, "", 1, "")
+        return Peer(name, identity="", incarnation=1, http="")
 
     def refusal(self, name: str) -> str | None:
         return None
@@ -146,7 +162,11 @@ class LabNode:
         for command, done in self.queue:
             refused = full and not command.startswith(b"delete")
             size += 0 if refused else len(command)
-            (left if refused or size > self.lab.segment_bytes // 2 else taken).append((command, done))
+            if refused or size > self.lab.segment_bytes // 2:
+                left.append((command, done))
+            else:
+                taken.append((command, done))
+
         self.queue = left
         if size > self.lab.segment_bytes // 2:
             self.member.notify_proposals()
@@ -188,21 +208,24 @@ class Lab:
         self.now = 100.0
         self.wires: dict[tuple[str, str], deque[Message]] = defaultdict(deque)
         self.nodes = {name: LabNode(self, name, SimDisk()) for name in names}
+
         for node in self.nodes.values():
             node.member.start(node)
             for other in names:
                 if other != node.name:
-                    node.member.peer_connected(Peer(other, "", 1, "", has_log=False))
+                    node.member.peer_connected(Peer(other, identity="", incarnation=1, http="", has_log=False))
             node.run()
 
     def join(self, name: str) -> LabNode:
         """Start a node that is not a member yet, connected to all other nodes."""
-        node = self.nodes[name] = LabNode(self, name, SimDisk(), joins=True)
+        node = LabNode(self, name, SimDisk(), joins=True)
+        self.nodes[name] = node
         node.member.start(node)
+
         for other in list(self.nodes.values()):
             if other is not node:
-                node.member.peer_connected(Peer(other.name, "", 1, ""))
-                other.member.peer_connected(Peer(name, "", 1, ""))
+                node.member.peer_connected(Peer(other.name, identity="", incarnation=1, http=""))
+                other.member.peer_connected(Peer(name, identity="", incarnation=1, http=""))
         return node
 
     def monotonic(self) -> float:
@@ -213,13 +236,13 @@ class Lab:
 
     def deliver(self, *pairs: tuple[str, str]) -> bool:
         """Deliver one message on each of these wires (default: all). Return whether any was delivered."""
-        found = False
+        delivered = False
         for source, target in pairs or list(self.wires):
             if self.wires[source, target]:
-                found = True
+                delivered = True
                 self.nodes[target].member.peer_message(source, self.wires[source, target].popleft())
                 self.nodes[target].run()
-        return found
+        return delivered
 
     def settle(self, *cut: str) -> None:
         """Deliver messages until none is left. Messages to or from the nodes in `cut` are dropped."""
@@ -227,6 +250,7 @@ class Lab:
             for (source, target), wire in self.wires.items():
                 if source in cut or target in cut:
                     wire.clear()
+
             connected = [pair for pair in self.wires if not set(pair) & set(cut)]
             if not (connected and self.deliver(*connected)):
                 return

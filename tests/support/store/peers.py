@@ -26,11 +26,13 @@ def run_without_leaks(test: Callable[[], Awaitable[Any]], new_loop: Callable[[],
 
     async def main() -> Any:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-        before = open_sockets()
+        sockets_before = open_sockets()
+
         result = await asyncio.wait_for(test(), PATIENCE_S)
+
         await asyncio.sleep(0)  # a closed transport releases its socket one iteration after its last callback
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        assert open_sockets() <= before
+        assert open_sockets() <= sockets_before
         return result
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
@@ -57,7 +59,8 @@ def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
     def run(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
         run_without_leaks(test, new_loop)
 
-    run.__name__, run.__doc__ = test.__name__, test.__doc__
+    run.__name__ = test.__name__
+    run.__doc__ = test.__doc__
     return run
 
 
@@ -107,7 +110,7 @@ class EventRecorder:
 
     def count(self, *event: Any) -> int:
         """The number of recorded events that start with `event`."""
-        return sum(one[: len(event)] == event for one in self.seen)
+        return sum(seen[: len(event)] == event for seen in self.seen)
 
     async def until(self, *event: Any, times: int = 1) -> None:
         """Wait until `times` events that start with `event` are recorded."""
@@ -116,7 +119,7 @@ class EventRecorder:
             await self._changed.wait()
 
     def messages(self) -> list[Message]:
-        return [one[2] for one in self.seen if one[0] == "message"]
+        return [event[2] for event in self.seen if event[0] == "message"]
 
 
 class Node:
@@ -125,7 +128,9 @@ class Node:
     def __init__(self, name: str, **settings: Any) -> None:
         self.events = EventRecorder()
         events: TransportEvents = self.events
-        hello = Peer(name, settings.pop("identity", f"id-{name}"), settings.pop("incarnation", 1), f"http://{name}")
+        identity = settings.pop("identity", f"id-{name}")
+        incarnation = settings.pop("incarnation", 1)
+        hello = Peer(name, identity, incarnation, f"http://{name}")
         self.transport = PeerTransport(
             hello=hello._replace(features=settings.pop("features", hello.features)),
             cluster_id=settings.pop("cluster_id", CLUSTER),
@@ -165,7 +170,8 @@ class RawPeer:
     """A peer connection whose bytes the test writes and reads itself."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self._decoder = framing.FrameDecoder()
 
     @classmethod
@@ -224,10 +230,11 @@ async def raw_listener(*, small_buffer: bool = False) -> AsyncIterator[tuple[tup
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     listener.bind(("127.0.0.1", 0))
     server = await asyncio.start_server(accept, sock=listener, limit=4_096)
+
     try:
         yield listener.getsockname()[:2], accepted
     finally:
         server.close()
-        for one in peers:
-            await one.close()
+        for peer in peers:
+            await peer.close()
         await server.wait_closed()

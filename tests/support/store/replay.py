@@ -28,24 +28,34 @@ def _summary(machine):
 
 def check_replays_agree(entries, rng):
     """`entries` start at index 2. Returns the final digest, and the number of snapshots that were loaded."""
-    straight, twin = Machine(), Machine()
-    frames, loaded = None, 0
+    straight = Machine()
+    twin = Machine()
+    frames = None  # of the snapshot that the twin is writing, if any
+    loaded = 0
+
     for entry in entries:
         assert _apply(straight, entry) == _apply(twin, entry), entry
         assert _summary(straight) == _summary(twin), entry
+
         if frames is None:
             if rng.random() < 0.1:
-                frames, read, later = twin.snapshot(), [], []
+                frames = twin.snapshot()
+                frames_read = []
+                entries_since = []
             continue
-        later.append(entry)
+
+        entries_since.append(entry)
         if rng.random() < 0.5:
-            read += islice(frames, rng.randint(1, 6))  # as on a node, entries are applied while it is written
+            frames_read += islice(frames, rng.randint(1, 6))  # as on a node, entries are applied while it is written
             continue
-        twin = _load([*read, *frames], rehash=rng.random() < 0.5)
-        frames, loaded = None, loaded + 1
-        for each in later:
-            _apply(twin, each)
+
+        twin = _load([*frames_read, *frames], rehash=rng.random() < 0.5)
+        frames = None
+        loaded += 1
+        for missed in entries_since:
+            _apply(twin, missed)
         assert list(twin.snapshot()) == list(straight.snapshot()), entry
+
     digest = straight.digest
     straight.reset_for_new_cluster()
     _load(straight.snapshot(), rehash=True)

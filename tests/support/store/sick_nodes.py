@@ -26,14 +26,19 @@ class Site:
     def __init__(self, size, cluster_class=SimCluster):
         silence_logs()
         names = node_names(size)
-        self.cluster = cluster = cluster_class(
+        cluster = cluster_class(
             names, seed=1, settings=RaftSettings(), segment_bytes=faults.SEGMENT_BYTES, spares=[SPARE]
         )
+        self.cluster = cluster
         self.run = cluster.run
-        self.protocols = cluster.redis = Protocols(cluster)
+        self.protocols = Protocols(cluster)
+        cluster.redis = self.protocols
+
         cluster.start_all()
+        # `ready()` returns the reason why a node is not ready, or None.
         run_until(cluster, lambda: all(cluster.node(name) and not cluster.node(name).ready() for name in names))
         self.names = sorted(names, key=lambda name: name != cluster.leader())
+
         for _ in range(2):  # so that there is history to compact
             write(cluster, self.names[0], b"k", b"v")
         cluster.run_for(0.2)

@@ -17,10 +17,10 @@ def call(cluster: SimCluster, request: Callable[[Any], Any], name: str | None = 
 
 def set_keys(cluster: SimCluster, ttl_ms: int, *keys: bytes, name: str | None = None) -> float:
     """Write keys with a deadline, and return the virtual time at which they are due."""
-    run = [steps.Put((key,), b"v", ttl_ms) for key in keys]
+    puts = [steps.Put((key,), b"v", ttl_ms) for key in keys]
     call(
         cluster,
-        lambda node: AtomicBatchWriter(node, asyncio.get_running_loop()).write((), run, auth_revision=0, timeout_s=5),
+        lambda node: AtomicBatchWriter(node, asyncio.get_running_loop()).write((), puts, auth_revision=0, timeout_s=5),
         name,
     )
     return cluster.time.now + ttl_ms / 1000

@@ -15,7 +15,9 @@ from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import SimDisk
 
 NODES = ("n1", "n2", "n3")
-ONE, QUORUM, ALL = Level.ONE, Level.QUORUM, Level.ALL
+ONE = Level.ONE
+QUORUM = Level.QUORUM
+ALL = Level.ALL
 
 
 def three_nodes(seed: int = 1, *, feature_level_max: int | None = None) -> SimCluster:
@@ -95,9 +97,11 @@ def start_write(
     )
 
 
-def write(cluster: SimCluster, name: str, key: bytes, value: bytes | None, level: Level = QUORUM, **more: Any) -> Any:
+def write(
+    cluster: SimCluster, name: str, key: bytes, value: bytes | None, level: Level = QUORUM, **options: Any
+) -> Any:
     """Run a put, or a delete if `value` is None, and return its result."""
-    answer: WriteAnswer = cluster.run(start_write(cluster, name, key, value, level, **more))
+    answer: WriteAnswer = cluster.run(start_write(cluster, name, key, value, level, **options))
     return answer
 
 
@@ -126,16 +130,16 @@ async def new_lease(node: Node, ttl_ms: int, *, timeout_s: float) -> int:
     return (await node.write(commands.grant(ttl_ms), timeout_s=timeout_s)).result.revision
 
 
-def read(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **more: Any) -> ReadAnswer:
+def read(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **options: Any) -> ReadAnswer:
     """Run a get at the node `name`, and return its result."""
-    more.setdefault("timeout_s", 2.0)
-    answer: ReadAnswer = cluster.run(cluster.call(name, lambda node: node.get(key, level=level, **more)))
+    options.setdefault("timeout_s", 2.0)
+    answer: ReadAnswer = cluster.run(cluster.call(name, lambda node: node.get(key, level=level, **options)))
     return answer
 
 
-def value(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **more: Any) -> bytes | None:
+def value(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **options: Any) -> bytes | None:
     """The value of `key` as read at the node `name`, or None if it is absent."""
-    record = read(cluster, name, key, level, **more).record
+    record = read(cluster, name, key, level, **options).record
     return None if record is None else record.value
 
 

@@ -7,7 +7,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.storage.disk import File
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 
-MEMBERS = Configuration(3, (Member("n1", "a:1", "http://a", True, "id1"),))
+MEMBERS = Configuration(index=3, members=(Member("n1", "a:1", "http://a", voter=True, identity="id1"),))
 FRAMES = [b"header", b"x" * 5000, random.Random(1).randbytes(3000), b"\0"]
 
 

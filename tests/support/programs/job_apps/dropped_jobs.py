@@ -9,14 +9,14 @@ from kombu.transport.redis import QoS
 
 
 def note_dropped_jobs():
-    record = QoS.append
+    original_append = QoS.append
 
     def append(qos, message, tag):
         number = message.decode()[0][0] if message.headers.get("task") == "work" else None
         if number is not None:
             ledger.hang_if_requested("on-receipt", number)
         try:
-            record(qos, message, tag)
+            original_append(qos, message, tag)
         except Exception:
             if number is not None:
                 ledger.note("dropped", number)

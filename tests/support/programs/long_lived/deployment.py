@@ -73,7 +73,8 @@ class Deployment(ExitStack):
         self._partition("|".join(node.name for node in self.nodes))
 
     def _partition(self, sides):
-        topology, start = self.cluster.topology, time.monotonic()
+        topology = self.cluster.topology
+        start = time.monotonic()
         partition(topology, sides)
         time.sleep(OUTAGE_S)
         heal(topology)

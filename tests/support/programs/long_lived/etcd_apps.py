@@ -19,7 +19,9 @@ def start(deployment, request):
     installed = request.getfixturevalue("etcd_clients")
     if not (installed.node_modules / "etcd3").exists():
         pytest.skip("etcd3 for Node.js is not here: cluster/install-extras.sh --etcd-clients DIR, which needs npm")
-    one_node, all_nodes = deployment.survivor.etcd, ",".join(node.etcd for node in deployment.nodes)
+
+    one_node = deployment.survivor.etcd
+    all_nodes = ",".join(node.etcd for node in deployment.nodes)
     rounds = {"etcdctl": _start_etcdctl(deployment, ["watch", ROUND_KEY, "--rev", "1"])}
     for library, interpreter, file, endpoints in (
         ("aetcd", installed.python / "python", "aetcd_app.py", one_node),
@@ -53,6 +55,7 @@ def _start_etcdctl(deployment, watch_arguments, lock_options=()):
     client = deployment.client("etcdctl", password)
     command = ["etcdctl", "--endpoints", ",".join(node.etcd for node in deployment.nodes)]
     command += ["--user", f"etcdctl:{password}", "--dial-timeout", f"{PATIENCE_S}s"]
+
     watcher = deployment.spawn(*command, *watch_arguments)
     lock_key = deployment.spawn(*command, "lock", *lock_options, "/etcdctl/lock").read_line()
     waiter = deployment.spawn(*command, "lock", *lock_options, "/etcdctl/lock")

@@ -145,8 +145,9 @@ def start_jobs(deployment, app):
 
 
 def run_job(app, _number):
-    """Let the producer send one job, and wait until it has run. A worker that has exited is restarted, and fails it."""
-    earlier, starts = app.jobs("sent"), app.starts
+    """Let the producer send one job, and wait until it has run. The round fails if a worker has to be restarted."""
+    earlier = app.jobs("sent")
+    starts = app.starts
     os.write(app.producer.stdin.fileno(), b"\n")
 
     def has_run():
@@ -167,6 +168,7 @@ def start_redis_py(deployment):
     for each in sentinel.sentinels:
         deployment.enter_context(each)
     client = deployment.enter_context(sentinel.master_for("mymaster", db=15, **login))
+
     survivor = deployment.enter_context(Redis(HOST, deployment.survivor.redis_port, **login))
     subscriber = deployment.enter_context(survivor.pubsub())
     subscriber.subscribe("rounds")

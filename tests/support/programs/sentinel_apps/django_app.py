@@ -24,6 +24,7 @@ def request(number):
         stored = caches["sessions"].get(session.cache_key, {}).get("job")
         if stored != acknowledged and stored not in unanswered:
             ledger.note("lost", acknowledged)
+
     session["job"] = number
     unanswered.add(number)
     session.save()

@@ -7,7 +7,8 @@ import sys
 async def start_limits(url):
     from limits import parse, storage, strategies
 
-    backend, limit = storage.storage_from_string(url), parse("1 per day")
+    backend = storage.storage_from_string(url)
+    limit = parse("1 per day")
 
     async def run_round(number):
         for name, strategy in strategies.STRATEGIES.items():
@@ -20,7 +21,8 @@ async def start_limits(url):
 async def start_faststream(url):
     from faststream.redis import RedisBroker, StreamSub
 
-    broker, received = RedisBroker(url, logger=None), asyncio.Queue()
+    broker = RedisBroker(url, logger=None)
+    received = asyncio.Queue()
 
     @broker.subscriber(stream=StreamSub("rounds", group="workers", consumer="worker"))
     async def receive(number: int):
